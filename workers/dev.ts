@@ -20,7 +20,7 @@ import { openServices } from './services.ts'
 const STARTUP_TIMEOUT_MS = 60_000
 
 /**
- * Runs until SIGINT or SIGTERM, then stops the page, the worker and finally the server.
+ * Runs a Temporal server, a worker and the web page until SIGINT or SIGTERM. Then stops them in reverse order.
  *
  * @throws TEMPORAL_UNREACHABLE if the server exits by itself.
  */
@@ -134,7 +134,7 @@ function listAllRoles({ sources, failoverGroups }: Config): string {
   return ['control', 'data', ...new Set(hosts.map((host) => `host:${host}`))].join(',')
 }
 
-/** Also resolves if the signal arrived while the worker or the page was starting. */
+/** Resolves when `signal` aborts, or immediately if it has already aborted. */
 const waitForAbort = (signal: AbortSignal) => (signal.aborted ? Promise.resolve() : once(signal, 'abort'))
 
 async function serverStoppedError(address: string, logFile: string): Promise<Error> {

@@ -77,7 +77,7 @@ export function openServices(config: Config): Omit<WiredServices, 'client'> {
   }
 }
 
-/** In a failover group, uses the site on `host`, or else the current primary. */
+/** Opens the driver of a source. In a failover group, the driver connects to the site on `host`, or else to the current primary. */
 async function createDriver(config: Config, name: string, host: string | undefined): Promise<Source> {
   const site = findSiteOnHost(config, name, host)
   const source = getSourceConfigOnHost(config, name, site?.host ?? (await resolveLiveHost(config, name)))
@@ -85,7 +85,10 @@ async function createDriver(config: Config, name: string, host: string | undefin
   return openConfiguredSource(config, name, source, connection)
 }
 
-/** Uses the configured connection only for its role and database name. The server at that address may be down or replaced. */
+/**
+ * Opens a source's driver for work that needs only the repository. Only the role and database name of the configured connection are used,
+ * because the server at that address may be down or replaced.
+ */
 export async function createRepositoryDriver(config: Config, name: string, host: string | undefined): Promise<RepositoryDriver> {
   const source = getSourceConfigOnHost(config, name, host ?? (await resolveRepositoryHost(config, name)))
   return openConfiguredSource(config, name, source, await resolveConfiguredConnection(source))
@@ -115,7 +118,7 @@ async function resolveLiveConnection(config: Config, name: string): Promise<stri
 const resolveSiteConnection = async ({ address, port }: SiteConfig, source: SourceConfig): Promise<string> =>
   formatConnection({ ...parseConnection(await resolveConfiguredConnection(source)), host: address, port: String(port) })
 
-/** Extra slots for safety backups beyond the concurrency limit, because applications are down while they run. */
+/** Extra slots for safety backups beyond the concurrency limit, because applications are down during a safety backup. */
 const SAFETY_BACKUP_SLOTS = 1
 
 /** Creates a lookup of each repository's bandwidth and concurrency limits, which all activities of a worker share. */

@@ -6,7 +6,7 @@ import { VERSION } from '../src/core/version.ts'
 import { logger } from '../src/observability/logger.ts'
 
 export interface Tracing {
-  /** For the worker that runs workflows. */
+  /** The sinks that export workflow spans. Pass them to the worker that runs workflows. */
   sinks: InjectedSinks<OpenTelemetrySinks>
   /** Activity interceptors for all workers. */
   activity: NonNullable<NonNullable<WorkerOptions['interceptors']>['activity']>
@@ -14,7 +14,7 @@ export interface Tracing {
   close(): Promise<void>
 }
 
-/** Not traced, because they run every minute or stay open as long as a lock is in use. */
+/** Workflow types that are not traced, because they run every minute or remain open as long as a lock is in use. */
 const UNTRACED_WORKFLOWS = new Set(['notify', 'resourceLock'])
 
 /** Returns true if the environment enables tracing. */

@@ -55,8 +55,8 @@ const WORKER_SETTINGS = {
 } as const
 
 /**
- * Concurrency limits of long activities per task queue, and the extra slots for restores. Each buffers about 4 parts of an object in
- * memory.
+ * Maximum number of concurrent long activities on the data queue and on each host queue. `restores` is the number of extra slots for
+ * restores. Each activity buffers about 4 parts of an object in memory.
  */
 const LONG_ACTIVITY_LIMITS = { data: 2, host: 4, restores: 2 }
 
@@ -178,7 +178,10 @@ function listInterceptors(tracing: Tracing | undefined, watchdog: WatchdogInterc
   ]
 }
 
-/** Uses the prebuilt bundle in HOLDFAST_WORKFLOW_BUNDLE unless tracing is enabled. Otherwise bundles the workflows, which takes seconds. */
+/**
+ * Returns the workflow bundle. Uses the prebuilt file that HOLDFAST_WORKFLOW_BUNDLE names, if the variable is set and tracing is disabled.
+ * Otherwise builds the bundle, which takes seconds.
+ */
 async function loadWorkflowBundle(): Promise<WorkerOptions['workflowBundle']> {
   const codePath = isTraced() ? undefined : process.env['HOLDFAST_WORKFLOW_BUNDLE']
   return codePath ? { codePath } : { code: await bundleWorkflows() }

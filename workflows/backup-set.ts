@@ -9,7 +9,8 @@ import { tolerate, workflowFailure } from './lib/failure.ts'
 import type { Run } from './lib/run.ts'
 
 /**
- * Marks a barrier in every member, backs the members up under the set's concurrency limit, and writes one set record.
+ * Backs up all sources of a recovery set, and writes one record for the set. First records the current position of every source (the
+ * barrier), so that each backup contains at least the data up to that moment. The set's concurrency limit applies.
  *
  * @throws SET_INCOMPLETE if the backup of a required member fails.
  */
@@ -46,7 +47,7 @@ export const backupSet = defineWorkflow('backupSet', {
   },
 })
 
-/** Records a member's position at the barrier. A member for which this fails is not backed up. */
+/** Records the current position of one source before the backups of its set start. If this fails, the source is not backed up. */
 function markBarrier({ name: source, host }: PlannedSetMember, label: string): Promise<SetMemberBackup> {
   const marking = dataWorker(host, 'backup').markBarrier({ source, label }, source)
   return marking.then((barrier) => ({ source, barrier })).catch(tolerate(({ message }) => ({ source, barrier: {}, problem: message })))

@@ -3,7 +3,9 @@ import type { WorkflowResult } from '../src/contract/results.ts'
 import { control, dataWorker } from './lib/activities.ts'
 import { parseInput, runChild } from './lib/define-workflow.ts'
 
-/** Asks the driver whether a backup is due, and runs one if so. Otherwise writes no audit record, so it can be scheduled often. */
+/**
+ * Runs a backup if the source's driver reports that a backup is due. The check itself writes no audit record, so it can be scheduled often.
+ */
 export async function backupWhenDue(given: unknown): Promise<WorkflowResult<'backupWhenDue'>> {
   const { source, kind } = parseInput('backupWhenDue', given)
   const { host } = await control.resolveSource({ source })

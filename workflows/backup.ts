@@ -17,8 +17,8 @@ import { type Run, unlessEmpty } from './lib/run.ts'
 import { listPruned } from './retention.ts'
 
 /**
- * Backups with a raised priority. Applications may be down during a backup before a restore or migration, and a new timeline has no base
- * backup yet.
+ * The raised priority of urgent kinds of backup. Applications may be down during the backup before a restore or migration. After a
+ * failover, the new timeline has no base backup yet.
  */
 const PRIORITY_BY_KIND: Partial<Record<PointKind, OperationKind>> = {
   pre_restore: 'restore',
@@ -27,7 +27,8 @@ const PRIORITY_BY_KIND: Partial<Record<PointKind, OperationKind>> = {
 }
 
 /**
- * Creates one recovery point. Failures after it is published make the outcome degraded instead of failing the run.
+ * Backs up a source as one recovery point. If a step fails after the recovery point is published, the run ends as degraded instead of
+ * failed.
  *
  * @throws BUSY if another run holds the source.
  * @throws WINDOW_CLOSED if a scheduled backup does not finish within its backup window.
@@ -54,7 +55,10 @@ export const backup = defineWorkflow('backup', {
 
 type PublishedPoint = Omit<BackupResult, 'seconds' | 'warnings'>
 
-/** A failed cleanup does not change the error of the run, because later backups remove the leftovers. */
+/**
+ * Creates a recovery point, and discards its partial data if the backup fails. A failed cleanup does not change the run's error, because
+ * later backups remove the leftovers.
+ */
 async function backUpOrDiscard(run: Run, input: ParsedInput<'backup'>) {
   run.phase('backup')
   try {
@@ -119,7 +123,9 @@ async function verify(run: Run, { source, id }: PublishedPoint, depth: Verificat
   return { ok: result?.ok ?? false, depth }
 }
 
-/** Replicates to each repository. After a failure, the next replication run catches up. */
+/**
+ * Replicates a source to each of the given repositories after a backup. A failure becomes a warning, and the next replication catches up.
+ */
 async function replicate(run: Run, { source, id }: PublishedPoint, repositories: string[] = []) {
   const replicas: string[] = []
   const pruned: PruneSummary[] = []
@@ -169,7 +175,7 @@ async function withinBackupWindow<T>(run: Run, source: string, body: () => Promi
   }
 }
 
-/** Waits until a backup window is open. Returns the ISO time of the deadline, if there is one. */
+/** Waits until a backup window is open. Returns the ISO time by which the backup must finish, or undefined if it has no deadline. */
 async function waitForBackupWindow(run: Run, source: string): Promise<string | undefined> {
   while (true) {
     const { opensAt, closesAt } = await control.checkBackupWindow({ source, at: new Date().toISOString() })

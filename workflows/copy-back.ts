@@ -4,7 +4,7 @@ import { defineWorkflow } from './lib/define-workflow.ts'
 import { findInstanceHost } from './lib/instance-host.ts'
 import { withLocks } from './lib/lock.ts'
 
-/** Copies tables back on the host that has the instance. Waits while another run holds the source. */
+/** Copies tables from a restored instance into the live database. Runs on the instance's host, and waits for the lock of the source. */
 export const copyBack = defineWorkflow('copyBack', {
   kind: 'copy back',
   async execute(input, run) {

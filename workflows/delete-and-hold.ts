@@ -5,7 +5,7 @@ import { workflowFailure } from './lib/failure.ts'
 import { withLocks } from './lib/lock.ts'
 
 /**
- * Deletes one recovery point. The outcome is degraded if it still exists because it turned out to be locked, held or needed.
+ * Deletes one recovery point. The outcome is degraded if an object lock, a hold or a dependent backup prevents the deletion.
  *
  * @throws CONFIRM_MISMATCH if `confirm` is not its id.
  * @throws POINT_PROTECTED if it is on hold, another recovery point depends on it, or it is the last verified one.
@@ -30,7 +30,10 @@ export const deleteRecoveryPoint = defineWorkflow('deleteRecoveryPoint', {
   },
 })
 
-/** Places or releases a hold, which protects a recovery point from deletion. With `acceptShrink`, accepts the shrink that caused a hold. */
+/**
+ * Places or releases a hold, which protects a recovery point from deletion. A sudden drop in a source's size causes an automatic hold.
+ * `acceptShrink` confirms that the drop was intended, which ends that hold.
+ */
 export const holdRecoveryPoint = defineWorkflow('holdRecoveryPoint', {
   kind: 'hold',
   isAudited: false,

@@ -6,7 +6,7 @@ import { findInstanceHost } from './lib/instance-host.ts'
 /**
  * Finds the host of a restored instance, stops the instance and deletes its files.
  *
- * @throws NOT_FOUND if no host has it.
+ * @throws NOT_FOUND if no host has the instance.
  */
 export const discardInstance = defineWorkflow('discardInstance', {
   kind: 'discard',

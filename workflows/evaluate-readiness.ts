@@ -3,7 +3,9 @@ import { probeAndPlan } from './failover-steps/probe-and-plan.ts'
 import { control } from './lib/activities.ts'
 import { defineWorkflow } from './lib/define-workflow.ts'
 
-/** Builds the plan of a planned switchover without executing it. `ready` is true if all checks pass. */
+/**
+ * Checks whether a failover group is ready, by planning a switchover without executing it. The result has `ready: true` if all checks pass.
+ */
 export const evaluateReadiness = defineWorkflow('evaluateReadiness', {
   kind: 'readiness',
   isAudited: false,

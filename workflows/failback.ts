@@ -9,8 +9,8 @@ import { defineWorkflow, runChild } from './lib/define-workflow.ts'
 import { withLocks } from './lib/lock.ts'
 
 /**
- * Exports the writes that exist only on the old primary, and rebuilds that site as a standby by rewind or a new clone. Then runs a planned
- * switchover without data loss, makes the demoted site a standby, and takes a backup on the new timeline.
+ * Returns a failover group to its configured primary site. First exports the writes that exist only on that site, and rebuilds the site as
+ * a standby. Then runs a planned switchover without data loss, makes the demoted site a standby, and takes a backup.
  */
 export const failback = defineWorkflow('failback', {
   kind: 'failback',

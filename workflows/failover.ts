@@ -8,8 +8,8 @@ import { defineWorkflow } from './lib/define-workflow.ts'
 import { withLocks } from './lib/lock.ts'
 
 /**
- * Fences the primary, promotes the standby and redirects clients. The outcome is degraded if a guarantee was waived or the fence was only
- * confirmed by operators.
+ * Fences the primary, promotes the standby and redirects clients. The outcome is degraded if operators skipped a step, accepted missing
+ * WAL, or had to confirm the fence manually.
  *
  * @throws NOT_READY or LAG_TOO_LARGE if the plan is refused.
  * @throws BUSY if the lock of the group cannot be taken.

@@ -10,8 +10,8 @@ import { retrievePoints } from './lib/retrieve.ts'
 import type { Run } from './lib/run.ts'
 
 /**
- * Makes the recovery points of one or all sources readable for the current recipients. With `retrieve`, first retrieves archived recovery
- * points if necessary.
+ * Rotates the encryption keys of one or all sources, so that the currently configured age recipients can decrypt every recovery point. With
+ * `retrieve`, also retrieves recovery points from archive storage classes if necessary.
  */
 export const rotateKeys = defineWorkflow('rotateKeys', {
   kind: 'keys',
@@ -53,7 +53,7 @@ async function rotateSource(run: Run, request: { source: string; dryRun: boolean
   throw workflowFailure(toErrorCode(first.code, 'UNEXPECTED'), message, { object: first.id, details: { report } })
 }
 
-/** Merges the reports from before and after a retrieval. */
+/** Merges a source's two key rotation reports: from before and after its archived recovery points were retrieved. */
 function mergeRotationReports({ toRetrieve: _, ...first }: RotationReport, later: readonly RotationReport[]): RotationReport {
   const second = later.find(({ source }) => source === first.source)
   return second ? { ...second, rotated: first.rotated + second.rotated, ids: [...first.ids, ...second.ids] } : first
@@ -64,7 +64,10 @@ function describeKeyCheck({ point, archived }: DecryptionCheck): string {
   return `${point ? `${point} opens` : 'nothing encrypted that can be read'}, ${archived} in an archive storage class`
 }
 
-/** Locks the recovery points, and uses the worker on which restores run, because it is the most likely to have an age identity. */
+/**
+ * Runs a key operation while holding the lock on a source's recovery points. Uses the worker that runs restores, because that worker is the
+ * most likely to have the age identity (the private key).
+ */
 function onKeyWorker<T>(run: Run, source: string, what: string, action: (worker: DataWorker) => Promise<T>): Promise<T> {
   return withLocks(run, { resources: [`points/${source}`], work: 'verify', wait: true, what }, async () => {
     const { worker } = await findRepositoryWorker(source, 'verify')
@@ -72,7 +75,7 @@ function onKeyWorker<T>(run: Run, source: string, what: string, action: (worker:
   })
 }
 
-/** Processes every source even if some fail, and throws the failures at the end. */
+/** Runs `action` for each source and returns the results. Continues after a failure, and throws one error for all failures at the end. */
 async function forEachSource<T>(run: Run, sources: string[], action: (source: string) => Promise<T>, describe: (result: T) => string) {
   const results: T[] = []
   const failures: unknown[] = []

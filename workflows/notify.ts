@@ -5,16 +5,19 @@ import { control, controlWith } from './lib/activities.ts'
 import { defineWorkflow } from './lib/define-workflow.ts'
 import { tolerate } from './lib/failure.ts'
 
-/** The timeouts keep a run under a minute. The next run retries undelivered messages. */
+/** The activities that deliver messages and pings. Their timeouts keep a run under a minute. The next run retries undelivered messages. */
 const { sendMessage, ping } = controlWith({
   startToCloseTimeout: '15s',
   scheduleToCloseTimeout: '40s',
   retry: { initialInterval: '2s', backoffCoefficient: 2, maximumAttempts: 3 },
 })
-/** Time budget per channel. The next run sends the remaining messages, and cannot start before this run ends. */
+/**
+ * Maximum time that one run spends sending to one notification channel. The next run sends the remaining messages. The limit is needed
+ * because runs cannot overlap.
+ */
 const SEND_BUDGET_MS = 30_000
 
-/** Sends the messages and pings that are due. The result is the state from which the next run continues. */
+/** Sends the notifications and monitoring pings that are due. Returns the notification state, which the next run reads. */
 export const notify = defineWorkflow('notify', {
   kind: 'notify',
   isAudited: false,
@@ -64,7 +67,7 @@ function sendSourcePing(watch: NotifyState, { source, signal, state }: BackupPin
   })
 }
 
-/** Runs one delivery. Returns its failure as a list with one entry, or an empty list on success. */
+/** Delivers one message or ping. Returns an empty list on success, and otherwise a list with the failure. */
 function tryDelivery(to: string, about: string, deliver: () => Promise<void>): Promise<DeliveryFailure[]> {
   return deliver()
     .then(() => [])

@@ -23,7 +23,7 @@ export const pointInTimeRecovery = defineWorkflow('pointInTimeRecovery', {
   },
 })
 
-/** Selects the base backup, and runs the recovery from the first repository that has it intact. */
+/** Selects the base backup and runs the point-in-time recovery. Falls back to a replica if the backup is damaged or unavailable. */
 async function recover(run: Run, input: ParsedInput<'pointInTimeRecovery'>): Promise<RecoveryReport> {
   const { source, target } = input
   const { runId } = workflowInfo()

@@ -1,9 +1,9 @@
-/** The workflow that rebuilds a projection from its events. */
+/** The workflow that rebuilds a projection, which is a read model that an application derives from its events. */
 import { control, dataWorker } from './lib/activities.ts'
 import { defineWorkflow } from './lib/define-workflow.ts'
 
 /**
- * Has the application that owns a projection rebuild it.
+ * Asks an application to rebuild one of its projections (read models) from the stored events.
  *
  * @throws BUSY if another rebuild of this projection is running.
  */

@@ -11,7 +11,7 @@ import { tolerate, workflowFailure } from './lib/failure.ts'
 import { withLocks } from './lib/lock.ts'
 
 const DATA_KIND_LABELS = { nothing: 'new data', standby: 'a standby', own: 'data that may exist nowhere else' }
-/** Time within which a standby that was merely stopped resumes streaming. */
+/** How long to wait for a restarted standby to resume streaming. After this timeout, the standby is rebuilt. */
 const RESTART_TIMEOUT_MS = 30_000
 
 /**
@@ -37,7 +37,11 @@ export const rebuildStandby = defineWorkflow('rebuildStandby', {
 
 type RebuildOutcome = Pick<StandbyReport, 'method' | 'methodReason' | 'lost' | 'kept'>
 
-/** @param hasStreamed - True if the site streamed until it was fenced, so all its data came from the primary. */
+/**
+ * Rebuilds the standby site, unless the standby is healthy or only needs a restart.
+ *
+ * @param hasStreamed - True if the site streamed until it was fenced, so all its data came from the primary.
+ */
 async function rebuildIfNeeded(job: GroupJob, hasStreamed: boolean): Promise<RebuildOutcome> {
   const { run, steps, plan } = job
   const { group, from: primary, to: site, toHost, epoch, checks } = plan
@@ -69,7 +73,7 @@ async function rebuildIfNeeded(job: GroupJob, hasStreamed: boolean): Promise<Reb
   return rebuildSite(job, { isDisposable: kind !== 'own' })
 }
 
-/** Starts the standby and returns true if it streams. This can save hours of copying. */
+/** Starts a stopped standby, and returns true if it resumes streaming. A successful restart avoids a rebuild, which can take hours. */
 function tryRestartStandby({ run, plan: { group, from: primary, fromHost, to: site, toHost, epoch } }: GroupJob): Promise<boolean> {
   const restart = async () => {
     await siteWorker(toHost).unfence({ group, site, epoch }, site)
@@ -80,7 +84,7 @@ function tryRestartStandby({ run, plan: { group, from: primary, fromHost, to: si
   return run.step(`start ${site}`, restart, { describe: () => 'it streams' }).catch(tolerate(() => false))
 }
 
-/** Handles a healthy standby. Only deletes old data that an interrupted rebuild may have left. */
+/** Ends the workflow for a standby that needs no rebuild. Deletes any old data directory left by an interrupted rebuild. */
 async function finishWithoutRebuild(job: GroupJob): Promise<RebuildOutcome> {
   return { method: 'none', lost: NO_LOST_WRITES, kept: await removeOldData(job) }
 }

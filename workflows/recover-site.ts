@@ -59,7 +59,10 @@ export const recoverSite = defineWorkflow('recoverSite', {
   },
 })
 
-/** Reads the fingerprint of a target system, which also detects an unreachable system before anything changes. */
+/**
+ * Reads the fingerprint that identifies the system that a restore will overwrite. This also detects an unreachable system before anything
+ * changes.
+ */
 async function identifyTarget(source: string, planned: PlannedSetMember | undefined): Promise<{ source: string; fingerprint: string }> {
   try {
     return { source, fingerprint: await dataWorker(planned?.host, 'restore').readTargetFingerprint({ source }, source) }
@@ -68,7 +71,7 @@ async function identifyTarget(source: string, planned: PlannedSetMember | undefi
   }
 }
 
-/** Restores one member. Skips it if it has no recovery point, or if a member that it depends on was not restored. */
+/** Restores one source of a recovery set. Skips the source if it has no recovery point or depends on a source that was not restored. */
 async function restoreMember(
   run: Run,
   { source, id, after, problem }: SetMember,
@@ -94,6 +97,6 @@ async function restoreMember(
   return { source, recoveryPoint: id, seconds: (Date.now() - started) / 1000, ...outcome }
 }
 
-/** Returns the warning for a member on a new instance, which stays isolated until an operator makes it the primary. */
+/** Builds the warning for a source that was restored to a new instance. The instance is isolated until an operator makes it the primary. */
 const describeNewInstance = ({ instance, host, connection }: RestoreReport): string =>
   `restored to the new instance ${instance}${host === undefined ? '' : ` on ${host}`} (${connection}). Make it the new primary by hand: docs/total-loss.md`

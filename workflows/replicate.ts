@@ -18,13 +18,15 @@ interface ReplicationJob {
   worker: DataWorker
   source: string
   retrieve: boolean
-  /** The results by repository. The second pass, after a retrieval, adds to the results of the first. */
+  /**
+   * The replication results by repository name. If archived recovery points are retrieved and replicated later, those results are added.
+   */
   summaries: Map<string, ReplicationSummary>
 }
 
 /**
- * Replicates the selected recovery points that each repository lacks, verifies the replicas, and applies that repository's retention rules.
- * The outcome is degraded if only some repositories or recovery points fail.
+ * Copies the selected recovery points to each replica repository that lacks them. Then verifies the new replicas and applies each
+ * repository's retention rules. The outcome is degraded if only some repositories or recovery points fail.
  */
 export const replicate = defineWorkflow('replicate', {
   kind: 'copy',

@@ -20,13 +20,19 @@ import {
 import { PRIORITY } from '../src/contract/constants.ts'
 import { controlWith } from './lib/activities.ts'
 
-/** Retried without limit, because a failed lock workflow would let a second run acquire a held lock. */
+/**
+ * The activity that checks whether a run is still open. It is retried without limit, because a failure of the lock workflow would let a
+ * second run acquire a held lock.
+ */
 const { isRunOpen } = controlWith({ retry: { initialInterval: '500ms', maximumInterval: '2s' } })
-/** Grace period of a preempted holder. Timer rounding and signal delivery take the other two seconds of the ten-second target. */
+/**
+ * Time that a preempted run has to release its lock. A failover must get the lock within ten seconds, and two of those seconds are reserved
+ * for timer rounding and signal delivery.
+ */
 const PREEMPT_GRACE_MS = 8_000
 /**
- * Interval for checking that the holder still runs while others wait. It grows to limit the history size, and is capped because a failover
- * may be waiting.
+ * The first and the longest interval between checks that the lock holder is still running. The interval grows to keep the workflow history
+ * small, and is capped because a failover may be waiting.
  */
 const HOLDER_POLL_MS = { first: 2_000, max: 10_000 }
 
@@ -83,7 +89,7 @@ export async function resourceLock(given: LockState): Promise<void> {
 type RunRef = Pick<LockRequest, 'workflowId' | 'runId'>
 const isSameRun = (one: RunRef, other: RunRef) => one.workflowId === other.workflowId && one.runId === other.runId
 
-/** Returns false if the run has ended and cannot receive the answer. */
+/** Signals a run that its lock request was granted or refused. Returns false if the run has ended and cannot receive the signal. */
 function sendAnswer({ resource, granted: number, holder }: LockState, to: LockRequest, granted: boolean): Promise<boolean> {
   const refusal = holder && {
     holder: `${holder.what} (${holder.workflowId})`,

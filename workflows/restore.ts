@@ -86,7 +86,10 @@ async function restoreInPlace(job: RestoreJob): Promise<RestoreReport> {
   return { ...report, ...committed, safetyBackup }
 }
 
-/** Selects the recovery point and a repository in which the restore's checks pass and all objects have the right size and checksum. */
+/**
+ * Selects the recovery point to restore and the repository to read from. In that repository, the preconditions of the restore must hold,
+ * and every object must have the expected size and checksum.
+ */
 async function selectAndCheckPoint({ run, input, options, host }: RestoreJob) {
   const { source, recoveryPoint, target, confirm } = input
   const { workflowId, runId } = workflowInfo()
@@ -119,8 +122,8 @@ async function selectAndCheckPoint({ run, input, options, host }: RestoreJob) {
 }
 
 /**
- * Restores to a new instance or a staging area, from the first repository that has the recovery point intact. This reads all data and
- * compares its digests, so damage is found before live data is replaced.
+ * Restores a recovery point to a new instance or a staging area, and falls back to a replica if necessary. All data is read and compared
+ * with its digests, so damage is found before live data is replaced.
  */
 async function stageRestore({ run, input: { source, target }, options, host }: RestoreJob, point: PointLocation) {
   const { id } = point
@@ -151,7 +154,7 @@ function collectRestoreOptions({ parts, tables, into, mode, to, toSequence }: Re
 }
 
 /**
- * Stops the applications in order, and registers their restart as a rollback action.
+ * Stops the dependent applications in order, and registers their restart as a rollback action.
  *
  * @returns The function to call after the commit. It starts the applications in reverse order and rebuilds the projections.
  */
@@ -177,7 +180,7 @@ async function stopApplications(run: Run, { applications, projections }: SourceD
   }
 }
 
-/** Runs a step whose failure is only a warning, because the restore itself has succeeded. */
+/** Runs a step that follows the commit of a restore. A failure becomes a warning, because the restore itself has succeeded. */
 async function runStepAfterCommit(run: Run, name: string, action: () => Promise<unknown>): Promise<void> {
   await run.step(name, action).catch(tolerate(({ message }) => run.warn(`${name} failed: ${message}`)))
 }
@@ -194,7 +197,10 @@ async function takeSafetyBackup({ run, input }: RestoreJob, id: string): Promise
   return backup.id
 }
 
-/** Keeps the code of the cause, and offers the same restore without a safety backup. */
+/**
+ * Builds the error for a restore whose safety backup cannot be taken. The error has the same code as its cause, and suggests the command
+ * that restores without a safety backup.
+ */
 function safetyBackupError(input: RestoreInput, id: string, cause: { code: string; reason: string; next?: string }): Error {
   const message = `Cannot restore ${input.source} in place, and nothing was replaced: the safety backup cannot be taken: ${cause.reason}`
   const command = formatInPlaceCommand({ ...input, recoveryPoint: id, safetyBackup: false })
@@ -204,7 +210,7 @@ function safetyBackupError(input: RestoreInput, id: string, cause: { code: strin
   })
 }
 
-/** Adds the confirming command to an error that asks for a confirmation. Returns other errors unchanged. */
+/** Extends an error about a missing confirmation with the full command that confirms the restore. Returns other errors unchanged. */
 function addConfirmCommand(error: unknown, input: RestoreInput): unknown {
   const { reason, details } = rootFailure(error)
   const { fingerprint, confirms } = details

@@ -39,7 +39,7 @@ export const retention = defineWorkflow('retention', {
   },
 })
 
-/** Executes the plan of one source. Each step writes its audit record before the next step starts. */
+/** Plans and applies the retention rules of one source. Each step writes its audit record before the next step starts. */
 async function pruneSource(run: Run, source: string, input: ParsedInput<'retention'>): Promise<RetentionReport> {
   const { dryRun } = input
   const plan = await control.planRetention({ source, repository: input.repository })
@@ -94,7 +94,10 @@ async function pruneSource(run: Run, source: string, input: ParsedInput<'retenti
   return { ...report, logs: unlessEmpty(logs) }
 }
 
-/** Excludes planned recovery points that turned out to be locked, held or needed. */
+/**
+ * Lists the recovery points that a retention run deleted. Omits planned deletions that were skipped because the recovery point was locked,
+ * on hold or needed by another backup.
+ */
 function listDeleted({ delete: planned, locked, held, needed = [] }: RetentionReport): RetentionReport['delete'] {
   const kept = new Set([...locked, ...held, ...needed.map(({ id }) => id)])
   return planned.filter(({ id }) => !kept.has(id))

@@ -13,8 +13,8 @@ import { requireReadable, withLocksAndRetrieval } from './lib/retrieve.ts'
 import { type Run, unlessEmpty } from './lib/run.ts'
 
 /**
- * Verifies a recovery point and records the result. The depths `restore` and `full` restore it to an isolated scratch instance, which is
- * removed unless `keep` is set.
+ * Verifies a recovery point and records the result. At the depths `restore` and `full`, the recovery point is restored to an isolated
+ * scratch instance. That instance is removed afterwards unless `keep` is set.
  *
  * @throws VERIFY_FAILED if a check fails.
  */
@@ -63,11 +63,17 @@ async function verifyPoint(run: Run, input: ParsedInput<'verifyRestore'>): Promi
   return { ...result, repository, warnings: unlessEmpty(run.warnings) }
 }
 
-/** Returns the problem if a replica may help. A failed comparison after a restore would fail on every replica too. */
+/**
+ * Describes the repository damage that a verification found, so that a replica can be tried. Returns undefined if the verification passed
+ * or included a restore, because a failed comparison after a restore would fail on every replica.
+ */
 const findRepositoryDamage = ({ ok, depth, failures }: VerificationResult): string | undefined =>
   ok || isRestoreDepth(depth) ? undefined : failures.join('; ')
 
-/** Lists the notes first, because they name the objects that were not restored. A failed check only shows that a digest differs. */
+/**
+ * Builds the error for a failed verification. The message starts with the restore's notes, which name the objects that were not restored. A
+ * failed check shows only that a digest differs.
+ */
 function verificationError(source: string, verification: VerificationResult) {
   const { id, failures, notes = [], kept, instance } = verification
   const problems = [...notes.slice(0, 20), ...failures, describeMissingRecord(verification)].filter(Boolean)

@@ -40,7 +40,7 @@ export interface ResolvedSource {
   /** True if the driver first writes a snapshot, which a separate activity uploads. */
   staged?: boolean
   autoVerify?: boolean
-  /** The repositories to replicate to after each backup, which are those without their own schedule. */
+  /** The repositories that receive a replica after each backup. Repositories with their own replication schedule are excluded. */
   replicas?: string[]
 }
 
@@ -108,7 +108,7 @@ export function createBackupActivities(services: Services) {
 
     preflight: withContext((input: PreflightInput, context) => runPreflight(services, context, input)),
 
-    /** Has the engine write a snapshot or dump file. A retry with the same id finds the existing snapshot. */
+    /** Tells the database engine to write a snapshot or dump file. A retry with the same id reuses the existing snapshot. */
     async snapshot({ source, id, kind }: BackupRef & { kind: PointKind }): Promise<{ snapshot: SnapshotHandle }> {
       const { snapshots, kind: driver } = await services.driver(source)
       if (!snapshots) throw errors.unexpected(`the driver ${driver} cannot make snapshots`, { object: source })
@@ -117,10 +117,10 @@ export function createBackupActivities(services: Services) {
 
     removeSnapshot: withContext((point: BackupRef, context) => removeSnapshot(services, context, point)),
 
-    /** Reads and uploads in one pass, so that a streaming engine needs no temporary file. */
+    /** Reads a backup from the source and uploads it in one pass, without a temporary file. */
     dump: withContext((input: BackupStepInput, context) => takeBackup(services, context, input)),
 
-    /** Uploads the result of `snapshot`. */
+    /** Uploads the snapshot or dump file that the `snapshot` activity created. */
     upload: withContext((input: BackupStepInput, context) => takeBackup(services, context, input)),
 
     discardBackup: withContext((point: BackupRef, context) => discardUnpublished(services, context, point)),
@@ -142,7 +142,8 @@ export function createBackupActivities(services: Services) {
 }
 
 /**
- * Checks the source and the quota. `warnings` and `quotaWarning` make the outcome degraded; `notes` do not.
+ * Checks the source and the repository quota before a backup. In the result, `warnings` and `quotaWarning` make the run degraded; `notes`
+ * do not.
  *
  * @throws SOURCE_UNFIT if a required check fails.
  * @throws REPOSITORY_FULL if the backup would exceed the quota.
@@ -176,7 +177,7 @@ export async function checkQuota(services: Services, request: PlannedBackup): Pr
   return checkRepositoryQuota(computeRepositoryUsage(repository, limit, points), points, request)
 }
 
-/** Has the driver take a backup, on top of an earlier recovery point if it can share objects. */
+/** Takes a backup with the source's driver. If the driver supports it, the backup reuses objects of an earlier recovery point. */
 async function takeBackup(services: Services, context: AttemptContext, { source, id, kind, versions, snapshot }: BackupStepInput) {
   const { encryption } = services.config
   const { attempt, checkpoint, keep, signal } = context
@@ -198,7 +199,10 @@ async function takeBackup(services: Services, context: AttemptContext, { source,
   })
 }
 
-/** Runs `write` within the repository's concurrency limit, and stores its result as the staging record that `publish` reads. */
+/**
+ * Uploads a backup by calling `write` under the repository's concurrency limit. Stores the result in a staging record, from which the
+ * `publish` activity later builds the manifest.
+ */
 export async function stageBackup(
   services: Services,
   context: AttemptContext,
@@ -267,7 +271,10 @@ async function listLabels(services: Services, source: string): Promise<string[]>
   return (await catalog.listPoints(source)).flatMap(({ label }) => label ?? [])
 }
 
-/** Lists the labels of all sources that share the stanza. Ids are timestamps, so two of these sources may use the same id. */
+/**
+ * Lists the pgBackRest backup labels of all sources that share this source's stanza. Recovery point ids are timestamps and may collide
+ * between those sources, so the id alone does not identify a backup.
+ */
 export async function listStanzaLabels(services: Services, source: string): Promise<string[]> {
   const own = getSourceConfig(services.config, source)
   if (!('stanza' in own)) return []

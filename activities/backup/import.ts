@@ -7,7 +7,7 @@ import { type BackupRef, checkQuota, listStanzaLabels, stageBackup } from './bac
 import { withContext } from '../runtime/context.ts'
 import { openSourceRepository, type Services, getSourceConfig } from '../runtime/services.ts'
 
-/** Limit per run, which bounds the size of the workflow history. */
+/** Maximum number of backups to import in one run. This bounds the size of the workflow history. */
 const MAX_BACKUPS_PER_RUN = 200
 /** Maximum number of skipped entries that the result lists. */
 const MAX_SKIPPED_LISTED = 50
@@ -59,9 +59,9 @@ export function createImportActivities(services: Services) {
     }),
 
     /**
-     * Stages one backup like a new one, but with its original timestamps.
+     * Stores an existing backup as an unpublished recovery point with the backup's original timestamps.
      *
-     * @throws REPOSITORY_FULL if it would exceed the quota.
+     * @throws REPOSITORY_FULL if the backup would exceed the quota.
      */
     importBackup: withContext(async ({ source, id, backup }: BackupRef & { backup: ImportableBackup }, context) => {
       const { kind, sizeBytes: estimateBytes, createdAt: startedAt, completedAt, from, origin } = backup

@@ -10,7 +10,10 @@ import { VERSION } from '../../src/core/version.ts'
 import { openSourceRepository, type Services, getSourceConfig } from '../runtime/services.ts'
 import { isActivityAbandoned, requireCurrentAttempt } from '../runtime/stale-attempt.ts'
 
-/** Identifies the staging record of one attempt. The digest detects tampering, because others can write to the repository. */
+/**
+ * Identifies the staging record, which describes an uploaded but unpublished backup. The digest detects tampering by other writers to the
+ * repository.
+ */
 interface StagingRecordRef {
   source: string
   id: string
@@ -28,10 +31,10 @@ interface PublishInput extends StagingRecordRef {
   runId: string
 }
 
-/** Age after which unpublished objects count as orphans. A source has only one backup at a time. */
+/** Age after which the objects of an unpublished backup are deleted. Only one backup of a source runs at a time. */
 const ORPHAN_AGE_MS = 24 * 3600 * 1000
 
-/** Creates the activities that end a backup or an import. */
+/** Creates the activities that check, publish or discard the uploaded data of a backup or import. */
 export function createPublishActivities(services: Services) {
   const { config } = services
   const open = (source: string) => openSourceRepository(services, source)
@@ -56,7 +59,8 @@ export function createPublishActivities(services: Services) {
     },
 
     /**
-     * Creates the recovery point by writing its manifest, unless the manifest exists. Also returns the source's unaccepted shrink, if any.
+     * Publishes a recovery point by writing its manifest. Idempotent. Also returns any sudden drop in the source's size (a shrink) that no
+     * operator has accepted yet.
      */
     async publish(input: PublishInput): Promise<{ id: string; shrink?: Shrink }> {
       const { source, id, attempt, digest, kind } = input
@@ -132,7 +136,9 @@ export function createPublishActivities(services: Services) {
 export const countStoredBytes = ({ storedBytes, artifacts }: StagedBackup): number =>
   storedBytes ?? artifacts.reduce((sum, artifact) => sum + artifact.storedBytes, 0)
 
-/** Returns the driver's counts, and the total number of rows if it recorded the contents of tables. */
+/**
+ * Returns the item counts of a backup by unit, as reported by the driver. Adds the total number of rows if the backup has table statistics.
+ */
 function countItems({ counts, content }: StagedBackup): Record<string, number> {
   const rows = content && Object.values(content.tables).reduce((sum, table) => sum + table.rows, 0)
   return Object.fromEntries(
@@ -148,7 +154,7 @@ function listObjectOwners(id: string, artifacts: readonly Artifact[]): string[] 
 }
 
 /**
- * Maps the labels of the engine backups that this backup depends on to recovery point ids.
+ * Returns the recovery point ids of the backups that a new backup depends on, given their labels in the backup engine.
  *
  * @throws INTEGRITY if a label has no recovery point, because retention could not protect that backup.
  */

@@ -17,29 +17,32 @@ export interface PlannedSetMember {
   required: boolean
   after: string[]
   host?: string
-  /** The recovery target for a restore of the set, if replay continues past the recovery point. */
+  /** The point-in-time target when the set is restored. Undefined if no WAL is replayed after the recovery point. */
   to?: string
 }
 
 export interface SetPlan {
-  /** In restore order. */
+  /** The sources of the set, in restore order. */
   members: PlannedSetMember[]
   parallel: number
 }
 
-/** The result of one member's backup: its position at the barrier, and a recovery point id or a problem. */
+/**
+ * The result of backing up one source of a set: the source's position before the backups started, and a recovery point id or an error
+ * message.
+ */
 export type SetMemberBackup = Pick<SetMember, 'source' | 'barrier' | 'id' | 'problem'>
 
 interface SetBackupResults {
   set: string
-  /** The ISO time of the barrier. */
+  /** The ISO time at which the positions of all sources were recorded, before their backups started. */
   at: string
   taken: SetMemberBackup[]
   workflowId: string
   runId: string
 }
 
-/** `warnings` has an entry for each unreadable repository, which may contain a newer set. */
+/** The record of a recovery set. `warnings` lists unreadable repositories and invalid records, because either may hide a newer set. */
 export type SetLookupResult = SetRecord & { warnings?: string[] }
 
 /** Creates the activities that back up and recover sets. */
@@ -47,7 +50,8 @@ export function createSetActivities(services: Services) {
   const { config } = services
   return {
     /**
-     * Lists the members and their hosts. With `restored`, plans a restore in place, which also works while a failover group has no primary.
+     * Lists the sources of a set and their hosts. With `restored`, returns the hosts for a restore in place, which works even while a
+     * failover group has no primary.
      */
     async planSet({ set, restored }: { set: string; restored?: boolean }): Promise<SetPlan> {
       const members = listSetMembers(config, set)
@@ -103,7 +107,7 @@ export function createSetActivities(services: Services) {
       return inPlace?.fingerprint(context) ?? NEW_INSTANCE_FINGERPRINT
     }),
 
-    /** Returns the digest with which an operator confirms all targets at once. */
+    /** Returns a digest of all systems that the recovery of a set will overwrite. An operator enters the digest to confirm the recovery. */
     async computeConfirmationDigest({ recoverySet, targets }: { recoverySet: string; targets: { source: string; fingerprint: string }[] }) {
       const serialized = JSON.stringify([recoverySet, targets.map(({ source, fingerprint }) => [source, fingerprint])])
       return { digest: createHash('sha256').update(serialized).digest('hex').slice(0, 16) }
@@ -112,7 +116,7 @@ export function createSetActivities(services: Services) {
     /**
      * Returns the set with the id `recoverySet`, or by default the newest complete set. Searches replica repositories too.
      *
-     * @throws NOT_FOUND if no repository has it.
+     * @throws NOT_FOUND if no repository has the set.
      */
     async findSet({ set, recoverySet }: { set: string; recoverySet?: string }): Promise<SetLookupResult> {
       const bySource = listSetMembers(config, set).map(({ name }) => listSourceRepositories(getSourceConfig(config, name)))

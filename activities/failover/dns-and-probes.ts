@@ -36,8 +36,8 @@ export function createFailoverActivities(services: Services) {
     },
 
     /**
-     * Points the DNS records at the site `to`. `previous` has the values that the plan saw; a record that was changed since is not
-     * overwritten.
+     * Points the group's DNS records at the site `to`. `previous` holds the record values from the time of planning. A record that has
+     * changed since then is not overwritten.
      */
     updateDns: withContext(async ({ group, to, previous }: { group: string; to: string; previous: unknown[] }, { signal }) => {
       const { traffic, sites } = getFailoverGroup(config, group)
@@ -55,7 +55,8 @@ export function createFailoverActivities(services: Services) {
     }),
 
     /**
-     * Powers off or isolates an unreachable host with the configured command, and confirms the effect with its read-back command.
+     * Powers off or isolates an unreachable host with the configured command, and confirms the effect with the configured `readBack`
+     * command.
      *
      * @throws FENCE_UNVERIFIED if the site has no such command.
      */
@@ -69,7 +70,7 @@ export function createFailoverActivities(services: Services) {
     }),
 
     /**
-     * Reverses `fenceByCommand`.
+     * Ends the isolation of a fenced host by running the configured release command.
      *
      * @throws FENCE_UNVERIFIED if no release command is configured. An operator must then end the isolation.
      */
@@ -113,12 +114,18 @@ async function noFenceCommandError(site: Site): Promise<HoldfastError> {
   })
 }
 
-/** Returns the fence command of exactly this site. The other site's command would isolate the healthy host. */
+/**
+ * Returns the fence command that is configured for the given site. Never falls back to the other site's command, which would isolate the
+ * healthy host.
+ */
 function findFenceCommand(config: Services['config'], group: string, site: string) {
   return getFailoverGroup(config, group).fence.find((fence): fence is CommandFenceConfig => fence.type === 'command' && fence.site === site)
 }
 
-/** Probes a site that is believed to be down. Both the standby's host and the control worker serve this, to probe from two networks. */
+/**
+ * Returns any evidence that a supposedly failed site is still running. This activity runs on both the standby's host and the control
+ * worker, so that the site is probed from two networks.
+ */
 export async function signsOfLife({ site, getSite }: SiteJob, { standby, brief = false }: { standby: string; brief?: boolean }) {
   return { signs: await findSignsOfLife(site, await getSite(standby), { brief }) }
 }
@@ -126,7 +133,7 @@ export async function signsOfLife({ site, getSite }: SiteJob, { standby, brief =
 /**
  * Confirms that the old primary shows no sign of life.
  *
- * @throws FENCE_UNVERIFIED if it still runs.
+ * @throws FENCE_UNVERIFIED if the old primary still runs.
  */
 export async function requireSiteDown(old: Site, standby: Site): Promise<void> {
   const signs = await findSignsOfLife(old, standby)

@@ -1,5 +1,6 @@
 /**
- * Failover activities that run on a site's host: inspect, fence, drain and promote. All are idempotent, and role changes carry the epoch.
+ * Failover activities that run on a site's host: inspect, fence, drain and promote. All are idempotent. Activities that change a site's
+ * role take the fencing epoch, which locks out stale runs.
  */
 import { join } from 'node:path'
 import type { FenceSummary, PromoteSummary, SiteFacts } from '../../src/contract/failover.ts'
@@ -39,8 +40,8 @@ interface PromotionOptions {
 }
 
 /**
- * Time without new WAL after which replay counts as finished. Must exceed the standby's `wal_retrieve_retry_interval`, but adds to the
- * outage.
+ * Time without new WAL after which replay counts as finished. The value must exceed the standby's `wal_retrieve_retry_interval`, but should
+ * be small, because the wait prolongs the outage.
  */
 const REPLAY_IDLE_MS = 1_500
 
@@ -82,7 +83,8 @@ const HOST_STEPS = {
   },
 
   /**
-   * Waits until the standby has replayed up to `mustReach` or past `mustPass`. Without either, waits until no more WAL arrives.
+   * Waits until the standby has replayed the old primary's WAL. The target is the shutdown checkpoint `mustReach` or the LSN `mustPass`.
+   * Without a target, waits until no more WAL arrives.
    *
    * @throws LAG_TOO_LARGE on timeout, unless `mayMiss` allows losing the WAL up to `mustPass`.
    */
@@ -109,7 +111,7 @@ const HOST_STEPS = {
     return { timeline, forkLsn, alreadyPromoted, seconds, lastCanary: alreadyPromoted ? undefined : canary?.at }
   },
 
-  /** Archives the WAL that a promoted site received from the old primary and that is missing from the archive. */
+  /** Archives the WAL segments that the promoted site received from the old primary, if they are missing from the archive. */
   async archiveInherited({ services, group, site }: SiteJob): Promise<{ segments: number }> {
     const archive = createWalCommands(services.config, group, site)
     return { segments: archive ? (await archiveInheritedWal(site, archive)).length : 0 }

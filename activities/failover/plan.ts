@@ -22,7 +22,7 @@ export interface PlanRequest {
   facts: FactsBySite
 }
 
-/** Returns the plan that operators approve. Its `hash` identifies it in approvals. Changes nothing. */
+/** Builds the failover plan that operators approve, without changing either site. Approvals refer to the plan by its `hash`. */
 export async function buildPlan(config: Config, { group: name, mode, facts }: PlanRequest, signal: AbortSignal): Promise<FailoverPlan> {
   const group = getFailoverGroup(config, name)
   const decision = decideFailover({ group: name, mode, home: group.primary, facts: await probeUnreachableSites(group, facts, signal) })
@@ -93,8 +93,8 @@ async function probeUnreachableSites(group: FailoverGroupConfig, facts: FactsByS
 }
 
 /**
- * Summarizes the lag for the plan. A stopped primary counts as known lag if its WAL is readable, an archive exists and the standby is on
- * the same timeline. That WAL is drained before the promotion, and the run waits for an operator if the standby cannot replay it.
+ * Summarizes the replication lag for a failover plan. The lag behind a stopped primary counts as known if the primary's WAL is readable, an
+ * archive exists, and the standby is on the same timeline. In that case the remaining WAL is archived and replayed before the promotion.
  */
 function summarizeLag(lag: ReplicationLag, facts: FactsBySite, { from, to }: FailoverDecision, archived: boolean): FailoverPlan['lag'] {
   const { receivedLsn, replayedLsn, primaryLsn, bytes = 0, seconds: age } = lag

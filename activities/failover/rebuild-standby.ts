@@ -30,7 +30,7 @@ import { getSourceConfig } from '../runtime/services.ts'
 interface RebuildInput {
   primary: string
   epoch: number
-  /** True if all data of the site came from the primary, so it need not be preserved. */
+  /** True if all data of the site came from the primary, so the old data need not be preserved. */
   isDisposable?: boolean
 }
 
@@ -107,11 +107,14 @@ const REBUILD_STEPS = {
     return { streaming, slot }
   },
 
-  /** Deletes the old data of a site that streams again. Returns the directory if it is kept because the export was incomplete. */
+  /**
+   * Deletes the old data directory of a rebuilt site. If the export of lost writes was incomplete, keeps the directory and returns its
+   * path.
+   */
   removeOldData: async ({ site }: SiteJob): Promise<{ kept?: string }> => ({ kept: await removeOldDataIfExported(site) }),
 }
 
-/** Creates the activities that rebuild a site. They run on its host. */
+/** Creates the activities that rebuild a site. These activities run on the site's host. */
 export const createRebuildActivities = (services: SiteServices) => createSiteActivities(services, REBUILD_STEPS)
 
 async function prepareRebuild({ site, getSite, reportPhase }: SiteJob, { epoch, isDisposable, ...input }: RebuildInput) {
@@ -120,8 +123,8 @@ async function prepareRebuild({ site, getSite, reportPhase }: SiteJob, { epoch, 
 }
 
 /**
- * Returns the divergence point from which to export, or undefined if there is nothing to export. A standby can only have unexported old
- * data from an earlier failback.
+ * Returns the WAL position after which a site's lost writes must be exported, or undefined if no export is needed. A site that is already a
+ * standby needs an export only if an earlier failback left unexported old data.
  */
 async function findExportStart(site: Site, primary: Site): Promise<DivergencePoint | undefined> {
   if ((await inspectSite(site)).role !== 'standby') return findDivergence(site, primary)
@@ -130,8 +133,8 @@ async function findExportStart(site: Site, primary: Site): Promise<DivergencePoi
 }
 
 /**
- * Archives pending WAL before a rebuild deletes it. A host that was unreachable during the failover may have such segments. Returns a
- * warning if this fails.
+ * Archives a stopped site's unarchived WAL segments before a rebuild deletes them. A host that was unreachable during the failover may have
+ * such segments. Returns a warning if archiving fails.
  */
 async function archivePendingWal(site: Site, archive: SiteWalCommands | undefined): Promise<string | undefined> {
   if ((await listSitePids(site)).length > 0) return undefined
@@ -156,8 +159,8 @@ async function findOldDataDir(site: Site): Promise<string | undefined> {
 }
 
 /**
- * Creates the sink for exported rows. They are stored encrypted in the repository of the group's source, under a prefix that is not a
- * recovery point id.
+ * Creates the sink that stores the exported rows of lost writes. The rows are encrypted and stored in the repository of the group's source,
+ * separately from its recovery points.
  */
 async function createLostWritesSink({ services, group, signal, onProgress }: SiteJob, lsn: string) {
   const { config } = services

@@ -83,7 +83,10 @@ export interface SiteJob extends AttemptContext {
 type SiteStep = (job: SiteJob, input: never) => Promise<unknown>
 type SiteActivity<Step> = Step extends (job: SiteJob, input: infer Input) => infer Result ? (input: SiteRef & Input) => Result : never
 
-/** Turns steps into activities whose input also names the group and the site. */
+/**
+ * Wraps functions that act on a site as activities. Each activity takes the names of the group and the site, and passes the resolved site
+ * to its function.
+ */
 export function createSiteActivities<Steps extends Record<string, SiteStep>>(services: SiteServices, steps: Steps) {
   const bind = (step: SiteStep) =>
     withContext(async (input: SiteRef, context) => {

@@ -22,7 +22,7 @@ import { getSourceConfig, openRecoveryPoint, openSourceRepository, type Services
 
 type RotationProblem = RotationReport['problems'][number]
 
-/** One repository of a source: its own, or the replica `repository`. */
+/** Identifies the repository for a key operation: the source's own repository, or the replica repository named in `repository`. */
 interface KeyLocation {
   services: Services
   context: AttemptContext
@@ -38,7 +38,10 @@ interface PointRecipients {
 
 /** Maximum number of ids and problems that a report lists. */
 const MAX_LISTED = 20
-/** Limit per run, because each retrieval adds events to the workflow history. The next run continues. */
+/**
+ * Maximum number of archived recovery points to retrieve in one run, because each adds events to the workflow history. The next run handles
+ * the rest.
+ */
 const MAX_RETRIEVED_PER_RUN = 500
 
 /** The activities that check and rotate encryption keys. */
@@ -97,8 +100,9 @@ interface RotationRequest {
 }
 
 /**
- * Re-wraps the keys of every recovery point that at least one current recipient cannot decrypt. They are stored in key notes next to each
- * recovery point, so no data is rewritten. A retry skips the recovery points that an earlier attempt has finished.
+ * Encrypts the file keys of a source's recovery points for the current recipients. Skips recovery points that all current recipients can
+ * already decrypt, so a retry does not repeat finished work. The new keys are stored in a key rotation record next to each recovery point,
+ * and no data is rewritten.
  */
 async function rotateKeys(
   services: Services,
@@ -156,7 +160,7 @@ async function rotateKeys(
   }
 }
 
-/** Returns a function that writes the key note of one recovery point. */
+/** Returns a function that encrypts the file keys of one recovery point for `recipients`, and stores them in a key rotation record. */
 async function createRewrapper({ services, context, source, repository }: KeyLocation, recipients: string[]) {
   const { identityFile } = services.config.encryption
   if (identityFile === undefined)
@@ -179,7 +183,7 @@ async function createRewrapper({ services, context, source, repository }: KeyLoc
   }
 }
 
-/** Counts, for each recipient that is no longer configured, the recovery points that it can decrypt. */
+/** Returns the number of recovery points that each former recipient can decrypt. A former recipient is no longer in the configuration. */
 function countFormerRecipients(points: readonly PointRecipients[], recipients: readonly string[]): Record<string, number> {
   const counts: Record<string, number> = {}
   for (const reader of points.flatMap(({ readers }) => readers))
@@ -187,7 +191,10 @@ function countFormerRecipients(points: readonly PointRecipients[], recipients: r
   return counts
 }
 
-/** Unwraps the file key from the object's own header, or else from a key note. Key notes are never moved to an archive storage class. */
+/**
+ * Decrypts the file key of an artifact from the object's age header, or else from a key rotation record. Those records are always readable,
+ * because they are never moved to an archive storage class.
+ */
 async function findArtifactFileKey(
   store: Store,
   { key }: Artifact,
@@ -208,7 +215,7 @@ async function findArtifactFileKey(
   throw own instanceof HoldfastError ? own : errors.keyWrong(`Cannot decrypt ${key} with the age identity of this worker`, { object: key })
 }
 
-/** Converts an error that affects only this recovery point into a reported problem. Rethrows other errors, which fail the attempt. */
+/** Converts a key rotation error to a report entry if the error affects only one recovery point. Rethrows other errors. */
 function toRotationProblem({ source, repository }: KeyLocation, id: string, error: unknown): RotationProblem {
   if (!hasErrorCode(error, 'KEY_WRONG', 'INTEGRITY', 'SIGNATURE_INVALID', 'NOT_FOUND', 'POINT_ARCHIVED')) throw error
   const { code, message } = error

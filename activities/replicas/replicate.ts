@@ -29,12 +29,17 @@ type PlanReplicationResult = ReplicationSelection & {
   toRetrieve?: PendingRetrieval[]
 }
 
-/** Limit per run, because each recovery point adds events to the workflow history. The next run continues. */
+/**
+ * Maximum number of recovery points to replicate in one run, because each adds events to the workflow history. The next run handles the
+ * rest.
+ */
 const MAX_POINTS_PER_RUN = 500
-/** Age after which an unfinished replica counts as an orphan. Only one run at a time replicates a source to a repository. */
+/** Age after which the objects of an unfinished replica are deleted. Only one run at a time replicates a source to a repository. */
 const ORPHAN_AGE_MS = 24 * 3600 * 1000
 
-/** `log` is set if the source's WAL is replicated to this repository too. */
+/**
+ * A replica repository and the depth at which its replicas are verified. `log` is true if the repository also receives the source's WAL.
+ */
 type ReplicaTargetInfo = Pick<ReplicaSettings, 'to' | 'verify'> & { log?: true }
 
 /** Creates the activities of the replication workflow. */
@@ -53,7 +58,7 @@ export function createReplicationActivities(services: Services) {
   const openSourceCatalog = (source: string) => services.catalog(getSourceConfig(config, source).repository)
   return {
     /**
-     * Returns the replica repository `to`, or by default all replica repositories of the source.
+     * Lists the replica repositories of a source. If `to` is set, lists only that repository.
      *
      * @throws INPUT_INVALID if the source has no such repository.
      */
@@ -86,7 +91,10 @@ export function createReplicationActivities(services: Services) {
       })
     },
 
-    /** Replicates the annotations that were added after a recovery point was replicated, and the recovery sets that include it. */
+    /**
+     * Replicates metadata that was written after a recovery point was replicated: annotations such as holds, and the records of recovery
+     * sets.
+     */
     async replicateAnnotations({ source, to }: ReplicationRoute): Promise<{ problems: string[] }> {
       return withProgress(async () => ({
         problems: await (await openSourceCatalog(source)).replicateAnnotations(await services.store(to), source),
@@ -100,7 +108,7 @@ export function createReplicationActivities(services: Services) {
       })
     },
 
-    /** Replicates the missing WAL segments that the recovery points in the repository `to` need. */
+    /** Copies WAL segments to the repository `to`, if the segments are missing and a recovery point in that repository needs them. */
     async replicateWalArchives({ source, to }: ReplicationRoute): Promise<WalArchiveReplicationReport[]> {
       return withProgress(async (context) => {
         const reports: WalArchiveReplicationReport[] = []
@@ -135,7 +143,7 @@ interface WalArchiveReplicationReport {
   problems?: string[]
 }
 
-/** Replicates one archive from its own repository. Falls back to other replicas for damaged or missing segments. */
+/** Copies one WAL archive to a replica repository. Reads damaged or missing segments from other replicas instead. */
 async function replicateWalArchive(
   services: Services,
   { source, to, archive }: ReplicationRoute & { archive: string },
@@ -171,12 +179,14 @@ function listMissingSegments(origin: WalArchiveAnalysis, destination: WalArchive
   return origin.files.map(({ name }) => name).filter((name) => !settled.has(name))
 }
 
-/** Ignores the failure of another replica, which is only a fallback. */
+/** An error handler that ignores an unreadable fallback replica. Rethrows cancellations and unexpected errors. */
 function ignoreReplicaError(error: unknown): undefined {
   if (!(error instanceof HoldfastError) || error.code === 'CANCELLED') throw error
 }
 
-/** Limit for each kind of problem, which bounds the workflow history and the audit record. */
+/**
+ * Maximum number of damaged segments, and of gaps, that a report lists. This bounds the size of the workflow history and the audit record.
+ */
 const MAX_PROBLEMS_LISTED = 20
 
 function describeWalProblems(archive: string, { missing }: WalArchiveAnalysis, unusable: ReadonlyMap<string, string>): string[] {

@@ -15,7 +15,7 @@ export interface DependentLocation {
 /** The applications to stop during a restore in place, and the projections to rebuild afterwards. */
 export interface SourceDependents {
   applications: DependentLocation[]
-  /** Rebuilt after the applications have restarted, because the applications serve the rebuild API. */
+  /** The projections to rebuild. The applications serve the rebuild API, so they must be restarted first. */
   projections: DependentLocation[]
 }
 
@@ -24,7 +24,8 @@ export function createApplicationActivities({ config }: Services) {
   const open = (name: string) => openApplication(getApplicationConfig(config, name))
   return {
     /**
-     * Returns the state to restore later. This is a separate activity, because a retried stop would see the application as already stopped.
+     * Reads an application's state before it is stopped, so that the state can be restored later. This is a separate activity, because a
+     * retried stop would find the application already stopped.
      */
     inspectApplication: withContext(({ application }: { application: string }, { signal }) => open(application).inspect(signal)),
 

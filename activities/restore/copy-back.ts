@@ -11,11 +11,14 @@ import { withProgress } from '../runtime/context.ts'
 import { instanceDir } from './instances.ts'
 import { type Services, getSourceConfig } from '../runtime/services.ts'
 
-/** Stored in the directory of an instance. Sources share scratch directories, so the instance name does not identify the source. */
+/**
+ * The content of the metadata file in a restored instance's directory. The file names the source, because sources share scratch directories
+ * and the instance name does not identify the source.
+ */
 interface InstanceMetadata {
   source: string
   connection: string
-  /** Set if only these tables were restored with their rows. */
+  /** The tables whose rows were restored. Undefined if the whole database was restored. */
   restoredTables?: string[]
 }
 const METADATA_FILE = 'holdfast-instance.json'
@@ -67,8 +70,8 @@ interface RestoredInstance {
 }
 
 /**
- * Registers a new instance for `copyBack`, and previews the effect of copying its tables back. Does nothing for sources other than
- * PostgreSQL.
+ * Prepares a restored instance for copying tables back to the live database: writes the instance's metadata file, and previews the changes.
+ * Does nothing for sources other than PostgreSQL.
  */
 export async function prepareCopyBack(
   services: Services,

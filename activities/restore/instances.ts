@@ -23,8 +23,9 @@ export function instanceDir(services: Services, source: string, instance: string
 }
 
 /**
- * Runs `restore` with an instance that belongs to this attempt alone, so that a stale attempt cannot delete the instance of a later attempt.
- * Removes the instances of earlier attempts first. Removes its own instance if it fails or has become stale.
+ * Calls `restore` with an instance name and directory that are unique to this activity attempt. A stale attempt therefore cannot delete the
+ * instance of a later attempt. Removes the instances of earlier attempts first, and removes the new instance if this attempt fails or
+ * becomes stale.
  */
 export async function withAttemptInstance<T>(
   context: AttemptContext,
@@ -45,7 +46,7 @@ export async function withAttemptInstance<T>(
   }
 }
 
-/** Lists the existing directories of an instance, one per attempt. */
+/** Lists the existing directories of a restored instance. Each attempt of the restore activity has its own directory. */
 export async function listInstanceDirs(dir: string): Promise<string[]> {
   const name = basename(dir)
   const entries = await readdir(dirname(dir)).catch(ifMissing([]))

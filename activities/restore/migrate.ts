@@ -35,7 +35,7 @@ export function createMigrateActivities(services: Services) {
     )
   }
   return {
-    /** Validates the request before anything changes. `checked` is true if the migration has a check command. */
+    /** Validates a migration request before anything changes. `checked` is true if the migration has a check command. */
     async planMigration(migration: MigrationRequest): Promise<{ checked: boolean }> {
       const { check } = getMigration(migration)
       refuseSelfRestore(services.config, migration.source)
@@ -43,7 +43,7 @@ export function createMigrateActivities(services: Services) {
       return { checked: check !== undefined }
     },
 
-    /** Must not be retried, because a partial run may have had side effects. */
+    /** Runs the migration command. This activity must not be retried, because a partial run may have had side effects. */
     runMigration: withContext((migration: MigrationRequest, context) => runCommand(getMigration(migration).run, migration, context)),
 
     checkMigration: withContext(async (migration: MigrationRequest, context) => {
@@ -74,6 +74,6 @@ async function runCommand(command: readonly string[], migration: MigrationReques
   const { stdout } = await run(marked, { signal: context.signal })
   return { output: stdout.trim().split('\n').slice(-MAX_OUTPUT_LINES).join('\n').slice(-MAX_OUTPUT_CHARACTERS) }
 }
-/** Only the end of the command's output goes into the workflow history. */
+/** Maximum number of lines of a migration's output to store in the workflow history. The last lines are kept. */
 const MAX_OUTPUT_LINES = 5
 const MAX_OUTPUT_CHARACTERS = 1000

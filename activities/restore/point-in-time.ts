@@ -41,10 +41,10 @@ export function createPitrActivities(services: Services) {
      */
     listInstanceHosts: async ({ source }: { source: string }) => ({ hosts: listSourceHosts(services.config, source) }),
 
-    /** Checks whether this host has the instance, from any attempt. */
+    /** Checks whether a restored instance exists on this host, regardless of which activity attempt created the instance. */
     findInstance: async (instance: InstanceRef) => ({ found: (await listDirs(instance)).length > 0 }),
 
-    /** Stops and removes the instances of all attempts. */
+    /** Stops and removes a restored instance, including any directories left by earlier activity attempts. */
     discardInstance: withContext(async (instance: InstanceRef, { host }) => {
       const driver = await services.repositoryDriver(instance.source, host)
       for (const dir of await listDirs(instance)) await driver.destroy({ dir })
@@ -92,7 +92,7 @@ export interface SelectedBaseBackup {
 export interface BaseBackupQuery {
   source: string
   target: PitrTarget
-  /** Uses only this repository, without a fallback. */
+  /** The only repository to search. If set, replicas are not used as a fallback. */
   repository?: string | undefined
 }
 
@@ -102,13 +102,16 @@ const FALLBACK_CODES: readonly string[] = [...FALLBACK_ERROR_CODES, 'TARGET_OUT_
 /** Errors with which a driver reports that it cannot read the WAL. */
 const WAL_UNAVAILABLE_CODES: readonly string[] = ['STORE_UNREACHABLE', 'STORE_DENIED', 'SOURCE_UNREACHABLE', 'NOT_FOUND']
 
-/** Stops the replica fallback: the driver has already tried every repository that has the WAL. */
+/**
+ * The error for WAL that no repository can provide. It ends the fallback to replicas, because the driver has already tried every repository
+ * that stores the WAL.
+ */
 class WalUnavailableError extends HoldfastError {}
 
 type RecoveryPlanner = NonNullable<RepositoryDriver['pointInTime']>['plan']
 
 /**
- * Has the driver select the base backup for a recovery target, in the first repository that can provide it.
+ * Selects the base backup for a point-in-time recovery. Searches the source's own repository first, and then its replicas.
  *
  * @throws INPUT_INVALID if the driver has no point-in-time recovery.
  * @throws TARGET_OUT_OF_RANGE if no recovery point leads to the target.
@@ -139,7 +142,10 @@ export async function findBaseBackup(
   })
 }
 
-/** Has the live server archive its current WAL. Returns false if the server is unreachable or the driver cannot do this. */
+/**
+ * Tells the live server to archive its current WAL segment. Returns false if the server is unreachable or the driver cannot switch
+ * segments.
+ */
 export async function trySwitchWal(services: Services, source: string): Promise<boolean> {
   try {
     return (await (await services.driver(source)).pointInTime?.switchWal?.()) !== undefined
@@ -176,8 +182,8 @@ async function findBaseBackupIn(
 }
 
 /**
- * Runs the driver's planner. Recovery points in a replica may have lost their WAL with the original repository; this reports it before the
- * restore starts.
+ * Asks the driver to choose the base backup and timeline for a recovery target. Throws before the restore starts if the WAL is unavailable.
+ * That can happen if a recovery point was replicated without its WAL and the original repository is lost.
  */
 async function runPlanner(plan: RecoveryPlanner, query: BaseBackupQuery, repository: string, manifests: Manifest[]) {
   try {

@@ -22,7 +22,7 @@ interface RestoreStepInput extends RestorePointRef {
 
 type RestoreTarget = RestoreReport['target']
 
-/** The result of validating a restore. All fields concern a restore in place. */
+/** The result of validating a restore. The fields are relevant only to a restore in place. */
 export interface RestorePreconditions {
   fingerprint: string
   dependents?: SourceDependents
@@ -39,7 +39,10 @@ export function createRestoreActivities(services: Services) {
     return { inPlace: await requireInPlaceSupport(services, step.source), request }
   }
   return {
-    /** Validates the request before anything changes. For a restore in place, also checks the confirmation. */
+    /**
+     * Validates a restore request before anything changes. For a restore in place, also checks that the operator confirmed the right
+     * system.
+     */
     checkRestore: withContext(
       async (input: RestorePointRef & { target: RestoreTarget; confirm?: string }, context): Promise<RestorePreconditions> => {
         const { source, target, confirm = '', options = {} } = input
@@ -117,7 +120,7 @@ async function requireInPlaceSupport(services: Services, source: string) {
   })
 }
 
-/** Restores to a new instance, which runs until it is discarded. */
+/** Restores a recovery point to a new instance. The instance keeps running until it is discarded. */
 async function restoreToNewInstance(
   services: Services,
   step: RestoreStepInput,
@@ -153,8 +156,8 @@ function requireTableRestoreSupport(config: SourceConfig, source: string, target
 export type RestoreActivities = ReturnType<typeof createRestoreActivities>
 
 /**
- * Refuses to restore in place the database of the Temporal server that runs Holdfast (`temporalPersistence`). That would roll back the
- * running workflow and all other recent workflow state. This also applies to the rollback of a failed migration.
+ * Refuses a restore in place if the source is the database of Holdfast's own Temporal server (`temporalPersistence`). Such a restore would
+ * roll back the running workflow and all other recent workflow state. The rollback of a failed migration is refused for the same reason.
  *
  * @throws SOURCE_UNFIT for such a source.
  */

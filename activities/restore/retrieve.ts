@@ -13,9 +13,9 @@ import { openSourceRepository, type RecoveryPointRef, resolveRepositoryName, typ
 
 /** The progress of retrieving one recovery point. */
 export interface RetrievalStatus {
-  /** Number of its objects in an archive storage class. */
+  /** Number of the recovery point's objects that are in an archive storage class. */
   archived: number
-  /** Number of those objects that are not readable yet. */
+  /** Number of archived objects that are not readable yet. */
   remaining: number
   tier: string
   /** Seconds to wait before polling again. */
@@ -27,7 +27,8 @@ export function createRetrievalActivities(services: Services) {
   const { config } = services
   return {
     /**
-     * Reports how much of a recovery point is readable. With `request`, also requests the remaining objects. Idempotent.
+     * Counts the objects of a recovery point that are archived and not yet readable. With `request`, also requests their retrieval.
+     * Idempotent.
      *
      * @throws INTEGRITY if an object is missing.
      */
@@ -54,7 +55,7 @@ export function createRetrievalActivities(services: Services) {
 /** A recovery point that must be retrieved before it can be replicated. */
 export interface PendingRetrieval {
   id: string
-  /** The storage class. */
+  /** The archive storage class that holds the recovery point, such as `GLACIER`. */
   archived: string
 }
 

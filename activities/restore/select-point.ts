@@ -15,11 +15,11 @@ export type ResolvedPoint = PointSelection & PointOrigin
 
 interface PointQuery {
   source: string
-  /** `latest`, `random` or an id. */
+  /** The recovery point to select: `latest`, `random` or an id. */
   recoveryPoint: string
   /** If true, `latest` skips recovery points whose verification failed, unless no other exists. */
   usable?: boolean
-  /** Uses only this repository, without a fallback. */
+  /** The only repository to search. If set, replicas are not used as a fallback. */
   repository?: string
   /** If true, `latest` and `random` skip recovery points in an archive storage class, unless no other exists. */
   readable?: boolean
@@ -71,7 +71,10 @@ function preferReadable(points: PointSummary[]): PointSummary[] {
   return readable.length > 0 ? readable : points
 }
 
-/** Reports a recovery point with an altered record as damaged instead of missing. */
+/**
+ * Throws SIGNATURE_INVALID or INTEGRITY if a record of the recovery point was altered. The recovery point would otherwise be reported as
+ * missing.
+ */
 function refuseUntrusted(problems: readonly CatalogProblem[], id: string): void {
   const problem = problems.find(({ key }) => parsePointKey(key)?.id === id)
   if (problem)
@@ -79,7 +82,8 @@ function refuseUntrusted(problems: readonly CatalogProblem[], id: string): void 
 }
 
 /**
- * Returns the warning for a read from a replica. None is needed if a recovery point that was requested by id exists only in the replica.
+ * Builds the warning that a recovery point is read from a replica. Returns undefined if the recovery point was requested by id and exists
+ * only in the replica.
  */
 function describeFallback(own: string, replica: string, { code, object, message }: HoldfastError, requested: string): string | undefined {
   const isMissing = code === 'NOT_FOUND' && object === requested

@@ -28,11 +28,11 @@ export const getPitrWindow = (source: SourceConfig): string | undefined => ('pit
 interface WalArchiveLocation {
   source: string
   archive: string
-  /** A replica repository. Its replica of the archive is pruned according to the recovery points in that repository. */
+  /** The name of a replica repository. If set, that repository's WAL is pruned according to the recovery points in the same repository. */
   repository?: string
 }
 
-/** `keep` is a duration such as `7d`. */
+/** The WAL archive to prune, and in `keep` the minimum time to retain WAL, as a duration such as `7d`. */
 type WalPruneInput = WalArchiveLocation & { keep: string }
 
 /** IDs of the recovery points that retention deletes. In a dry run they still exist, and are treated as deleted. */
@@ -45,7 +45,7 @@ type PrunedIds = { prunedIds: string[] }
 export function createWalPruneActivities(services: Services) {
   const { config } = services
   return {
-    /** Has an engine such as pgBackRest prune its own archive. */
+    /** Tells a backup engine such as pgBackRest to prune its own WAL archive. */
     async expireArchive({ source, prunedIds, dryRun }: PrunedIds & { source: string; dryRun: boolean }): Promise<ArchiveExpiry> {
       return withProgress(async (context) => {
         const driver = await services.repositoryDriver(source, context.host)
@@ -87,9 +87,9 @@ export function createWalPruneActivities(services: Services) {
     },
 
     /**
-     * Deletes the planned segments up to and including `last`, oldest first. Idempotent, and never deletes segments after `last`.
+     * Deletes the prunable WAL segments up to and including `last`, oldest first. Idempotent, and never deletes segments after `last`.
      *
-     * @returns In `locked`, the segment at which an object lock stopped the deletion.
+     * @returns `locked`, the segment at which an object lock stopped the deletion.
      * @throws POINT_PROTECTED if `last` has become needed since the plan was made.
      */
     async deleteWal({ last, ...request }: WalPruneInput & { last: string }): Promise<{ locked?: string }> {
@@ -116,7 +116,10 @@ export function createWalPruneActivities(services: Services) {
   }
 }
 
-/** A recovery point and its health. `usable`: neither it nor a dependency failed verification. `failed`: its failure is not cleared yet. */
+/**
+ * A recovery point and its verification status. `usable` is true if neither the recovery point nor a backup that it depends on has failed
+ * verification. `failed` is true if the recovery point has a verification failure that is not cleared yet.
+ */
 export interface AssessedPoint {
   manifest: Manifest
   usable: boolean
@@ -126,7 +129,9 @@ export interface AssessedPoint {
 /** The recovery points that decide which WAL must be kept. */
 interface PointInventory {
   points: AssessedPoint[]
-  /** Keys of manifests that cannot be trusted. Their WAL requirements are unknown. */
+  /**
+   * Object keys of the manifests that cannot be trusted, for example because of an invalid signature. The WAL that they need is unknown.
+   */
   untrusted: string[]
 }
 
@@ -151,8 +156,8 @@ export async function readPointInventory(services: Services, source: string, rep
 }
 
 /**
- * Reads the recovery points of sources that may have used the archive earlier: renamed, removed or reconfigured sources. Their manifests
- * still protect WAL. Their failed verifications do not block pruning, because they are never verified again.
+ * Reads the recovery points of renamed, removed or reconfigured sources that may have used a WAL archive. The WAL of these recovery points
+ * must be kept. Their failed verifications do not block pruning, because such recovery points are never verified again.
  */
 export async function readFormerSourcePoints(services: Services, { source, archive }: WalArchiveLocation, repository: string) {
   const { config } = services
@@ -175,7 +180,7 @@ export async function readFormerSourcePoints(services: Services, { source, archi
 /**
  * Reads all recovery points that depend on a WAL archive or on its replica.
  *
- * @param prunedIds - They apply only to this source in the repository being pruned, and not to replicas of those recovery points.
+ * @param prunedIds - Recovery points of this source to treat as deleted in the repository being pruned. Their replicas still count.
  * @returns The inventory, and in `remaining` its recovery points without `prunedIds`.
  */
 async function readArchiveDependents(services: Services, location: WalArchiveLocation, prunedIds: readonly string[] = []) {
@@ -199,7 +204,10 @@ async function readArchiveDependents(services: Services, location: WalArchiveLoc
   return { ...inventory, remaining: inventory.points.filter((point) => !pruned.has(point)) }
 }
 
-/** Lists the sources with the same pgBackRest stanza. They share one archive, so the recovery points of all of them count. */
+/**
+ * Lists the sources that use the same pgBackRest stanza as the named source. These sources share one WAL archive, so pruning must consider
+ * all of their recovery points.
+ */
 function listSourcesSharingArchive(sources: Record<string, SourceConfig>, name: string): string[] {
   const stanza = (source: SourceConfig | undefined) => (source && 'stanza' in source ? source.stanza : undefined)
   return Object.keys(sources).filter((other) => stanza(sources[other]) !== undefined && stanza(sources[other]) === stanza(sources[name]))
@@ -229,8 +237,8 @@ function selectFiles(names: readonly string[], files: readonly ArchivedWalFile[]
 }
 
 /**
- * Shortens the list of prunable segments so that it ends before the first segment that a replica needs and lacks. Pruning that segment
- * would leave a permanent gap in the replica. Errors of replica repositories are passed on.
+ * Removes unreplicated WAL from a pruning plan. The plan then ends before the first segment that a replica still needs to receive, because
+ * pruning that segment would leave a permanent gap in the replica. Throws if a replica repository cannot be read.
  */
 async function excludeUnreplicated(services: Services, location: WalArchiveLocation, analysis: WalArchiveAnalysis): Promise<WalPrunePlan> {
   if (location.repository !== undefined) return analysis
@@ -260,9 +268,9 @@ async function excludeUnreplicated(services: Services, location: WalArchiveLocat
 export type WalArchiveAnalysis = Awaited<ReturnType<typeof analyzeWalArchive>>
 
 /**
- * Lists a WAL archive and determines the segments that `points` do not need. Deletes nothing.
+ * Lists a WAL archive, and determines which segments none of the given recovery points needs. Deletes nothing.
  *
- * @param before - Only segments archived before this time are prunable. Without it, age does not protect a segment.
+ * @param before - Only segments archived before this time are prunable. If omitted, age does not protect a segment.
  */
 export async function analyzeWalArchive(services: Services, location: WalArchiveLocation, points: AssessedPoint[], before?: Date) {
   const repository = location.repository ?? services.config.archives[location.archive]?.repository

@@ -40,7 +40,7 @@ export function createRetentionActivities(services: Services) {
     planRetention: ({ source, repository }: { source: string; repository?: string }) => buildRetentionPlan(services, source, repository),
 
     /**
-     * Checks that a recovery point may be deleted, and returns its engine label if it has one.
+     * Checks that a recovery point may be deleted. Returns the label of its backup in the engine's own repository (pgBackRest), if any.
      *
      * @throws NOT_FOUND if it does not exist.
      * @throws POINT_PROTECTED if it is on hold, another recovery point depends on it, or it is the last verified one.
@@ -62,8 +62,8 @@ export function createRetentionActivities(services: Services) {
     },
 
     /**
-     * Deletes the planned recovery points, except base backups that the recovery window needs. Idempotent. The result lists the recovery
-     * points that turned out to be locked, held or needed.
+     * Deletes the recovery points in a retention plan, except base backups that point-in-time recovery needs. Idempotent. The result lists
+     * the recovery points that were kept because of an object lock, a hold or a dependent backup.
      */
     async deletePoints(planned: RetentionReport): Promise<RetentionReport> {
       return withProgress(async (context) => {
@@ -99,7 +99,10 @@ export function createRetentionActivities(services: Services) {
       })
     },
 
-    /** Deletes the snapshots on the source's hosts that are older than the duration `keep` and contained in a verified recovery point. */
+    /**
+     * Deletes old snapshots on the source's hosts. A snapshot is deleted only if it is older than the duration `keep` and a verified
+     * recovery point contains its data.
+     */
     async expireSnapshots({ source, keep, dryRun }: { source: string; keep: string; dryRun: boolean }): Promise<SnapshotExpiry> {
       return withProgress(async (context) => {
         const catalog = await openCatalog(source)
@@ -111,8 +114,8 @@ export function createRetentionActivities(services: Services) {
     },
 
     /**
-     * Places or releases a hold, or accepts a shrink. The workflow supplies `at`, so a retry is idempotent and a late attempt sorts before
-     * newer records.
+     * Places or releases a hold on a recovery point, or accepts a shrink (a sudden drop in the size of a source). The workflow supplies the
+     * timestamp `at`, so a retry is idempotent and a delayed attempt cannot override a newer record.
      */
     async holdPoint({ repository, acceptShrink: isAcceptance, ...hold }: HoldRequest): Promise<void> {
       const { source, id } = hold
@@ -139,8 +142,8 @@ function refuseIfShrinkHold(action: string, source: string, id: string, points: 
 }
 
 /**
- * Keeps the base backups that the point-in-time window needs. Only the driver can identify them, because that depends on timelines and gaps
- * in the WAL archive.
+ * Removes from a deletion plan the base backups that the point-in-time recovery window needs. Only the driver can identify those backups,
+ * because the choice depends on timelines and on gaps in the WAL archive.
  */
 async function keepRequiredBaseBackups(
   services: Services,

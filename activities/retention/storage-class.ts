@@ -25,7 +25,10 @@ export function getTransitions({ repositories }: Config, repository: string): re
 /** Creates the activity that moves recovery points between storage classes. */
 export function createStorageClassActivities(services: Services) {
   return {
-    /** Moves exactly the listed recovery points. Idempotent: objects that are already in the target class are skipped. */
+    /**
+     * Moves the listed recovery points to their target storage classes. Idempotent: objects that are already in the target class are
+     * skipped.
+     */
     async movePoints({ source, repository, move }: MovePointsInput): Promise<TransitionSummary> {
       return withProgress(async (context) => {
         const { store, catalog } = await openSourceRepository(services, source, repository)
@@ -61,8 +64,8 @@ export function createStorageClassActivities(services: Services) {
 }
 
 /**
- * Returns the reason why an object must not be moved. A move copies the object, so a damaged copy would pass as valid and could displace an
- * intact older version.
+ * Returns the reason why an object must not change its storage class, or undefined if the move is safe. A move rewrites the object, so a
+ * damaged object would then appear valid and could replace an intact older version.
  */
 async function findObjectProblem(store: Store, key: string, artifact: Artifact | undefined): Promise<string | undefined> {
   if (!artifact) return `the manifest of its recovery point does not list ${key}`

@@ -1,5 +1,5 @@
 /**
- * Limits how many activities that transfer whole recovery points run at once on a worker.
+ * Limits the number of concurrent long activities on a worker. Long activities transfer whole recovery points.
  *
  * All other activities start immediately, so failovers, rollbacks and probes never wait for a backup. A schedule-to-start timeout therefore
  * means that no worker is running.
@@ -24,7 +24,9 @@ const LONG_ACTIVITIES = [
   'upload',
 ] as const
 
-/** The name of an activity that is subject to the limit. workers/worker.ts checks at compile time that each name is registered. */
+/**
+ * The name of an activity that is subject to the concurrency limit. workers/worker.ts checks at compile time that each name is registered.
+ */
 export type LongActivityName = (typeof LONG_ACTIVITIES)[number]
 
 const isLongActivity = (step: string): boolean => (LONG_ACTIVITIES as readonly string[]).includes(step)

@@ -1,4 +1,4 @@
-/** Connects an activity to a driver, which is independent of Temporal: cancellation, heartbeats, progress and checkpoints. */
+/** Provides cancellation, heartbeats, progress reporting and checkpoints to drivers, so that drivers do not depend on Temporal. */
 import { AsyncLocalStorage } from 'node:async_hooks'
 import { Context } from '@temporalio/activity'
 import type { ActivityExecuteInput, ActivityInboundCallsInterceptor, Next } from '@temporalio/worker'
@@ -13,13 +13,13 @@ export interface AttemptContext extends DriverContext {
   readonly attempt: number
   readonly workflowId: string
   readonly runId: string
-  /** The host of this activity's task queue, which has any files that the activity creates. Undefined on a shared queue. */
+  /** The host whose task queue runs this activity. Files that the activity creates are on this host. Undefined on a shared queue. */
   readonly host: string | undefined
   /** The checkpoint that an earlier attempt of this activity saved. */
   readonly checkpoint: Artifact | undefined
   /** Saves a checkpoint from which the next attempt can resume. */
   keep(checkpoint: Artifact): void
-  /** Throws CANCELLED if this attempt is stale. Call it right before an action that must not happen twice. */
+  /** Throws CANCELLED if Temporal no longer waits for this attempt. Call this method right before an action that must not happen twice. */
   requireCurrent(): Promise<void>
 }
 
@@ -45,7 +45,7 @@ export async function withProgress<T>(body: (context: AttemptContext) => Promise
   return withHeartbeats(activity, () => body(context))
 }
 
-/** Turns a function that needs the context of its attempt into an activity. */
+/** Wraps a function as an activity. The function receives the activity's input and the context of the current attempt. */
 export const withContext =
   <Input, Result>(body: (input: Input, context: AttemptContext) => Promise<Result>) =>
   (input: Input): Promise<Result> =>
@@ -54,11 +54,14 @@ export const withContext =
 const HEARTBEAT_INTERVAL_MS = 1_000
 const progressByActivity = new WeakMap<Context, Progress>()
 
-/** The last amounts that an activity reported, by phase. */
+/** The byte and part counts that each activity last reported, by phase. Used to distinguish real progress from a repeated report. */
 const amountsByActivity = new WeakMap<Context, Map<string, string>>()
 const MAX_REMEMBERED_PHASES = 1_000
 
-/** Sets the details of the next heartbeats. The watchdog counts a new phase or a changed amount as progress, but not a repetition. */
+/**
+ * Records an activity's progress for its next heartbeats. A new phase or a changed count also resets the stall watchdog; a repeated report
+ * does not.
+ */
 export function reportProgress(activity: Context, progress: Progress): void {
   progressByActivity.set(activity, progress)
   const byPhase = amountsByActivity.get(activity) ?? new Map<string, string>()
@@ -82,8 +85,8 @@ function saveCheckpoint(activity: Context, checkpoint: Artifact): void {
 }
 
 /**
- * Returns the checkpoint of an earlier attempt. Also repeats it in this attempt's heartbeats, so that it survives if this attempt fails
- * early.
+ * Returns the checkpoint that an earlier attempt saved. Also adds the checkpoint to this attempt's heartbeats, so that the checkpoint is
+ * not lost if this attempt fails early.
  */
 function loadCheckpoint(activity: Context): Artifact | undefined {
   const details = activity.info.heartbeatDetails as { checkpoint?: unknown } | undefined
@@ -112,8 +115,8 @@ async function withHeartbeats<T>(activity: Context, body: () => Promise<T>): Pro
 }
 
 /**
- * Sends heartbeats for every activity, even if it reports no progress. Heartbeats deliver cancellation and let Temporal detect a dead
- * worker.
+ * Sends heartbeats for every activity, even if the activity reports no progress. Heartbeats deliver cancellation and let Temporal detect a
+ * dead worker.
  */
 export class HeartbeatInterceptor implements ActivityInboundCallsInterceptor {
   async execute(input: ActivityExecuteInput, next: Next<ActivityInboundCallsInterceptor, 'execute'>): Promise<unknown> {

@@ -4,7 +4,10 @@ import { ApplicationFailure, CancelledFailure } from '@temporalio/common'
 import { CompleteAsyncError, Context } from '@temporalio/activity'
 import { asFailure, HoldfastError, messageOf } from '../../src/core/errors.ts'
 
-/** Converts an error to an `ApplicationFailure` that keeps its code, object and next step. Unknown errors become a retryable UNEXPECTED. */
+/**
+ * Converts an error to an `ApplicationFailure` with the same code, affected object and advice for the operator. An unknown error becomes a
+ * retryable failure with the code UNEXPECTED.
+ */
 export function toFailure(error: unknown): unknown {
   if (error instanceof ApplicationFailure || error instanceof CancelledFailure || error instanceof CompleteAsyncError) return error
   const asCause = (cause: unknown) => (cause instanceof Error ? cause : undefined)
@@ -15,7 +18,7 @@ export function toFailure(error: unknown): unknown {
   return ApplicationFailure.create({ type: code, nonRetryable: !retryable, ...failure, cause: asCause(cause) })
 }
 
-/** Applies `toFailure` to the errors of every activity, and reports a cancelled activity as cancelled. */
+/** Converts the errors of every activity to Temporal failures. The error of a cancelled activity is reported as a cancellation. */
 export class ErrorInterceptor implements ActivityInboundCallsInterceptor {
   async execute(input: ActivityExecuteInput, next: Next<ActivityInboundCallsInterceptor, 'execute'>): Promise<unknown> {
     try {

@@ -3,7 +3,9 @@ import { type Client, WorkflowNotFoundError } from '@temporalio/client'
 import { acquireSignal, lockQuery, type LockRequest, type LockView } from '../../src/contract/messages.ts'
 import { CONTROL_QUEUE } from '../../src/contract/constants.ts'
 
-/** Timeout of the query for the current holder. If it expires, the run still waits for the lock. */
+/**
+ * Timeout of the query that asks which run holds a lock. After a timeout, the requesting run waits for the lock without showing the holder.
+ */
 const QUERY_TIMEOUT_MS = 10_000
 
 /** Creates the activities that request a lock and check whether its holder is still running. */
@@ -12,7 +14,7 @@ export function createLockActivities({ client }: { client: Client }) {
     /**
      * Requests the lock, and starts the lock workflow if necessary. The answer arrives as a signal.
      *
-     * @returns In `behind`, the current holder, for display.
+     * @returns `behind`, a description of the run that holds the lock, for the progress display.
      */
     async acquireLock({ resource, ...request }: LockRequest & { resource: string }): Promise<{ behind?: string }> {
       const lock = await client.workflow.signalWithStart('resourceLock', {

@@ -48,8 +48,8 @@ export function createNotifyActivities(services: Services): NotifyActivities {
 }
 
 /**
- * Reads the result of the last completed run. Temporal should pass it to the next run of a schedule, but server 1.31 does not. Without it,
- * every incident would be reported again each minute.
+ * Reads the notification state from the result of the last completed run. Temporal should pass that result to the next scheduled run, but
+ * server 1.31 does not. Without the state, every incident would be reported again each minute.
  */
 async function readLastNotifyState({ workflow }: Client): Promise<NotifyState | undefined> {
   const query = "WorkflowType = 'notify' AND ExecutionStatus = 'Completed'"

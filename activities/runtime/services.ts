@@ -24,13 +24,15 @@ export interface Services {
   client: Client
   store(repository: string): Promise<Store>
   catalog(repository: string): Promise<Catalog>
-  /** Opens the driver of a source. In a failover group, it uses the site on `host`, or else the current primary. */
+  /** Opens the driver of a source. In a failover group, the driver uses the site on `host`, or else the current primary. */
   driver(source: string, host?: string): Promise<Source>
   /**
    * Opens the driver for work that needs only the repository, as configured on `host`. Also works while a failover group has no primary.
    */
   repositoryDriver(source: string, host?: string): Promise<RepositoryDriver>
-  /** Returns the connection string of a PostgreSQL source, including the password. In a failover group, it points to the primary. */
+  /**
+   * Returns the connection string of a PostgreSQL source, including the password. In a failover group, the string points to the primary.
+   */
   liveConnection(source: string): Promise<string>
   limits(repository: string): RepositoryLimits
   /** Returns this worker's directory for scratch instances. */
@@ -49,7 +51,7 @@ export async function openSourceRepository(services: Services, source: string, r
 export interface RecoveryPointRef {
   source: string
   id: string
-  /** A replica repository. Defaults to the source's own repository. */
+  /** The name of the replica repository that holds the recovery point. Defaults to the source's own repository. */
   repository?: string
 }
 

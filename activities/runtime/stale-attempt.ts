@@ -27,7 +27,7 @@ export async function requireCurrentAttempt(activity: Context = Context.current(
   })
 }
 
-/** Returns true if the activity has finally failed, timed out or been cancelled, so that no further attempt follows. */
+/** Returns true if the activity has ended with a failure, timeout or cancellation and will not be retried. */
 export async function isActivityAbandoned(activity: Context = Context.current()): Promise<boolean> {
   const { workflowExecution, activityId } = activity.info
   if (!workflowExecution) return false

@@ -9,12 +9,19 @@ import { Watchdog } from '../../src/process/watchdog.ts'
 import { formatProgress } from '../../src/temporal/runs/describe.ts'
 import { latestProgress } from './context.ts'
 
-/** Applies the source's `stallTimeout` to the activity types in `watched`. */
+/**
+ * Stops an activity that makes no progress for the `stallTimeout` of its source. Applies only to the activity types given to the
+ * constructor.
+ */
 export class WatchdogInterceptor implements ActivityInboundCallsInterceptor {
   readonly #sources: Config['sources']
   readonly #watched: ReadonlySet<string>
 
-  /** @param watched - Types of the activities that are safe to interrupt at any moment. */
+  /**
+   * Creates the interceptor that detects stalled activities.
+   *
+   * @param watched - Types of the activities that are safe to interrupt at any moment.
+   */
   constructor(sources: Config['sources'], watched: ReadonlySet<string>) {
     this.#sources = sources
     this.#watched = watched
@@ -30,7 +37,7 @@ export class WatchdogInterceptor implements ActivityInboundCallsInterceptor {
 }
 
 /**
- * Runs the body of an activity under a watchdog.
+ * Runs the body of an activity, and stops the body if it makes no progress.
  *
  * @param timeout - A duration such as `15m`.
  * @throws STALLED if the body makes no progress for that long.

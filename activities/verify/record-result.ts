@@ -11,16 +11,19 @@ interface FailedRestore {
   manifest: Manifest
   /** The replica repository that was read, if it was not the repository of the source. */
   repository?: string
-  /** `plain`: the whole recovery point to a new instance, as a verification restores it. `point-in-time`: as a base backup. */
+  /**
+   * The kind of restore that failed. `plain` restores the whole recovery point to a new instance, as a verification does. `point-in-time`
+   * uses the recovery point as a base backup.
+   */
   kind: 'plain' | 'point-in-time' | 'other'
 }
 
 /**
- * Marks a recovery point as failed if it certainly caused the error of a restore. The next restore then skips it, and the next replication
- * run replaces a damaged replica. Errors that a live server, a recovery target or the worker may have caused are not recorded. This is the
- * only function through which a restore records damage.
+ * Marks a recovery point as failed if its data is certainly the cause of a restore error. Later restores then skip the recovery point, and
+ * the next replication run replaces a damaged replica. Errors that a live server, a recovery target or the worker may have caused are not
+ * recorded. Restores record damage only through this function.
  *
- * @returns The error to throw. If the mark could not be written, the message includes that.
+ * @returns The error to throw. If the mark could not be written, the message reports that failure too.
  */
 export async function markPointIfDamaged(services: Services, context: AttemptContext, error: unknown, restore: FailedRestore) {
   if (!(error instanceof HoldfastError)) return error
@@ -44,7 +47,10 @@ export async function markPointIfDamaged(services: Services, context: AttemptCon
   return amendError(error, { message, next, retryable: false })
 }
 
-/** Writes a record that counts as a failed verification until a verification of at least this `depth` passes. */
+/**
+ * Records a failed restore as a failed verification. The failure remains in effect until a verification of at least the same `depth`
+ * passes.
+ */
 async function recordFailure(
   services: Services,
   context: AttemptContext,

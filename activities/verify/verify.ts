@@ -79,7 +79,7 @@ export function createVerifyActivities(services: Services) {
 
 const failedCheck = (name: string, expected: string, actual: string): VerificationCheck => ({ name, ok: false, expected, actual })
 
-/** Restores to a scratch instance, and has the driver compare it with the manifest. */
+/** Restores a recovery point to a scratch instance, and compares the restored data with the manifest. */
 async function restoreAndCompare(job: VerificationJob, depth: 'restore' | 'full'): Promise<CheckResults> {
   const { services, context, manifest, artifacts } = job
   const source = getSourceConfig(services.config, job.source)
@@ -107,8 +107,9 @@ async function restoreAndCompare(job: VerificationJob, depth: 'restore' | 'full'
 }
 
 /**
- * Returns a fault of the recovery point as a failed check, and rethrows a fault of the worker. `details.isDataAtFault` distinguishes them
- * if the error code does not. Errors about damaged or missing objects are rethrown, so that the workflow falls back to a replica.
+ * Converts a restore error to a failed check if the backed-up data caused the error. Rethrows errors that the worker caused. The error's
+ * `details.isDataAtFault` decides if set, and otherwise its code. Errors about damaged or missing objects are also rethrown, so that the
+ * workflow falls back to a replica.
  */
 function toFailedRestoreCheck(error: unknown): { checks: VerificationCheck[] } {
   if (!(error instanceof HoldfastError) || error.retryable) throw error
@@ -116,7 +117,7 @@ function toFailedRestoreCheck(error: unknown): { checks: VerificationCheck[] } {
   return { checks: [failedCheck('restore', 'everything comes back', error.message)] }
 }
 
-/** Derives a name from the values of an unnamed check. */
+/** Returns a verification check with a name. If the configuration has no name, builds a name from the check's values. */
 function withDefaultName<T extends { name?: string }>(check: T): T & { name: string } {
   const { name, ...definition } = check
   const words = Object.values(definition).map((word) => (typeof word === 'string' ? word : JSON.stringify(word)))

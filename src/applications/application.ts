@@ -1,4 +1,4 @@
-/** Controls dependent applications around a restore in place: stops and restarts them, and rebuilds their projections. */
+/** Stops and restarts the applications that depend on a source during a restore in place, and rebuilds their projections afterwards. */
 import { setTimeout as delay } from 'node:timers/promises'
 import type {
   ApplicationConfig,
@@ -24,7 +24,7 @@ export interface Application {
   inspect(signal: AbortSignal): Promise<ApplicationState>
   /** Resolves when the application has stopped completely. */
   stop(signal: AbortSignal): Promise<void>
-  /** Restores the state that `inspect` returned. An application that was not running is not started. */
+  /** Returns the application to its state from before the stop. An application that was not running is not started. */
   start(state: ApplicationState, signal: AbortSignal): Promise<void>
 }
 
@@ -120,7 +120,7 @@ export interface ProjectionRebuild {
   config: ProjectionConfig
   /** Values that override the configured request body. */
   parameters: Readonly<Record<string, unknown>>
-  /** True on a retry. If an earlier attempt started a rebuild that is still running, it is awaited and no new one is requested. */
+  /** True if this attempt is a retry. A retry waits for a rebuild that is still running, instead of requesting a new rebuild. */
   again: boolean
   token?: string
   signal: AbortSignal
@@ -132,7 +132,7 @@ const POLL_INTERVAL_MS = 1_000
 const REQUEST_TIMEOUT_MS = 60_000
 
 /**
- * Rebuilds a projection through its application's admin API and, if `config.status` is set, polls until it has finished.
+ * Rebuilds a projection through its application's admin API. If a status URL is configured, polls until the rebuild has finished.
  *
  * @returns The last response body of the API.
  * @throws CHECK_FAILED if the API reports a failure or answers with an error status.
@@ -171,7 +171,7 @@ async function fetchStatus(rebuild: ProjectionRebuild): Promise<{ state: string;
   )
 }
 
-/** Sends a POST request if there is a body, and a GET request otherwise. Errors never include the token. */
+/** Calls the application's admin API: with POST if `body` is given, and with GET otherwise. Errors never include the token. */
 async function callApi({ name, token, signal }: ProjectionRebuild, url: string, body?: object): Promise<Record<string, unknown>> {
   const headers = token === undefined ? {} : { authorization: `Bearer ${token}` }
   const method = body ? 'POST' : 'GET'

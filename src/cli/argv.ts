@@ -1,6 +1,6 @@
 /** Inspects the command-line arguments before any library is loaded. */
 
-/** Returns the arguments that are neither an option nor the value of `--config`. They begin with the command and its subcommand. */
+/** Returns the positional arguments, starting with the command and its subcommand. Skips options and the value of `--config`. */
 export const findCommandWords = (args: readonly string[]): string[] =>
   args.filter((word, at) => !word.startsWith('-') && !['-c', '--config'].includes(args[at - 1] ?? ''))
 

@@ -28,7 +28,7 @@ export const EXIT_MEANINGS: Record<keyof typeof EXIT, string> = {
   cancelled: 'cancelled, or detached with Ctrl-C while the run continues',
 }
 
-/** Implements a command. `values` has its options and its arguments, by their camel-case names. May return an exit code. */
+/** The function that implements a command. `values` has the options and arguments by camel-case name. May return an exit code. */
 type CommandHandler<Values> = (context: CommandContext, values: Values) => Promise<number> | Promise<void>
 type HandlerRunner = (handler: CommandHandler<OptionValues>, values: OptionValues) => Promise<void>
 
@@ -54,8 +54,8 @@ export class CliCommand extends Command {
   }
 
   /**
-   * Makes the command start a workflow, follow it and print its result. The arguments and options are the workflow's input, except for
-   * `--detach`. `toInput` converts them if their names differ from those in src/contract/inputs.ts.
+   * Makes the command start a workflow, show its progress and print its result. The arguments and options, except `--detach`, become the
+   * workflow input. Pass `toInput` if their names differ from the field names in src/contract/inputs.ts.
    */
   startsWorkflow<T extends WorkflowType>(
     type: T,
@@ -132,7 +132,7 @@ async function toFailure(error: unknown, program: Command): Promise<Failure> {
   return createFailure('INPUT_INVALID', message, { next: `${getInvokedCommandPath(program)} --help` })
 }
 
-/** Returns the longest valid command that the user typed, such as `holdfast run approve`. */
+/** Returns the command and subcommands that the user typed, up to the first unknown word, such as `holdfast run approve`. */
 function getInvokedCommandPath(command: Command): string {
   const subcommand = command.commands.find((candidate) => candidate.name() === command.args[0])
   return subcommand ? `${command.name()} ${getInvokedCommandPath(subcommand)}` : command.name()

@@ -1,4 +1,4 @@
-/** Defines the context that every command receives, and helpers for shared options. `CliWiring` injects code that src/ may not import. */
+/** Defines the context that every CLI command receives, and helpers for options that several commands share. */
 import { userInfo } from 'node:os'
 import type { Client } from '@temporalio/client'
 import { InvalidArgumentError, Option } from 'commander'
@@ -16,7 +16,7 @@ export interface OpenedServices {
   store(repository: string): Promise<Store>
   catalog(repository: string): Promise<Catalog>
   driver(source: string): Promise<Source>
-  /** Returns the part of a driver that only reads the repository, so it works while the source is down. */
+  /** Returns the driver methods that read only the repository. These methods work while the source is down. */
   repositoryDriver(source: string): Promise<Pick<Source, 'pointInTime'>>
   close(): Promise<void>
 }
@@ -37,7 +37,7 @@ export interface DevOptions {
   onReady(info: { address: string; uiUrl: string; pageUrl: string; canAct: boolean; roles: string }): void
 }
 
-/** Implementations that workers/holdfast.ts injects into the CLI. */
+/** The functions that the entry point workers/holdfast.ts injects into the CLI, because code in src/ may not import them. */
 export interface CliWiring {
   /** Runs a worker until the process is stopped. */
   serve(options: WorkerCommandOptions): Promise<void>
@@ -51,7 +51,7 @@ export interface CommandContext {
   wiring: CliWiring
   options: { config: string; json: boolean }
   output: CommandOutput
-  /** Set if the run ended as degraded. The command then exits with `EXIT.degraded`. */
+  /** True if the run finished, but an optional part failed. The command then exits with code 3 (degraded). */
   isDegraded?: boolean
 }
 
@@ -93,7 +93,7 @@ export async function withTemporalClient<T>({ options }: CommandContext, use: (c
   }
 }
 
-/** Runs `use` with direct access to repositories and drivers, and closes them afterwards. Does not need Temporal. */
+/** Opens the repositories and drivers, runs the callback `use`, and closes them afterwards. Does not need Temporal. */
 export async function withServices<T>(
   { options, wiring }: CommandContext,
   use: (services: OpenedServices, config: Config) => Promise<T>,
@@ -131,7 +131,7 @@ export const oneOf =
   }
 
 /**
- * Parses a TCP port. Pass `least: 0` to allow port 0, which selects any free port. `next` is the hint in the error.
+ * Parses a TCP port number. Pass `least: 0` to allow port 0, which selects any free port. `next` is the advice in the error message.
  *
  * @throws INPUT_INVALID if the text is not a valid port.
  */
@@ -150,7 +150,10 @@ export const RETRIEVE_OPTION = ['--retrieve', 'retrieve data from an archive sto
 /** The `--reason` option, for actions that the audit log records. */
 export const REASON_OPTION = ['--reason <text>', 'reason, for the audit log'] as const
 
-/** Creates the `--by` option, which defaults to the logged-in user. Its value is named `requestedBy`, as in the workflow inputs. */
+/**
+ * Creates the `--by` option, which names the person who runs the command and defaults to the logged-in user. The value is stored as
+ * `requestedBy`, the field name in workflow inputs.
+ */
 export function byOption(description = 'your name, for the audit log'): Option {
   const option = new Option('--by <name>', description).default(getCurrentUser(), 'the current user')
   option.attributeName = () => 'requestedBy'

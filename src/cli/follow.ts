@@ -12,7 +12,10 @@ import { type CommandContext, Detached, withTemporalClient } from './context.ts'
 import type { CommandOutput } from './output.ts'
 
 const POLL_INTERVAL_MS = 500
-/** A running worker answers a query quickly. Without a worker, the server would hold the request for a long time. */
+/**
+ * The timeout of a workflow query. A running worker answers a query quickly. Without a worker, the server would hold the request for a long
+ * time.
+ */
 const QUERY_TIMEOUT_MS = 5_000
 const INTERRUPT_SIGNALS = ['SIGINT', 'SIGTERM'] as const
 
@@ -124,7 +127,8 @@ async function queryRunView(handle: WorkflowHandle, signal: AbortSignal): Promis
 }
 
 /**
- * Returns the progress of the running activities. If the output is not a terminal, returns only activities that wait behind another run.
+ * Returns the progress of the running activities as text. If the output is not a terminal, includes only activities that are waiting for
+ * another run.
  */
 async function fetchProgressText(handle: WorkflowHandle, live: boolean): Promise<string> {
   try {

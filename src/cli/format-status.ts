@@ -18,7 +18,7 @@ export function formatSourceTable(sources: readonly SourceOverview[]): string[] 
   return formatColumns([['source', 'health', 'points', 'newest', 'age', 'newest verified', 'fresh'], ...rows])
 }
 
-/** Each reason of the verdict with its next command, and then the verdict in one sentence. */
+/** Formats each health problem with the command that fixes it, followed by a one-sentence summary of the overall health. */
 export function formatVerdict(overview: Overview): string[] {
   const lines = overview.reasons.flatMap((reason) => [
     `${reason.health.toUpperCase()} ${formatReasonTitle(reason)}${reason.detail === undefined ? '' : `: ${reason.detail}`}`,
@@ -90,6 +90,6 @@ export function formatSourceStats(source: string, stats: SourceStats): string[] 
   ]
 }
 
-/** Formats records that may be tampered with or forged, and that an operator must investigate. */
+/** Formats one line per repository record that may have been altered or forged. An operator must investigate these records. */
 export const formatUntrustedRecords = (problems: CatalogListing['problems']): string[] =>
   problems.map(({ key, code, message }) => `NOT TRUSTED ${key}: ${code}: ${message}`)

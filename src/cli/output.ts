@@ -8,9 +8,9 @@ export interface CommandOutput {
   result(value: unknown, lines: readonly (string | undefined)[]): void
   /** Shows the current activity. A terminal overwrites the previous progress line; a pipe receives each distinct line once. */
   progress(line: string): void
-  /** Prints a permanent line, such as a finished step. Duplicates are skipped. */
+  /** Prints a line that later progress output does not overwrite, such as a finished step. Duplicate lines are skipped. */
   settled(line: string): void
-  /** Prints a line to stderr. Like all progress output, it is suppressed with `--json`. */
+  /** Prints a line to stderr. Prints nothing with `--json`. */
   note(line: string): void
   failure(failure: Failure): void
 }

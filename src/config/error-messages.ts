@@ -6,7 +6,10 @@ import { configSchema } from './schema.ts'
 
 type Issue = z.core.$ZodIssue
 
-/** Converts a zod issue to problems, one per unknown key. `value` is the whole configuration as written. */
+/**
+ * Converts a zod issue to configuration problems. An issue about unknown keys becomes one problem per key. `value` is the whole
+ * configuration as written.
+ */
 export function explainIssue(issue: Issue, value: unknown): ConfigProblem[] {
   const path = issue.path as ConfigPath
   if (issue.code !== 'unrecognized_keys') return [{ path, message: describeIssue(issue, path, value) }]
@@ -37,8 +40,8 @@ function describeUnknownKey(key: string, known: string[]): string {
 }
 
 /**
- * Describes a value that should be a string. If quoting it would not help (`25` for a duration), returns the format error of the quoted
- * value.
+ * Returns the error message for a value that should be a string, which usually suggests quotes. If the quoted value would be invalid too,
+ * like `"25"` for a duration, returns that error instead.
  */
 function describeNonString(path: ConfigPath, value: unknown): string {
   const asText = structuredClone(value)
@@ -99,12 +102,12 @@ export interface JsonSchemaNode {
   anyOf?: JsonSchemaNode[]
 }
 
-/** Returns the JSON Schema of holdfast.yaml as it is written: keys with a default are optional. */
+/** Returns the JSON Schema of holdfast.yaml from the author's point of view: keys with a default are optional. */
 export function buildConfigJsonSchema(): JsonSchemaNode {
   return z.toJSONSchema(configSchema, { io: 'input' }) as JsonSchemaNode
 }
 
-/** Returns the schemas that apply at the path. There are several if `value` does not select one variant of a union. */
+/** Returns the JSON schemas for a key path in the configuration. Returns several if `value` does not select one variant of a union. */
 function findSchemasAt(path: ConfigPath, value: unknown): JsonSchemaNode[] {
   let shapes = selectVariants(buildConfigJsonSchema(), value)
   let current = value
@@ -136,7 +139,7 @@ function selectVariants(shape: JsonSchemaNode, value: unknown): JsonSchemaNode[]
   return fitting.length > 0 ? fitting : all
 }
 
-/** Returns the variants of a union, including those of nested unions such as the engines of a driver. Undefined for other schemas. */
+/** Returns the variants of a union, flattening nested unions such as the engines of a driver. Returns undefined for other schemas. */
 export function listVariants(shape: JsonSchemaNode): JsonSchemaNode[] | undefined {
   return (shape.oneOf ?? shape.anyOf)?.flatMap((variant) => listVariants(variant) ?? variant)
 }

@@ -36,13 +36,13 @@ export async function readKeyFile(what: keyof typeof KEY_FILE_HINTS, file: strin
   })
 }
 
-/** Returns the age recipients that new data is encrypted for, including the break-glass key. */
+/** Returns the age recipients (public keys) that new data is encrypted for, including the emergency key (`breakGlass`). */
 export function listRecipients({ recipients, breakGlass }: RecipientSettings): string[] {
   return [...new Set(breakGlass === undefined ? recipients : [...recipients, breakGlass])]
 }
 
 /**
- * Returns the signer of this machine, or undefined if no `privateKeyFile` is configured.
+ * Returns the signer for repository records, which uses this machine's private key. Returns undefined if no `privateKeyFile` is configured.
  *
  * @throws KEY_MISSING if the private key cannot be read.
  * @throws CONFIG_INVALID if the private key does not match the public key of `keyId`, because its signatures could not be verified.

@@ -34,7 +34,9 @@ export async function loadConfig(path: string): Promise<Config> {
 /** The configuration file that commands read if no other is given. */
 export const DEFAULT_CONFIG_FILE = 'holdfast.yaml'
 
-/** Validates configuration text without resolving paths. `file` is only used in messages, which never include a possible secret. */
+/**
+ * Parses and validates configuration text without resolving paths. `file` is the file name for error messages, which never quote secrets.
+ */
 export const parseConfig = (text: string, file: string): Config => parseAndValidate(text, file).config
 
 function parseAndValidate(text: string, file: string): { config: Config; locate(problems: ConfigProblem[]): LocatedProblem[] } {
@@ -74,7 +76,7 @@ function invalidConfigError(file: string, problems: LocatedProblem[]): HoldfastE
 
 /** Matches the keys whose value is a path on the worker's machine. */
 const PATH_KEY = /(File|Dir)$|^pgbackrestConfig$/
-/** Mappings with user-defined keys. Such a key is not a path setting, even if it ends in `File` or `Dir`. */
+/** The configuration mappings whose keys the user chooses. Such a key is not a path setting, even if it ends in `File` or `Dir`. */
 const USER_KEYED_MAPPINGS = ['publicKeys', 'env', 'config']
 
 /** Reports relative paths that exist under the working directory, but not under the directory of the configuration file. */

@@ -55,7 +55,7 @@ export function selectRepositories(
   })
 }
 
-/** Returns the names of the source's `holdfast wal push` archives: the current one first, then the earlier ones. */
+/** Returns the names of the source's `holdfast wal push` archives: the current archive first, then the archives that it used earlier. */
 export function listSourceArchives(source: SourceConfig): string[] {
   const wal = 'wal' in source ? source.wal : undefined
   return wal && 'archive' in wal ? [wal.archive, ...wal.earlier] : []
@@ -65,7 +65,10 @@ export function listSourceArchives(source: SourceConfig): string[] {
 export const listArchiveOwners = ({ sources }: Pick<Config, 'sources'>, archive: string): string[] =>
   Object.keys(sources).filter((name) => listSourceArchives(sources[name] as SourceConfig).includes(archive))
 
-/** Returns the pattern of segment names if the first source of the archive numbers them by entry. */
+/**
+ * Returns the pattern for segment names that contain a range of entry numbers, such as `101-200.wal`. Returns undefined if the archive's
+ * first source does not name its segments that way.
+ */
 export function getSegmentNamePattern(config: Pick<Config, 'sources'>, archive: string): string | undefined {
   const [owner] = listArchiveOwners(config, archive).map((name) => config.sources[name])
   const wal = owner && 'wal' in owner ? owner.wal : undefined
@@ -87,8 +90,8 @@ export function listReplicatedArchives({ archives }: Pick<Config, 'archives'>, s
 }
 
 /**
- * Returns the archive's own repository if it is also a replica repository of the source with `log` enabled, otherwise an empty list. The
- * replicas in that repository use the original archive.
+ * Returns the source's replica repositories that need no replica of the WAL archive, because they store the original archive. The list has
+ * at most one entry, and includes only repositories with WAL replication (`log`) enabled.
  */
 export function listReplicasSharingArchive({ archives }: Pick<Config, 'archives'>, source: SourceConfig, archive: string): string[] {
   return listReplicaTargets(source).flatMap(({ to, log }) => (log && archives[archive]?.repository === to ? [to] : []))

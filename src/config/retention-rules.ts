@@ -35,7 +35,7 @@ export function listDefaultRetentionRules({ sources }: Pick<Config, 'sources'>):
   return Object.fromEntries(found.filter(([, rules]) => rules.length > 0))
 }
 
-/** Sets `byDefault` on the per-kind rules if the source's `retention` equals the default of its driver. */
+/** Marks the per-kind retention rules as defaults (`byDefault`) if the source's `retention` setting equals the default of its driver. */
 function markDriverDefaults(
   kinds: RetentionSettings['retention']['kinds'],
   { driver, retention }: RetentionSettings,
@@ -44,7 +44,10 @@ function markDriverDefaults(
   return Object.fromEntries(Object.entries(kinds).map(([kind, rules]) => [kind, { ...rules, byDefault: true }]))
 }
 
-/** Returns the rules that the schedules define, by kind of recovery point. Validation rejects a kind that is also in `retention.kinds`. */
+/**
+ * Returns the retention rules that are set on a source's schedules, by kind of recovery point. Validation ensures that no such kind is also
+ * in `retention.kinds`.
+ */
 function collectScheduleRules(schedules: RetentionSettings['schedules']): RetentionRules['kinds'] {
   const entries = Object.entries(schedules).flatMap(([name, { retention: keepWithin, keepLast, daily, weekly, monthly, yearly }]) => {
     const kind = kindOfSchedule(name)

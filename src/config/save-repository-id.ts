@@ -5,7 +5,7 @@ import { isMap, isScalar, parse, parseDocument } from 'yaml'
 import { renameDurably, writeSynced } from '../repository/stores/durable-files.ts'
 
 /**
- * Sets `repositories.<name>.id`. The file is replaced atomically and keeps its owner and mode.
+ * Sets `repositories.<name>.id` in the configuration file. The file is replaced atomically and keeps its owner and mode.
  *
  * @throws A plain Error if the file is read-only, or if the entry cannot be edited on its own (a YAML alias or anchor).
  */
@@ -28,7 +28,7 @@ export async function saveRepositoryId(configFile: string, name: string, id: str
   }
 }
 
-/** Returns the text unchanged if the entry is not a plain mapping. */
+/** Returns the YAML text with the repository's `id` set. Returns the text unchanged if the repository entry is not a plain mapping. */
 function insertId(text: string, name: string, id: string): string {
   const entry = parseDocument(text).getIn(['repositories', name], true)
   if (!isMap(entry)) return text

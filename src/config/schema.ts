@@ -1,4 +1,4 @@
-/** The schema of holdfast.yaml. The JSON Schema and the configuration reference are generated from it. */
+/** Defines the schema of holdfast.yaml, from which the JSON Schema and the configuration reference are generated. */
 import { z } from 'zod'
 import { ROLES } from '../contract/constants.ts'
 import { applicationSchema, projectionSchema } from './schema/applications.ts'
@@ -30,7 +30,10 @@ const accessSchema = z
   })
   .default({ tokensFile: 'tokens.json' })
 
-/** Validates structure and types only. References between sections, calendars and time zones are checked in validate.ts. */
+/**
+ * The schema of holdfast.yaml, which validates structure and types only. validate.ts checks calendars, time zones and references between
+ * sections.
+ */
 export const configSchema = z.strictObject({
   temporal: z
     .strictObject({

@@ -1,4 +1,7 @@
-/** Resolves secret references. The worker does this when it needs a value, so resolved secrets are never part of a `Config`. */
+/**
+ * Resolves secret references such as `${env:NAME}`. The worker resolves a reference only when it needs the value, so the loaded
+ * configuration never contains resolved secrets.
+ */
 import { readFile } from 'node:fs/promises'
 import { errors, type HoldfastError } from '../core/errors.ts'
 import { hideSecret } from '../observability/redaction.ts'
@@ -26,12 +29,12 @@ export async function resolveSecret(ref: string): Promise<string> {
   return value
 }
 
-/** True if the value contains no secret reference, so every reader of the configuration can see it. */
+/** Returns true if the value is plain text without a secret reference. Every reader of the configuration can see such a value. */
 export function isLiteralSecret(ref: string): boolean {
   return ref.match(REFERENCE) === null
 }
 
-/** True for keys that hold the user's SQL or commands, in which `${…}` is not a secret reference. */
+/** Returns true for configuration keys that hold the user's SQL or commands. In their values, `${…}` is not a secret reference. */
 export const isVerbatimKey = (key: string): boolean => ['checks', 'supervisor', 'fence'].includes(key)
 
 /** Returns the value with `change` applied to the path of each `${file:…}` reference. */

@@ -1,7 +1,7 @@
 /**
  * Semantic validation of the configuration: references between sections, calendars, time zones and conflicting settings.
  *
- * It runs on the raw YAML value, so that its problems are reported together with schema errors. Values of the wrong type are skipped.
+ * The checks run on the raw YAML value, so that problems are reported together with schema errors. Values of the wrong type are skipped.
  */
 import { hasMixedRecipientTypes } from '../core/age-recipients.ts'
 import { parseCalendar } from '../core/calendar.ts'
@@ -80,7 +80,7 @@ function checkSource(key: string, source: Fields, sections: Fields, report: Repo
     checkReference(['retention', 'repositories', name], name, 'repository', repositories, report)
 }
 
-/** Reports a string that `parse` rejects. */
+/** Reports a configuration problem if `parse` throws for the text. Ignores values that are not strings. */
 function checkSyntax(path: ConfigPath, text: unknown, parse: (text: string) => unknown, report: Report): void {
   try {
     if (typeof text === 'string') parse(text)
@@ -168,7 +168,9 @@ function checkReplicaTargets(source: Fields, repositories: unknown, report: Repo
   }
 }
 
-/** Reports retention rules on a schedule that creates no backups, or whose kind also has rules in `retention.kinds`. */
+/**
+ * Reports misplaced retention rules on a schedule: the schedule creates no backups, or `retention.kinds` has rules for the same backups.
+ */
 function checkScheduleRules(key: string, source: Fields, report: Report): void {
   for (const [name, schedule] of asEntries(source.schedules)) {
     const kind = kindOfSchedule(name)

@@ -14,8 +14,8 @@ export const hostOfQueue = (queue: string): string | undefined =>
   queue.startsWith(HOST_QUEUE) ? queue.slice(HOST_QUEUE.length) : undefined
 
 /**
- * Priority of each kind of operation when it waits for a lock or a worker; higher runs first. Only a failover preempts the holder of a
- * lock.
+ * The priority of each kind of operation in the queue for a lock or a worker. A higher number runs first. Only a failover takes a lock away
+ * from its holder.
  */
 export const PRIORITY = { failover: 6, rebuild: 6, restore: 5, migrate: 4, backup: 3, verify: 2, copy: 1, retention: 1 } as const
 /** A kind of operation, which determines its priority. */

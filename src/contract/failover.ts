@@ -1,37 +1,37 @@
 /**
- * Plans, step results and reports of failover and failback. They are stored in the workflow history, so they must stay small and
+ * Plans, step results and reports of failover and failback. These values are stored in the workflow history, so they must be small and
  * JSON-serializable.
  */
 
 /** The operation on a failover group. `rebuild` leaves the current primary running and makes the other site its standby. */
 export type FailoverMode = 'planned' | 'unplanned' | 'failback' | 'rebuild'
 
-/** The plan of a failover or failback. It is computed at the start, shown for approval, and then executed unchanged. */
+/** The plan of a failover or failback. The plan is computed at the start, shown for approval, and then executed unchanged. */
 export interface FailoverPlan {
   group: string
   epoch: number
-  /** `from` and `to` are site names. */
+  /** The name of the site that is the primary now. `to` is the site that becomes the primary. */
   from: string
   to: string
   fromHost: string
   toHost: string
-  /** The physical source that archives the WAL of this group, if any. */
+  /** The name of the `postgres-physical` source that archives the WAL of this failover group, if any. */
   source?: string
-  /** False if the host worker of the old primary did not answer in time. */
+  /** True if the worker on the old primary's host answered in time. */
   fromReachable: boolean
   fromRunning: boolean
   lag: { known: boolean; bytes?: number; seconds?: number; receivedLsn?: string; replayedLsn?: string; primaryLsn?: string; text: string }
-  /** The replication lag that a failover accepts. Only one of `maxLagBytes` and `maxLagSeconds` is set. */
+  /** The maximum replication lag that a failover accepts. Only one of `maxLagBytes` and `maxLagSeconds` is set. */
   maxLagBytes?: number
   maxLagSeconds?: number
-  /** Readiness checks, most severe first. A failed check with `blocks` refuses the run. */
+  /** The results of the readiness checks, most severe first. The failover is refused if a check with `blocks: true` failed. */
   checks: { name: string; ok: boolean; blocks: boolean; detail: string }[]
   text: string[]
   hash: string
   approvals: { count: number; withinMs: number }
   /** The recovery time objective, if the group configures one. */
   rtoObjectiveSeconds?: number
-  /** The DNS records at planning time: the expected values for the update, and the values that a rollback restores. */
+  /** The DNS records as they were when the plan was made. The DNS update expects to find these values, and a rollback restores them. */
   traffic: unknown[]
 }
 
@@ -69,7 +69,7 @@ export interface PromoteSummary {
 export interface TrafficSummary {
   changed: boolean
   confirmedBy: string[]
-  /** Resolvers may return the old address until this time. */
+  /** The time until which DNS resolvers may still return the old primary's address from their cache. */
   oldAnswersUntil: string
   previous: unknown[]
 }
@@ -93,7 +93,7 @@ export interface SwitchReport {
   to: string
   epoch: number
   rtoSeconds: number
-  /** Set if the group configures a recovery time objective. */
+  /** The group's recovery time objective, and whether the switch met it. Absent if no objective is configured. */
   rtoObjective?: { seconds: number; met: boolean }
   phases: PhaseDurations
   fence: FenceSummary
@@ -115,7 +115,7 @@ export interface FailoverReport extends SwitchReport {
 
 /** Writes that the old primary committed but did not replicate before the failover. */
 export interface LostWrites {
-  /** False if the old primary's WAL is unreadable, so the loss is unknown. */
+  /** True if the lost writes could be determined. False if the old primary's WAL is unreadable. */
   known: boolean
   why?: string
   transactions: number
@@ -140,7 +140,7 @@ export interface FailbackReport extends Pick<StandbyReport, 'group' | 'methodRea
   guaranteesLost: string[]
 }
 
-/** How a standby was rebuilt. `none` means that it was already streaming and was not changed. */
+/** The method that rebuilt a standby. `none` means that the standby was already streaming and was not changed. */
 export type RebuildMethod = 'none' | 'rewind' | 'reclone'
 
 /** The report of a standby rebuild. */
@@ -150,14 +150,14 @@ export interface StandbyReport {
   standby: string
   method: RebuildMethod
   methodReason?: string
-  /** Writes that only the rebuilt site had. There are none if it was already a standby. */
+  /** The writes that existed only on the rebuilt site. Empty if the site was already a standby. */
   lost: LostWrites
-  /** Its old data directory, if it was kept because the export is incomplete. */
+  /** The path of the rebuilt site's old data directory. The directory is kept only if the lost writes could not be exported completely. */
   kept?: string
   seconds: number
 }
 
-/** The state of one site as its host worker reports it. `reachable` is false if that worker did not answer in time. */
+/** The state of one site, as reported by the worker on its host. `reachable` is false if that worker did not answer in time. */
 export interface SiteFacts {
   reachable: boolean
   running: boolean
@@ -169,14 +169,14 @@ export interface SiteFacts {
   epoch: number
   /** The value of `synchronous_standby_names`, if it is set. */
   waitsFor?: string
-  /** False if pg_wal is unreadable, for example after a disk failure. */
+  /** True if the site's pg_wal directory is readable. A disk failure is one cause of false. */
   walReadable: boolean
   /** True for a standby that is streaming. */
   streaming: boolean
   /** The replication slots on disk. Undefined if they could not be listed. */
   slots?: { name: string; kind: 'logical' | 'physical'; synced: boolean }[]
-  /** `wal_level` from the control file. With `logical`, the site may have logical replication consumers. */
+  /** The `wal_level` from the control file. If the level is `logical`, the site may have logical replication consumers. */
   walLevel?: string
-  /** The address at which the server still answers, although its host worker does not. */
+  /** The address at which PostgreSQL still answers. Only set if the worker on the same host does not answer. */
   listensAt?: string
 }

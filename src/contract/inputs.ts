@@ -45,7 +45,7 @@ export const pitrTarget = z
   )
 export type PitrTarget = z.infer<typeof pitrTarget>
 
-/** The kinds that a backup can have. `imported` is reserved for imported backups. */
+/** The kinds of recovery points that a backup can create. `imported` is reserved for imported backups. */
 const backupKind = z.enum(POINT_KINDS).exclude(['imported'])
 
 const discardInput = z.strictObject({
@@ -55,8 +55,8 @@ const discardInput = z.strictObject({
 })
 
 /**
- * Every workflow type with its description, input schema and a valid example. Help and error messages show the example, and a test
- * validates it.
+ * Every workflow type with its description, input schema and an example input. Help and error messages show the example, and a test checks
+ * that the example is valid.
  */
 export const WORKFLOWS = {
   backup: {

@@ -9,10 +9,10 @@ const attestInput = actionInput.extend({ secondPerson: z.string().min(1) })
 export type OperatorActionInput = z.infer<typeof actionInput>
 export type Approval = z.infer<typeof approveInput>
 export type StepAction = z.infer<typeof stepInput>
-/** The statement of two people that an unreachable primary accepts no writes. */
+/** A confirmation by two people that an unreachable primary server no longer accepts writes. */
 export type Attestation = z.infer<typeof attestInput>
 
-/** The response to every accepted update. */
+/** The response of a workflow to an operator action that it accepted, such as `approve` or `pause`. */
 export interface UpdateResponse {
   accepted: true
   message: string
@@ -53,9 +53,9 @@ export interface RunView {
   phase: string
   steps: StepView[]
   paused: boolean
-  /** The run that holds the lock that this run is waiting for. */
+  /** The other run that blocks this run by holding a lock. */
   waitsFor?: string
-  /** Set while the run needs an operator: the step, the reason and the available actions. */
+  /** The decision that the run needs from an operator, if any: the step, the reason and the available actions. */
   awaiting?: { what: string; why: string; can: string[] }
   plan?: { hash: string; text: string[]; approvals: string[]; needed: number; expiresAt?: string }
   log: { at: string; actor: string; action: string; reason: string; refused?: string }[]
@@ -72,10 +72,10 @@ export interface LockRequest {
   priority: number
   wait: boolean
   what: string
-  /** Set for a child workflow, which shares the lock that its parent holds. */
+  /** The parent of the requesting workflow, if any. A child workflow shares the lock that its parent holds. */
   parent?: { workflowId: string; runId: string }
 }
-/** The response to a `LockRequest`. If the lock is not granted, it names the holder. */
+/** The response to a request for a lock. If the lock is not granted, the response names the current holder. */
 export interface LockAnswer {
   resource: string
   granted: boolean
@@ -84,13 +84,13 @@ export interface LockAnswer {
   holderId?: string
   since?: string
 }
-/** Sent by a run to the lock workflow to request the lock. */
+/** The signal that a run sends to the lock workflow to request the lock. */
 export const acquireSignal = defineSignal<[LockRequest]>('acquire')
-/** Sent by a run to the lock workflow to release the lock. */
+/** The signal that a run sends to the lock workflow to release the lock. */
 export const releaseSignal = defineSignal<[{ workflowId: string; runId: string }]>('release')
-/** Sent by the lock workflow to the requesting run. */
+/** The signal with which the lock workflow answers a run's request for the lock. */
 export const lockAnswerSignal = defineSignal<[LockAnswer]>('lockAnswer')
-/** Sent to the holder of a lock when a failover takes the lock over. */
+/** The signal that tells the holder of a lock that a failover is taking the lock over. */
 export const preemptSignal = defineSignal<[{ resource: string; by: string }]>('preempt')
 /** The holder of a lock and the waiting runs. */
 export interface LockView {
@@ -104,6 +104,6 @@ export const lockQuery = defineQuery<LockView>('holder')
 /** The outcome fields that workflow results share. */
 export interface RunCompletion {
   outcome: 'success' | 'degraded'
-  /** The reason why the audit record could not be written, if so. */
+  /** The reason why the run's audit record could not be written. Absent if the record was written. */
   recordMissing?: string
 }

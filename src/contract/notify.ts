@@ -6,38 +6,38 @@ export type Severity = (typeof SEVERITIES)[number]
 
 /** Every kind of incident with its default severity, which `notifications.incidents` can override. */
 export const INCIDENT_KINDS = {
-  /** A failover or failback is running, or failed part-way. */
+  /** The incident kind for a failover or failback that is running, or that failed part-way. */
   switch: 'P1',
-  /** A run is waiting for an operator's decision. */
+  /** The incident kind for a run that is waiting for an operator's decision. */
   waiting: 'P1',
-  /** The last backup or a verification failed. */
+  /** The incident kind for a source whose last backup or verification failed. */
   failing: 'P2',
   stale: 'P2',
-  /** A source can be recovered, but not within its objectives. */
+  /** The incident kind for a source that is recoverable, but misses its recovery point or recovery time objective. */
   missed: 'P2',
-  /** A failover would not work. */
+  /** The incident kind for a failover group that is not ready for a failover. */
   notReady: 'P2',
-  /** A repository is unreachable or above its size limit. */
+  /** The incident kind for a repository that is unreachable or above its size limit. */
   repository: 'P2',
-  /** Scheduled work does not run: a schedule is missing, paused or skipping runs, or no worker is running. */
+  /** The incident kind for scheduled work that does not run: a schedule is missing, paused or skipping runs, or no worker is running. */
   schedule: 'P2',
-  /** A time range cannot be restored, because WAL or log segments are missing. */
+  /** The incident kind for missing WAL or log segments, which make a time range unrecoverable. */
   log: 'P2',
-  /** A repository has records that cannot be trusted. */
+  /** The incident kind for a repository with records that cannot be trusted. */
   records: 'P2',
-  /** Messages cannot be delivered to a channel. */
+  /** The incident kind for a notification channel that messages cannot be delivered to. */
   channel: 'P2',
   never: 'P3',
   unverified: 'P3',
-  /** Another workflow failed, such as retention. */
+  /** The incident kind for a failure of any other workflow, such as retention. */
   run: 'P3',
 } as const satisfies Record<string, Severity>
 export type IncidentKind = keyof typeof INCIDENT_KINDS
 
-/** The description of an incident. It may quote databases and other programs, so each channel must escape it. */
+/** The description of an incident. The text may quote output of databases and other programs, so each channel must escape it. */
 export interface IncidentText {
   what: string
-  /** The consequence for people who rely on the backups. */
+  /** The consequence of the incident for people who rely on the backups. */
   meaning?: string
   /** Suggested commands, in the order in which to run them. */
   commands?: string[]
@@ -48,25 +48,25 @@ export interface IncidentText {
 
 /** One occurrence of an incident, from its first message to its last. */
 export interface IncidentThread {
-  /** The subject, such as `source/orders`. It is the same for every occurrence. */
+  /** The ID of the incident's subject, such as `source/orders`. The ID is the same for every occurrence. */
   id: string
-  /** Unique to this occurrence. All messages of the thread include it. */
+  /** A key that is unique to this occurrence of the incident. Every message about the occurrence includes the key. */
   key: string
   severity: Severity
   /** If true, only the channels for customers are notified. */
   customers?: true
   /** If true, one message is sent, and no message follows when the incident ends. */
   once?: true
-  /** Never changes, so that mail clients group the messages. */
+  /** The title of the incident's messages. The title never changes, so that mail clients group the messages. */
   title: string
   text: IncidentText
-  /** A change of this value triggers a new message. */
+  /** A summary of the incident's current state. A change of this value triggers a new message. */
   state: string
   openedAt: string
   /** When the incident reached this severity. The notification delay counts from this time. */
   since: string
   endedAt?: string
-  /** The last delivered `state` by channel name. An empty string means that delivery has not succeeded yet. */
+  /** The last incident state that each channel received, by channel name. An empty string means that no delivery has succeeded yet. */
   delivered: Record<string, string>
 }
 
@@ -76,20 +76,20 @@ export interface NotificationMessage
     Pick<IncidentThread, 'id' | 'key' | 'severity' | 'customers' | 'title' | 'openedAt' | 'endedAt'> {
   channel: string
   event: 'opened' | 'changed' | 'ended'
-  /** True for the first message of its thread on this channel. */
+  /** True for the first message about this occurrence of the incident on this channel. */
   first: boolean
-  /** The value to store in `delivered` after delivery. */
+  /** The incident state that this message reports. After delivery, the state is recorded so that the channel does not receive it again. */
   state: string
   /** Absolute URL of the related page in the web UI. */
   link?: string
   contacts?: string[]
 }
 
-/** A backup status for a source's `ping` URL, at a monitoring service such as Healthchecks. */
+/** A request that reports the status of a backup to a monitoring service such as Healthchecks, at the source's `ping` URL. */
 export interface BackupPing {
   source: string
   signal: 'start' | 'success' | 'fail'
-  /** The value to store in `pinged` after delivery. */
+  /** The run and status that this ping reports. After delivery, the value is recorded so that the ping is not sent again. */
   state: string
 }
 
@@ -109,9 +109,11 @@ export interface NotifyState {
   /** When monitoring began. Incidents that ended before this time are not reported. */
   since: string
   threads: IncidentThread[]
-  /** For incidents that are reported even after they have ended: the end time of the last occurrence, by incident ID. */
+  /**
+   * The end time of each incident's last occurrence, by incident ID. Covers only incidents that are reported even after they have ended.
+   */
   ended: Record<string, string>
-  /** The last run and status that were pinged, by source name. */
+  /** The backup run and status last reported to each source's `ping` URL, by source name. */
   pinged: Record<string, string>
   unsent: DeliveryFailure[]
 }

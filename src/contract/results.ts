@@ -22,7 +22,7 @@ export interface BackupResult {
   warnings: string[]
   /** Data of the source that the backup does not contain. */
   omissions?: Omission[]
-  /** Advice from the preflight that does not degrade the run. */
+  /** Advice from the checks that ran before the backup. Unlike warnings, these notes do not mark the run as degraded. */
   notes?: string[]
   /** The result of the verification, if one was requested with the backup. */
   verification?: { ok: boolean; depth: string }
@@ -34,14 +34,14 @@ export interface BackupResult {
 
 /** Data that one retention run deleted. */
 export interface PruneSummary {
-  /** Absent for the source's own repository. */
+  /** The replica repository that was pruned. Absent for the source's own repository. */
   repository?: string
   recoveryPoints: { id: string; reason: string }[]
-  /** Number of WAL or log segments. */
+  /** Number of deleted WAL or log segments. */
   segments: number
 }
 
-/** The result of backing up a recovery set. */
+/** The result of backing up a set of sources together. */
 export interface BackupSetResult {
   set: string
   id: string
@@ -62,14 +62,17 @@ export interface VerificationResult {
   failures: string[]
   /** Known differences between a restore and the source, including harmless differences. */
   notes?: string[]
-  /** Set if the restored instance was left running: how to connect to it. `instance` is its name for `discardInstance`. */
+  /** The connection string of the restored instance, if the instance was left running. `instance` is the name for discarding it. */
   kept?: string
   instance?: string
   /** The replica repository, if a replica was verified. */
   repository?: string
-  /** The write error, if the result could not be stored in the repository. The recovery point then keeps its previous state. */
+  /**
+   * The error that prevented storing the verification result in the repository. The recovery point then keeps its previous verification
+   * state.
+   */
   notRecorded?: { code: ErrorCode; message: string }
-  /** Why a replica was used, and that the result was not recorded. */
+  /** Warnings about the verification, such as a fallback to a replica or a result that could not be stored. */
   warnings?: string[]
 }
 
@@ -77,14 +80,14 @@ export interface VerificationResult {
 interface InstanceReport {
   source: string
   instance: string
-  /** The repository that the recovery point was read from, if it is not the source's own. */
+  /** The replica repository that the recovery point was read from. Absent for the source's own repository. */
   repository?: string
   /** The host that a new instance runs on. */
   host?: string
   database: string
   /** Information and follow-up actions for the operator. */
   notes?: string[]
-  /** Data that was not restored exactly and, for a restore, failed verifications of this recovery point or of newer ones. */
+  /** Warnings about data that was not restored exactly. A restore also warns if this recovery point or a newer one failed verification. */
   warnings?: string[]
 }
 
@@ -93,16 +96,16 @@ export interface RestoreReport extends InstanceReport {
   id: string
   target: 'new-instance' | 'in-place'
   connection?: string
-  /** The command that connects to the instance, if it is not `psql` with `connection`. */
+  /** The shell command that connects to the restored instance. If absent, use `psql` with the connection string in `connection`. */
   connect?: string
   bytes: number
-  /** Set if the restore was limited to these tables. */
+  /** The restored tables, if the user requested specific tables. */
   tables?: RestoredTable[]
   safetyBackup?: string
   keptAs?: string
 }
 
-/** Where replay stopped, for engines that replay a log. */
+/** The position at which log replay stopped during a recovery. */
 export interface ReplayEnd {
   lsn?: string
   time?: string
@@ -117,7 +120,7 @@ export interface RestoredTable {
   name: string
   rows: number
   copyBack: string
-  /** Describes what that command would change. Only set for tables that were requested. */
+  /** A preview of the changes that copying this table back would make in the live database. Only set for tables that the user requested. */
   changes?: string[]
 }
 
@@ -146,14 +149,17 @@ export interface RecoveryReport extends InstanceReport {
   target: PitrTarget
   stoppedAt: ReplayEnd
   connection: string
-  /** The requested tables. */
+  /** The restored tables that the user requested. */
   tables: RestoredTable[]
   seconds: number
-  /** False if the live server could not switch its WAL segment. The recovery then used only WAL that was already archived. */
+  /**
+   * True if the live server switched to a new WAL segment before the recovery. If false, the recovery used only WAL that was already
+   * archived.
+   */
   walSwitched: boolean
 }
 
-/** The result for one source of a site recovery. `problem` is set if its restore failed. */
+/** The result of restoring one source of a set after a total loss. `problem` is the error message if the restore failed. */
 export interface RecoveredMember {
   source: string
   recoveryPoint?: string
@@ -162,7 +168,7 @@ export interface RecoveredMember {
   problem?: string
 }
 
-/** The result of restoring a whole recovery set. */
+/** The result of restoring all sources of a set after a total loss. */
 export interface SiteRecoveryResult {
   set: string
   recoverySet: string
@@ -198,7 +204,7 @@ export interface DiscardResult {
 
 /** The result of replication to one repository. */
 export interface ReplicationSummary {
-  /** Data that retention deleted in that repository afterwards. */
+  /** Data that retention deleted in the replica repository after the replication. */
   pruned?: PruneSummary[]
   to: string
   copied: string[]
@@ -209,7 +215,7 @@ export interface ReplicationSummary {
   skipped: { id: string; why: string }[]
   /** The replicated log segments, one entry per archive. */
   logs?: { archive: string; segments: number; bytes: number }[]
-  /** Number of skipped recovery points that `skipped` does not list. */
+  /** Number of skipped recovery points that were left out of the `skipped` list to keep the result small. */
   unlistedSkips: number
 }
 
@@ -221,13 +227,16 @@ export interface ReplicationReport {
   warnings: string[]
 }
 
-/** Objects that were moved to another storage class. */
+/** The result of moving objects to another storage class. */
 export interface TransitionSummary {
   objects: number
   bytes: number
-  /** Number of objects that stay in their storage class until their object lock expires. */
+  /** Number of objects that cannot be moved to another storage class until their object lock expires. */
   locked: number
-  /** Objects that do not match their manifest. They are left unchanged, so that a verification can inspect them. */
+  /**
+   * The number of objects that do not match their manifest, and the first such object. These objects are not moved, so that a verification
+   * can inspect them.
+   */
   mismatched?: { objects: number; first: string }
 }
 
@@ -235,12 +244,12 @@ export interface TransitionSummary {
 export interface ArchiveExpiry {
   segments: number
   bytes: number
-  /** The reason why nothing can be pruned. `unhealthy` is set if waiting will not resolve it. */
+  /** The reason why no WAL can be pruned. `unhealthy` is set if the cause will not go away by itself. */
   skipReason?: string
   unhealthy?: true
 }
 
-/** The result of pruning the snapshots that an engine keeps on the source host. */
+/** The result of pruning the snapshots that a database engine keeps on the source host. */
 export interface SnapshotExpiry {
   removed: number
   /** Number of expired snapshots that are kept because no verified recovery point has their content. */
@@ -250,26 +259,29 @@ export interface SnapshotExpiry {
 /** The plan and result of retention for one source in one repository. */
 export interface RetentionReport {
   source: string
-  /** The repository, if it is not the source's own. */
+  /** The replica repository that the report is about. Absent for the source's own repository. */
   repository?: string
   keep: { id: string; reasons: string[] }[]
   delete: { id: string; reason: string; label?: string }[]
   /** Recovery points that were not deleted because of an object lock. */
   locked: string[]
-  /** Recovery points that were not deleted because they were put on hold after planning. */
+  /** Recovery points that were not deleted because a hold was placed on them after the deletion was planned. */
   held: string[]
-  /** Recovery points with a failed verification that no later, equally deep one has cleared. They block all deletions of the source. */
+  /**
+   * Recovery points that failed verification. No recovery point of the source is deleted until a later verification of at least the same
+   * depth passes.
+   */
   failed?: string[]
-  /** Recovery points that were not deleted because engine backups without a recovery point depend on them. `by` has their labels. */
+  /** Recovery points that were not deleted because pgBackRest backups taken outside Holdfast depend on them. `by` lists those backups. */
   needed?: { id: string; by: string[] }[]
-  /** Recovery points that are old enough for another storage class are listed in `move`, or in `stay` if they must remain readable. */
+  /** The recovery points to move to another storage class. `stay` lists recovery points that are old enough, but must remain readable. */
   move?: TransitionPlan['move']
   stay?: TransitionPlan['stay']
   moved?: TransitionSummary
-  /** The recovery window, such as `7d`. Older WAL may be pruned. */
+  /** The length of the point-in-time recovery window, such as `7d`. Older WAL may be pruned. */
   pitrWindow?: string
   archive?: ArchiveExpiry
-  /** The `holdfast wal push` archives that have a retention period. `logs` has the pruning plan of each. */
+  /** The retention period of each `holdfast wal push` archive that has one. `logs` reports the pruning of these archives. */
   walRetention?: { archive: string; keep: string }[]
   logs?: WalPruneReport[]
   /** The retention period of the engine's snapshots on the source host. */
@@ -279,7 +291,7 @@ export interface RetentionReport {
 
 /** An existing backup that was imported as a recovery point, or would be in a dry run. */
 export interface ImportedBackup {
-  /** Absent in a dry run. */
+  /** The ID of the new recovery point. Absent in a dry run. */
   id?: string
   from: string
   kind: PointKind
@@ -295,7 +307,7 @@ export interface ImportResult {
   imported: ImportedBackup[]
   /** Number of backups that were imported earlier. */
   already: number
-  /** Number of backups that remain for the next run. */
+  /** Number of backups that are left for the next import run. */
   more: number
   /** Skipped items with the reason. `broken` is true for a damaged backup, and false for an item that is not a backup of this source. */
   skipped: { from: string; why: string; broken: boolean }[]
@@ -303,18 +315,18 @@ export interface ImportResult {
   brokenCount: number
 }
 
-/** The oldest recovery point that a key check decrypted, and how much of it was read. */
+/** The result of test-decrypting the oldest recovery point in one repository. */
 export interface DecryptionCheck {
-  /** Absent if the repository has no readable recovery point that Holdfast encrypted. */
+  /** The ID of the decrypted recovery point. Absent if the repository has no readable recovery point that Holdfast encrypted. */
   point?: string
   part?: string
-  /** Whether the whole artifact was read or, if it is large, only its beginning. */
+  /** How much of the artifact was decrypted. Only the beginning of a large artifact is read. */
   extent?: 'whole' | 'beginning'
   /** Number of recovery points that were skipped because they are in an archive storage class. */
   archived?: number
 }
 
-/** The result of the key check for one source. */
+/** The result of checking that the oldest recovery points of one source can still be decrypted. */
 export interface KeyCheck extends DecryptionCheck {
   source: string
   /** The result for each replica repository, which may have older recovery points. */
@@ -324,17 +336,21 @@ export interface KeyCheck extends DecryptionCheck {
 /** The result of key rotation for one source. */
 export interface RotationReport {
   source: string
-  /** The configured recipients, for which the recovery points are rotated. */
+  /** The configured age recipients (public keys). After the rotation, each of them can decrypt the recovery points. */
   recipients: string[]
   points: number
-  /** Number of recovery points in all repositories that received new headers, or would in a dry run. `ids` lists the first ones. */
+  /**
+   * Number of recovery points in all repositories that received new encryption headers, or would in a dry run. `ids` lists the first few.
+   */
   rotated: number
   ids: string[]
-  /** Recipients that are no longer configured, each with the number of recovery points that it can still decrypt. */
+  /**
+   * The age recipients that were removed from the configuration, each with the number of recovery points that its key can still decrypt.
+   */
   former: Record<string, number>
   /** Recovery points that were not rotated because they are damaged, archived, or cannot be decrypted with this worker's identity. */
   problems: { id: string; repository?: string; code: string; message: string }[]
-  /** If retrieval was requested: the recovery points to retrieve before rotation, with their storage class. */
+  /** The archived recovery points to retrieve before the rotation, with their storage class. Only set if the user requested retrieval. */
   toRetrieve?: { id: string; repository?: string; archived: string }[]
 }
 
@@ -356,7 +372,7 @@ export interface WorkflowResults {
   rebuildStandby: StandbyReport & RunCompletion
   evaluateReadiness: FailoverPlan & { ready: boolean }
   replicate: ReplicationReport & RunCompletion
-  /** One report per source. */
+  /** The result of the retention workflow: one report per source. */
   retention: RetentionReport[]
   deleteRecoveryPoint: RetentionReport & RunCompletion
   holdRecoveryPoint: { source: string; recoveryPoint: string; held: boolean }

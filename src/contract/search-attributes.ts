@@ -11,5 +11,7 @@ export const SEARCH_ATTRIBUTES = {
   point: defineSearchAttributeKey('HoldfastPoint', 'KEYWORD'),
 } as const
 
-/** The value of the `outcome` attribute. A run in which an optional part failed is `degraded`, never `success`. */
+/**
+ * The outcome of a run, as stored in its Temporal search attribute. A run in which an optional part failed is `degraded`, never `success`.
+ */
 export type RunOutcome = 'success' | 'degraded' | 'failed' | 'aborted' | 'skipped' | 'awaiting-operator' | 'running'

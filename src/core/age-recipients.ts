@@ -1,6 +1,6 @@
 /** Helpers for age recipients (public keys). */
 
-/** True for keys from `age-keygen -pq` and for post-quantum hardware keys. */
+/** Returns true for a post-quantum age recipient: a key from `age-keygen -pq`, or a post-quantum hardware key. */
 const isPostQuantum = (recipient: string): boolean => /^age1(tag)?pq1/.test(recipient)
 
 /** True if the list has both post-quantum and classic recipients. age refuses to encrypt for such a list. */

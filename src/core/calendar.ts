@@ -28,7 +28,7 @@ export function parseDays(words: string, invalid: (reason: string) => Error): Se
 const expandDayRange = (first: number, last: number): number[] =>
   Array.from({ length: ((last - first + 7) % 7) + 1 }, (_, i) => (first + i) % 7)
 
-/** Every `step`-th value from `start` to `end`. */
+/** A range of minutes or hours in a calendar: every `step`-th value from `start` to `end`. */
 export interface StepRange {
   start: number
   end: number
@@ -41,7 +41,7 @@ export interface Calendar {
   hour: number | StepRange
   dayOfWeek?: { start: Day; end: Day }[]
   dayOfMonth?: number
-  /** The original text. */
+  /** The calendar as written in the configuration, such as `daily 03:30`. */
   comment: string
 }
 
@@ -67,7 +67,7 @@ export function parseCalendar(text: string): Calendar {
   return { ...parseTimeOfDay(time, text), dayOfWeek: parseDayRanges(first, text), comment: text }
 }
 
-/** The longest time between two runs of a calendar, in seconds. A month counts as 31 days, and clock changes are ignored. */
+/** Returns the longest time between two runs of a calendar, in seconds. A month counts as 31 days, and clock changes are ignored. */
 export function longestInterval({ minute, hour, dayOfWeek, dayOfMonth }: Calendar): number {
   if (typeof minute !== 'number') return minute.step * 60
   if (typeof hour !== 'number') return hour.step * 3600
@@ -138,7 +138,7 @@ const OFFSET_SAMPLE_MS = 5 * DAY_MS
 
 /** A change of a time zone's UTC offset. Times are in epoch milliseconds. */
 export interface ClockChange {
-  /** The first instant with the new offset. */
+  /** The first instant with the new UTC offset. */
   at: number
   /** The first local time that is skipped or repeated, encoded as if it were UTC. `minutes` is the length of that range. */
   from: number
@@ -177,7 +177,9 @@ export function createOffsetReader(timeZone: string): (at: number) => number {
 /** A scheduled run that is moved because a clock change skips or repeats its local time. */
 export interface MovedRun {
   change: ClockChange
-  /** The scheduled local time. It and the replacement `movedTo` are encoded as if they were UTC. */
+  /**
+   * The originally scheduled local time. `movedTo` is the new local time. Both are in epoch milliseconds, as if the local time were UTC.
+   */
   local: number
   movedTo: number
   /** The instants at which the run must not start. `at` is the instant at which it starts. */
@@ -186,8 +188,8 @@ export interface MovedRun {
 }
 
 /**
- * Returns the runs that clock changes affect, each postponed by the length of the change. A run is not moved if the calendar also matches
- * the later time.
+ * Returns the scheduled runs whose local time a clock change skips or repeats. Each run is postponed by the length of the change, unless
+ * the calendar already has a run at that later time.
  */
 export function findMovedRuns(calendar: Calendar, changes: readonly ClockChange[]): MovedRun[] {
   return changes.flatMap((change) => {
@@ -219,7 +221,7 @@ function matchesDay({ dayOfWeek, dayOfMonth }: Calendar, local: Date): boolean {
 const matchesField = (steps: number | StepRange, value: number): boolean =>
   typeof steps === 'number' ? steps === value : steps.start <= value && value <= steps.end && (value - steps.start) % steps.step === 0
 
-/** How far to search back. Every calendar matches at least once in 32 days. */
+/** How far back to search for the last due time of a calendar. Every calendar matches at least once in 32 days. */
 const MAX_SEARCH_HOURS = 32 * 24
 
 /**
@@ -250,7 +252,7 @@ function findLastMatch(calendar: Calendar, timezone: string, now: number): numbe
   return undefined
 }
 
-/** Returns the greatest value of the range that does not exceed `most`. */
+/** Returns the greatest minute or hour in a calendar's range that does not exceed `most`, or undefined if all are greater. */
 function floorToStep(steps: number | StepRange, most: number): number | undefined {
   const { start, end, step } = typeof steps === 'number' ? { start: steps, end: steps, step: 1 } : steps
   return most < start ? undefined : start + Math.floor((Math.min(most, end) - start) / step) * step

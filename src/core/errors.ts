@@ -10,7 +10,7 @@ export interface ErrorEntry {
   readonly retryable: boolean
   /** Exit code of the CLI when it ends with this error. */
   readonly exitCode: number
-  /** The default advice for the operator, used if the error has no more specific `next`. */
+  /** The default advice for the operator, used if the error has no more specific advice. */
   readonly next: string
 }
 
@@ -156,7 +156,7 @@ export interface ErrorOptions {
   next?: string
   details?: Record<string, unknown>
   cause?: unknown
-  /** Overrides the default of the error code. */
+  /** True if a retry may succeed. Overrides the default of the error code. */
   retryable?: boolean
 }
 
@@ -197,7 +197,10 @@ export const errors = Object.fromEntries(
   ]),
 ) as ErrorConstructors
 
-/** Returns a copy of `error` with some fields replaced, for a caller that can describe the failure better. The cause is `error`. */
+/**
+ * Returns a copy of an error with some fields replaced, for a caller that can describe the failure better. The original error becomes the
+ * cause.
+ */
 export function amendError(error: HoldfastError, changes: ErrorOptions & { message?: string }): HoldfastError {
   const { code, object, next, details, retryable } = error
   return new HoldfastError(code, changes.message ?? error.message, { object, next, details, retryable, cause: error, ...changes })
@@ -236,13 +239,13 @@ export function messageOf(error: unknown): string {
 
 /** The structured fields that a Temporal failure carries in its details. */
 export interface FailureParts {
-  /** The failure and its cause, without the next step. */
+  /** The error message, without the advice for the operator. */
   reason?: string
   object?: string | undefined
   next?: string | undefined
-  /** The fingerprint to confirm, if the operation was refused for lack of a confirmation. */
+  /** The value that the operator must pass with `--confirm`. Only set if the operation was refused for lack of confirmation. */
   fingerprint?: string
-  /** The recovery point that the confirmation would restore, and the statement that the operator makes by confirming. */
+  /** The effect of confirming: the recovery point that would be restored, and a sentence that says what the operator agrees to. */
   confirms?: { recoveryPoint: string; meaning: string }
 }
 

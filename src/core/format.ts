@@ -41,7 +41,7 @@ const DURATION_UNITS = [
   ['s', 1],
 ] as const
 
-/** Formats seconds like `14 min` or `1 day 4 h`. The smaller unit is omitted if the larger one is 3 or more. */
+/** Formats seconds like `14 min` or `1 day 4 h`. The smaller unit is omitted from 3 of the larger unit upwards, as in `3 days`. */
 export function formatDuration(seconds: number): string {
   const whole = Math.max(0, Math.round(seconds))
   const at = DURATION_UNITS.findIndex(([, size]) => whole >= size)

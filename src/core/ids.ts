@@ -23,7 +23,10 @@ export function kindOfSchedule(name: string): PointKind | undefined {
 
 const POINT_ID_PATTERN = /^(\d{4})(\d{2})(\d{2})_(\d{2})(\d{2})(\d{2})_([a-z_]+?)(?:_(\d+))?$/
 
-/** Returns an ID like `20251018_214530_manual`, in UTC. An `attempt` above 1 is appended, to resolve a collision within one second. */
+/**
+ * Returns a recovery point ID like `20251018_214530_manual`, in UTC. An `attempt` above 1 is appended, to resolve a collision within one
+ * second.
+ */
 export function formatPointId(at: Date, kind: PointKind, attempt = 1): string {
   const stamp = at.toISOString().replace(/[-:]/g, '').replace('T', '_').slice(0, 15)
   return attempt > 1 ? `${stamp}_${kind}_${attempt}` : `${stamp}_${kind}`

@@ -3,12 +3,15 @@ import { formatDuration } from './format.ts'
 
 export interface LagWithLimit {
   lag: { known: boolean; bytes?: number; seconds?: number; text: string }
-  /** Only one of `maxLagBytes` and `maxLagSeconds` is set. */
+  /** The maximum replication lag that a failover accepts. Only one of `maxLagBytes` and `maxLagSeconds` is set. */
   maxLagBytes?: number
   maxLagSeconds?: number
 }
 
-/** Returns a message if the lag is unknown or above the limit, so an operator must accept the loss. Otherwise returns undefined. */
+/**
+ * Returns a message if the replication lag is unknown or above the limit, and undefined otherwise. With such a lag, a failover requires an
+ * operator to accept the data loss.
+ */
 export function checkLagLimit({ lag, maxLagBytes = Number.POSITIVE_INFINITY, maxLagSeconds }: LagWithLimit): string | undefined {
   const { known, bytes = 0, seconds = Number.POSITIVE_INFINITY, text } = lag
   // A standby that has replayed all WAL is not behind, regardless of the age of the last transaction.

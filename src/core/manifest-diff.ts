@@ -4,7 +4,10 @@ import type { Inventory, Manifest } from './records.ts'
 /** An artifact that was added, changed or removed. */
 interface FileChange {
   name: string
-  /** `before` and `after` are sizes in bytes, uncompressed if known. Each is absent if that recovery point lacks the artifact. */
+  /**
+   * The size in bytes in the first recovery point, uncompressed if known. `after` is the size in the second recovery point. A size is
+   * absent if that recovery point lacks the artifact.
+   */
   before?: number
   after?: number
 }
@@ -25,7 +28,10 @@ export interface PointDifference {
   facts: FactChange[]
 }
 
-/** Compares artifacts by content digest, and inventory entries, tables and sequences by name. */
+/**
+ * Returns the differences between two manifests. Compares artifacts by content digest, and tables, sequences and other recorded items by
+ * name.
+ */
 export function diffManifests(from: Manifest, to: Manifest): PointDifference {
   return { source: to.source, from: from.id, to: to.id, ...diffArtifacts(from, to), facts: diffFacts(collectFacts(from), collectFacts(to)) }
 }
@@ -48,7 +54,7 @@ function diffArtifacts(from: Manifest, to: Manifest): Pick<PointDifference, 'fil
   return { files, unknown }
 }
 
-/** Merges the inventory and the database content of a manifest into one inventory. */
+/** Collects the comparable values of a manifest, such as row counts, digests and the schema version, by item name. */
 function collectFacts({ inventory = {}, content, schemaVersion }: Manifest): Inventory {
   const facts: Inventory = { ...inventory, ...(schemaVersion !== undefined && { application: { 'schema version': schemaVersion } }) }
   if (!content) return facts

@@ -1,15 +1,18 @@
 /** Records and formats omissions: data of a source that a backup does not contain, with the reason. */
 import type { Omission } from './records.ts'
 
-/** Limits that keep manifests and workflow histories small. Counts remain exact. */
+/**
+ * Limits on how many reasons and names of omitted items are recorded, which keep manifests and workflow histories small. Counts remain
+ * exact.
+ */
 const MAX_REASONS = 20
 const MAX_NAMES = 20
 const MAX_TEXT_LENGTH = 300
 
-/** Why items were left out, and how to include them. */
+/** The reason why items were left out of a backup, and how to include them. */
 export type OmissionReason = Pick<Omission, 'cause' | 'reason' | 'next'>
 
-/** Collects the omissions of one backup. */
+/** Collects the items of a source that one backup leaves out, grouped by reason. */
 export interface OmissionCollector {
   /**
    * Records that the backup does not contain the named items. Calls with the same reason are merged.
@@ -17,11 +20,11 @@ export interface OmissionCollector {
    * @param count - The number of items, if the caller has not kept every name. With 0, nothing is recorded.
    */
   add(reason: OmissionReason, names: readonly string[], count?: number): void
-  /** Returns the value for `BackupOutput.omissions`. Omissions that degrade the run come first. */
+  /** Returns the recorded omissions for the result of the backup. Omissions that mark the run as degraded come first. */
   list(): Omission[]
 }
 
-/** Creates the collector for one attempt of a backup. */
+/** Creates a collector for the items that a backup leaves out. Use a new collector for each attempt. */
 export function createOmissions(): OmissionCollector {
   const groups = new Map<string, Omission>()
   return {
@@ -41,7 +44,10 @@ export function createOmissions(): OmissionCollector {
 
 const keyOf = ({ cause, reason }: OmissionReason): string => `${cause} ${reason}`
 
-/** Escapes control characters. Names come from the source, and must not be able to forge a line or control a terminal. */
+/**
+ * Escapes control characters and shortens long text. Item names come from the source, and must not forge an output line or control a
+ * terminal.
+ */
 function printable(text: string): string {
   const escaped = text.replace(/\p{Cc}/gu, (character) => `\\x${character.charCodeAt(0).toString(16).padStart(2, '0')}`)
   if (escaped.length <= MAX_TEXT_LENGTH) return escaped
@@ -49,16 +55,21 @@ function printable(text: string): string {
   return `${escaped.slice(0, MAX_TEXT_LENGTH / 2)}…${escaped.slice(-MAX_TEXT_LENGTH / 2)}`.toWellFormed()
 }
 
-/** The reason for items that the user's configuration does not select. `setting` is the name of the setting in holdfast.yaml. */
+/**
+ * Returns the omission reason for items that the configuration excludes from a backup. `setting` is the name of the setting in
+ * holdfast.yaml.
+ */
 export const excludedBy = (setting: string): OmissionReason => ({ cause: 'configured', reason: `excluded by the setting ${setting}` })
 
-/** The reason for items that were deleted while the backup ran. */
+/** The omission reason for items that were deleted while the backup ran. */
 export const VANISHED: OmissionReason = { cause: 'vanished', reason: 'deleted during the backup' }
 
-/** True if the user has reason to expect the items in the backup. Such an omission makes the run degraded (exit code 3). */
+/**
+ * Returns true if the user would expect the omitted items to be in the backup. Such an omission marks the run as degraded (exit code 3).
+ */
 export const isDegrading = ({ cause }: Pick<Omission, 'cause'>): boolean => cause !== 'configured' && cause !== 'unsupported'
 
-/** Returns the names of an omission, like `a.key, b.key and 3 more`. */
+/** Formats the names of the items that a backup left out, like `a.key, b.key and 3 more`. */
 export function omittedNames({ names, count }: Omission): string {
   if (names.length === 0) return count === 1 ? '1 item' : `${count} items`
   return `${names.join(', ')}${count > names.length ? ` and ${count - names.length} more` : ''}`
@@ -72,6 +83,6 @@ export function omissionLines(omissions: readonly Omission[] = []): string[] {
   })
 }
 
-/** Returns the lines of the omissions that degrade a run, for results that have only a list of warnings. */
+/** Returns a warning for each group of items that a backup left out unexpectedly. Use it for results that have no field for omissions. */
 export const omissionWarnings = (omissions: readonly Omission[] = []): string[] =>
   omissionLines(omissions.filter(isDegrading)).map((line) => line.replace(/^warning: /, ''))

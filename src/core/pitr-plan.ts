@@ -26,7 +26,7 @@ export interface RecoveryTargetSpec {
   timeline?: number
 }
 
-/** The properties of a base backup that planning needs. */
+/** The properties of a base backup that are needed to plan a point-in-time recovery. */
 export interface PitrBase {
   label: string
   timeline: number
@@ -34,7 +34,7 @@ export interface PitrBase {
   walStart: string
   walStop: string
   lsnStop: string
-  /** Engines record whole seconds, so the backup may have ended up to one second later. */
+  /** The time at which the backup ended. Backup tools record whole seconds, so the real end may be up to one second later. */
   stoppedAt: string
   /** The first transaction ID that was still unassigned when the backup ended. */
   nextXid?: string
@@ -47,7 +47,7 @@ export interface RecoveryWindow {
   timeline: number
   from: { lsn: string; time: string; label: string }
   to: { lsn: string; time: string; wal: string }
-  /** Set if only the backup itself can be restored, because the WAL after it was pruned. */
+  /** True if the window consists of a single backup, because the WAL after that backup was pruned. */
   alone?: true
 }
 export interface RecoveryGap {
@@ -55,9 +55,9 @@ export interface RecoveryGap {
   afterWal: string
   beforeWal: string
   missing: number
-  /** The unit of `missing`, if it is not segments. */
+  /** The unit in which the size of the gap (`missing`) is counted. Absent for WAL segments. */
   counts?: 'entries'
-  /** Set if retention pruned the WAL on purpose. Such a gap is not a data loss. */
+  /** True if retention pruned the missing WAL on purpose. Such a gap is not a data loss. */
   expired?: true
 }
 /** The recoverable ranges of an archive, and the gaps between them. */
@@ -76,12 +76,12 @@ export interface PitrChoice {
 
 type TimelineCandidate = Omit<PitrChoice, 'label'>
 
-/** Engines and stores record whole seconds, so the real time may be up to this much later. */
+/** The maximum error of a recorded time. Backup tools and stores record whole seconds, so the real time may be up to one second later. */
 const WHOLE_SECOND_MS = 1000
 
 /**
- * Returns the recovery windows, each from the first backup in a contiguous range of WAL to the end of that range, and the gaps after the
- * oldest backup.
+ * Returns the point-in-time recovery windows of a WAL archive, and the WAL gaps after the oldest backup. Each window extends from the first
+ * backup in a contiguous range of WAL to the end of that range.
  */
 export function computePitrWindows(archive: WalArchiveListing, bases: readonly PitrBase[]): RecoveryWindows {
   const timelines = new Set(archive.segments.flatMap(({ wal }) => parseSegmentName(wal, archive.segmentBytes)?.timeline ?? []))
@@ -116,7 +116,7 @@ export function computePitrWindows(archive: WalArchiveListing, bases: readonly P
  *
  * @param options - With `systemId`, only the backups of that database system are considered.
  * @throws INPUT_INVALID if the target is malformed.
- * @throws NOT_FOUND if there is no backup.
+ * @throws NOT_FOUND if no backup exists.
  * @throws TARGET_OUT_OF_RANGE if the target is not recoverable. The message names the recoverable range.
  * @throws TARGET_AMBIGUOUS if several timelines differ at the target, or if all backups belong to another database system.
  */
@@ -139,7 +139,7 @@ export function choosePitrBase(
   return { ...only, label: only.base.label }
 }
 
-/** A parsed target. `at` is in epoch milliseconds. */
+/** A parsed point-in-time recovery target. `at` is in epoch milliseconds. */
 type ParsedTarget =
   | { kind: 'time'; at: number }
   | { kind: 'lsn'; lsn: bigint }
@@ -225,7 +225,10 @@ function isBeforeFork(goal: ParsedTarget, one: TimelineCandidate, other: Timelin
   return before.some(({ storedAt }) => goal.at <= Date.parse(storedAt))
 }
 
-/** Returns the backups in the timeline's history whose own WAL is inside the range, sorted by end LSN. */
+/**
+ * Returns the base backups that can start a replay in a range of WAL segments, sorted by end LSN. Such a backup is in the timeline's
+ * history, and the range includes all WAL written during the backup.
+ */
 export function listBasesInRange<Base extends PitrBase>(
   range: SegmentRange,
   timeline: number,
@@ -250,8 +253,9 @@ export function isInTimelineHistory(base: PitrBase, timeline: number, { historie
 }
 
 /**
- * True if retention caused the gap: it starts at the end of one backup and ends at the start of another.
- * A gap from failed archiving cannot start there, because the restore point after a backup is archived before the backup is published.
+ * Returns true if retention caused a WAL gap, which then starts at the end of one backup and ends at the start of another. A gap from
+ * failed archiving cannot start at the end of a backup, because Holdfast archives a restore point after each backup before publishing the
+ * backup.
  */
 function isPrunedGap(range: SegmentRange, after: SegmentRange, archive: WalArchiveListing, bases: readonly PitrBase[]): boolean {
   const at = (name: 'walStart' | 'walStop', segment: WalSegmentId) =>

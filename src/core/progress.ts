@@ -12,11 +12,14 @@ export interface Progress {
 
 /** Cancellation and progress reporting for one driver operation. */
 export interface DriverContext {
-  /** Aborted if the run is cancelled or stalls, or the worker stops. The driver must stop everything it started before it rejects. */
+  /**
+   * The signal that is aborted if the run is cancelled or stalls, or the worker stops. The driver must then stop all its work before it
+   * rejects.
+   */
   signal: AbortSignal
-  /** Shown to the operator. A new phase or a changed amount also resets the progress watchdog; see src/process/watchdog.ts. */
+  /** Reports progress to the operator. A new phase or a changed amount also resets the stall timeout; see src/process/watchdog.ts. */
   onProgress(progress: Progress): void
-  /** Throws CANCELLED if this attempt is stale. Call it right before a step that must not run twice. */
+  /** Throws CANCELLED if Temporal has given up on this activity attempt. Call this method right before a step that must not run twice. */
   requireCurrent?(): Promise<void>
 }
 

@@ -17,7 +17,7 @@ export interface RepositoryUsage {
   usedBytes: number
   warnBytes?: number
   capBytes?: number
-  /** `full` means that the cap is reached and backups are refused. */
+  /** The usage compared with the limits. `full` means that the cap is reached and backups are refused. */
   state: 'ok' | 'warn' | 'full'
 }
 
@@ -34,14 +34,17 @@ export function computeRepositoryUsage(
   return { ...usage, state: warnBytes !== undefined && usedBytes > warnBytes ? 'warn' : 'ok' }
 }
 
-/** Safety backups and the first backup after a failback ignore the cap, because recovery from an incident must not wait for space. */
+/**
+ * The kinds of backups that may exceed a repository's size cap: the safety backup before a restore, and the first backup after a failback.
+ * Recovery from an incident must not wait for space.
+ */
 const NEVER_REFUSED: readonly PointKind[] = ['pre_restore', 'post_failover']
 
 /** A backup that is about to start. */
 export interface PlannedBackup {
   source: string
   kind: PointKind
-  /** The current size of the source. It is used only for the first backup, when the stored size cannot be estimated from earlier ones. */
+  /** The current size of the source in bytes. Used as the size estimate only for the first backup, when no earlier backup exists. */
   estimateBytes: number
 }
 
@@ -73,7 +76,7 @@ export function checkRepositoryQuota(
   return `${holds}, and about ${formatConfigSize(projectedBytes)} with this backup: more than ${formatConfigSize(warnBytes)}${end}`
 }
 
-/** Returns the stored size of the last backup of this kind or, as an upper bound, of the source's largest backup. */
+/** Estimates the stored size of a new backup from the last backup of the same kind, or else from the source's largest backup. */
 function estimateStoredBytes(own: readonly PointSummary[], kind: PointKind): number | undefined {
   const last = own.filter((point) => point.kind === kind).sort(newestFirst)[0]
   return last?.storedBytes ?? (own.length > 0 ? Math.max(...own.map(({ storedBytes }) => storedBytes)) : undefined)

@@ -28,9 +28,9 @@ export type DumpBlock = z.infer<typeof blockSchema>
 export const artifactSchema = z.looseObject({
   /** Full key of the object in the repository. */
   key: z.string(),
-  /** Its purpose for the driver, such as `database`, `globals`, `schema`, `directory-entry` or `passphrase`. */
+  /** The artifact's purpose for the driver, such as `database`, `globals`, `schema`, `directory-entry` or `passphrase`. */
   role: z.string(),
-  /** Its name, which is unique within the recovery point. */
+  /** The artifact's name, which is unique within the recovery point. */
   part: z.string(),
   required: z.boolean(),
   plainBytes: bytes.optional(),
@@ -43,7 +43,7 @@ export const artifactSchema = z.looseObject({
   storeChecksum: z.object({ algorithm: z.enum(['crc32']), value: z.string() }).optional(),
   compression: z.enum(['zstd', 'none']),
   encryption: z.enum(['age', 'none']),
-  /** For a pg_dump archive that is split over several objects: the blocks in this object, in order. */
+  /** The pg_dump data blocks in this object, in order. Only set if a pg_dump archive is split over several objects. */
   blocks: z.array(blockSchema).optional(),
 })
 /** One stored object of a recovery point. */
@@ -51,7 +51,10 @@ export type Artifact = z.infer<typeof artifactSchema>
 
 /** Row counts and digests of a PostgreSQL database at the consistency point of the backup. */
 const contentSchema = z.object({
-  /** The digest method, if it is not SQL: `copy-1` digests the output of COPY. Only digests of the same method are comparable. */
+  /**
+   * The method that computed the table digests: `copy-1` hashes the output of COPY, and an absent value means an SQL query. Only digests of
+   * the same method are comparable.
+   */
   measure: z.string().optional(),
   /** Row count and order-independent digest, by `schema.table`. */
   tables: z.record(
@@ -59,11 +62,17 @@ const contentSchema = z.object({
     z.object({
       rows: z.number().int(),
       digest: z.string(),
-      /** For a table that inherits: the column order of the digest, as an SQL list. A restore may change the table's column order. */
+      /**
+       * The column order that the digest used, as an SQL list. Only set for a table that inherits from another table, because a restore may
+       * reorder its columns.
+       */
       columns: z.string().optional(),
     }),
   ),
-  /** `value` is the next result of `nextval`. Sequences ignore snapshots, so `until` is set if the sequence advanced during the dump. */
+  /**
+   * The state of each sequence, by name. `value` is the next result of `nextval`. Sequences ignore snapshots, so `until` is set if the
+   * sequence advanced during the dump.
+   */
   sequences: z.record(z.string(), z.object({ value: z.string(), increment: z.string(), until: z.string().optional() })),
   largeObjects: z.object({ count: z.number().int(), digest: z.string() }),
   /** SHA-256 of the normalised DDL. */
@@ -72,8 +81,8 @@ const contentSchema = z.object({
 export type DatabaseContent = z.infer<typeof contentSchema>
 
 /**
- * The contents of a recovery point as named values that a verification compares, like `{ "stream ORDERS": { messages: 10 } }`.
- * It must stay small: store a long list as an artifact, and only its digest here.
+ * A summary of a recovery point's contents as named values, like `{ "stream ORDERS": { messages: 10 } }`. A verification compares these
+ * values with the restored data. Keep the summary small: store a long list as an artifact, and only its digest here.
  */
 const inventorySchema = z.record(z.string(), z.record(z.string(), z.union([z.string(), z.number()])))
 export type Inventory = z.infer<typeof inventorySchema>
@@ -94,23 +103,27 @@ export const referenceSchema = z.looseObject({
 })
 export type EngineBackupReference = z.infer<typeof referenceSchema>
 
-/** A loss of data that the shrink guard detected. */
+/** A shrink: a drop in the size of a source between backups that exceeds `shrinkThreshold`, and may be an accidental data loss. */
 const shrinkSchema = z.object({
-  /** The first recovery point that showed the loss, and its `createdAt`. */
+  /** The ID of the first recovery point that showed the data loss. `at` is its creation time. */
   id: z.string(),
   at: isoTime,
-  /** The earlier recovery point that is held. */
+  /** The ID of the recovery point from before the data loss that is protected from deletion. */
   heldId: z.string(),
-  /** `bytes`, or a name in `counts`. `before` is its value in `heldId`, and `after` its value in `id`. */
+  /**
+   * The quantity that dropped: `bytes`, or a counted unit such as `rows`. `before` and `after` are its values before and after the data
+   * loss.
+   */
   measure: z.string(),
   before: z.number(),
   after: z.number(),
 })
 export type Shrink = z.infer<typeof shrinkSchema>
 
-/** Items of a source that a backup does not contain, for one reason. See omissions.ts for the limits. */
+/** A group of items that a backup left out for the same reason. omissions.ts limits how many groups and names are recorded. */
 export const omissionSchema = z.object({
   /**
+   * The reason category for leaving the items out of the backup:
    * - `configured`: the user's configuration excludes the items.
    * - `unsupported`: this kind of backup never contains such items.
    * - `secret`: a default filter took the items for secrets.
@@ -121,9 +134,9 @@ export const omissionSchema = z.object({
   reason: z.string(),
   /** How to include the items in later backups. */
   next: z.string().optional(),
-  /** Number of items. A folder counts as one. */
+  /** Number of items that were left out. A folder counts as one. */
   count: z.number().int().positive(),
-  /** Names of the first items. */
+  /** Names of the first few items that were left out. */
   names: z.array(z.string()),
 })
 export type Omission = z.infer<typeof omissionSchema>
@@ -140,15 +153,15 @@ export const manifestSchema = defineRecord('manifest', {
   schemaVersion: z.union([z.string(), z.number()]).optional(),
   tags: z.array(z.string()),
   holdfastVersion: z.string(),
-  /** Uncompressed size if it is known, otherwise the size that the engine reports. */
+  /** The size of the backup in bytes: the uncompressed size if known, otherwise the size that the backup tool reports. */
   sizeBytes: bytes,
   storedBytes: bytes,
   fileCount: z.number().int(),
   /** Number of items in the whole source by unit, such as `{ rows: 1200 }`. */
   counts: z.record(z.string(), z.number()).optional(),
-  /** The shrink that was unaccepted when this manifest was published. */
+  /** A large drop in the source's size that no person had accepted when this manifest was published. */
   shrink: shrinkSchema.optional(),
-  /** `createdAt` of the newest recovery point whose size a person had accepted by then. */
+  /** The creation time of the newest recovery point whose size a person had accepted when this manifest was published. */
   shrinkAcceptedUpTo: isoTime.optional(),
   artifacts: z.array(artifactSchema),
   reference: referenceSchema.optional(),
@@ -166,9 +179,9 @@ export const manifestSchema = defineRecord('manifest', {
   encryption: z.object({ recipients: z.array(z.string()) }),
   parents: z.array(z.string()),
   warnings: z.array(z.string()),
-  /** Absent for an imported backup, whose omissions are unknown. */
+  /** The data of the source that the backup left out. Absent for an imported backup, whose omissions are unknown. */
   omissions: z.array(omissionSchema).optional(),
-  /** Set for an imported backup: where it was found, and the `origin` that identifies it uniquely. */
+  /** The provenance of an imported backup: `from` is the location where the backup was found, and `origin` identifies it uniquely. */
   imported: z.object({ from: z.string(), origin: z.string() }).optional(),
   workflowId: z.string(),
   runId: z.string(),
@@ -211,9 +224,12 @@ export type VerificationRecord = z.infer<typeof verificationRecordSchema>
 export const holdSchema = defineRecord('hold', {
   source: z.string(),
   id: z.string(),
-  /** False releases all earlier holds. */
+  /** True places a hold on the recovery point. False releases all earlier holds. */
   held: z.boolean(),
-  /** If set, the record accepts the shrink that held the recovery point with this id, and `held` is ignored. */
+  /**
+   * The ID of a recovery point that was held because the source shrank. If set, this record accepts the smaller size, and `held` is
+   * ignored.
+   */
   acceptsShrink: z.string().optional(),
   actor: z.string(),
   reason: z.string(),
@@ -226,7 +242,9 @@ export const keyRotationRecordSchema = defineRecord('keys', {
   source: z.string(),
   id: z.string(),
   at: isoTime,
-  /** The age recipients that can decrypt, with these headers, every artifact in the recovery point's own `data/`. */
+  /**
+   * The age recipients that the new headers are encrypted for. Each can decrypt every artifact in the recovery point's own `data/` folder.
+   */
   recipients: z.array(z.string()).min(1),
   headers: z.array(z.object({ key: z.string(), header: z.string() })),
   workflowId: z.string(),
@@ -250,31 +268,40 @@ export const auditRecordSchema = defineRecord('audit', {
 })
 export type AuditRecord = z.infer<typeof auditRecordSchema>
 
-/** The summary of a recovery point in listings. It is cached in the index and can always be rebuilt from the records. */
+/** The summary of a recovery point in listings. The repository's index caches the summary, which can always be rebuilt from the records. */
 export interface PointSummary
   extends Pick<Manifest, 'source' | 'id' | 'kind' | 'driver' | 'createdAt' | 'completedAt' | 'description' | 'schemaVersion' | 'tags'>,
     Pick<Manifest, 'sizeBytes' | 'storedBytes' | 'fileCount' | 'counts' | 'parents'> {
-  /** From the manifest; it may have been accepted since. Use `findUnacceptedShrink`. */
+  /**
+   * A large drop in the source's size, as recorded in the manifest. A person may have accepted the drop since, so use
+   * `findUnacceptedShrink` for the current state.
+   */
   shrink?: Shrink
-  /** From the manifest, or this recovery point's `createdAt` if an acceptance is stored with it. */
+  /**
+   * The time up to which a person has accepted drops in the source's size. Taken from the manifest, or equal to `createdAt` if an
+   * acceptance is stored with this recovery point.
+   */
   shrinkAcceptedUpTo?: string
   /** Number of items that the backup left out, if any. The manifest names them. */
   omitted?: number
-  /** Number of those items that could not be read, if any. */
+  /** Number of items that the backup left out because they could not be read, if any. */
   unavailable?: number
   /** The pgBackRest label, if any. */
   label?: string
-  /** True if a person or the shrink guard has put it on hold. */
+  /** True if the recovery point is protected from deletion, either by a person or automatically because the source shrank. */
   held: boolean
   /**
-   * The storage classes of its own artifacts, if any is not the standard class. Never cached in the index, because they can change
-   * independently.
+   * The storage classes of the recovery point's own artifacts. Absent if all are in the standard class. Never cached in the index, because
+   * a storage class can change without a new record.
    */
   storageClasses?: string[]
-  /** The deepest verification that passed. `ok` is false while a failure is uncleared; a shallower verification does not clear it. */
+  /**
+   * The deepest verification that the recovery point passed. After a failed verification, `ok` is false until a verification of at least
+   * the same depth passes.
+   */
   verification?: { depth: VerificationDepth; at: string; ok: boolean }
-  /** True if it was verified at the depth `restore` or `full`, no later verification failed, and no earlier failure is uncleared. */
+  /** True if the recovery point passed a test restore (depth `restore` or `full`), and no failed verification still counts against it. */
   verified: boolean
-  /** IDs of the keys that signed its manifest, verifications and holds. */
+  /** IDs of the keys that signed the recovery point's manifest, verifications and holds. */
   signers?: string[]
 }

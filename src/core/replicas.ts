@@ -7,29 +7,35 @@ import { findArchiveClass } from './storage-classes.ts'
 
 export interface ReplicationRules {
   kinds?: readonly PointKind[]
-  /** Replicate only this many of the newest recovery points. */
+  /** The number of newest recovery points to replicate. By default, the number is unlimited. */
   newest?: number
   /** IDs of archived recovery points that were retrieved and are readable. */
   retrieved?: ReadonlySet<string>
-  /** The retention rules of the replica repository. Recovery points that they would prune immediately are not replicated. */
+  /** The retention rules of the replica repository. A recovery point is not replicated if these rules would prune it immediately. */
   rules: RetentionRules
-  /** Maximum number of recovery points for this run. */
+  /** Maximum number of recovery points to replicate in this run. */
   most: number
 }
 
 /** The recovery points to replicate in one run, and the skipped recovery points. */
 export interface ReplicationSelection {
-  /** In transfer order: repairs of damaged replicas (`again`), then the newest first, each preceded by its dependencies. */
+  /**
+   * The recovery points to replicate, in transfer order. Repairs of damaged replicas (`again`) come first. The others follow from newest to
+   * oldest, each preceded by its dependencies.
+   */
   points: { id: string; again?: true }[]
-  /** Recovery points that the replica repository would keep, but that failed verification or are archived. Newest first. */
+  /**
+   * The recovery points that are not replicated because they failed verification or are in an archive storage class, newest first. Lists
+   * only recovery points that the replica repository would retain.
+   */
   skipped: { id: string; why: string }[]
-  /** Number of skipped recovery points that `skipped` does not list. */
+  /** Number of skipped recovery points that were left out of the `skipped` list to keep the result small. */
   unlistedSkips: number
-  /** Number of recovery points that remain for the next run. */
+  /** Number of recovery points that are left for the next replication run. */
   left: number
 }
 
-/** Limits `skipped`, to keep the workflow history and the audit record small. */
+/** The maximum number of skipped recovery points to list, which keeps the workflow history and the audit record small. */
 const MAX_LISTED_SKIPS = 50
 
 /**
@@ -68,8 +74,8 @@ export function selectPointsToReplicate(
 const isReplicatedKind = (kind: PointKind, kinds: ReplicationRules['kinds']) => (kinds ? kinds.includes(kind) : kind !== 'pre_restore')
 
 /**
- * The time (ISO 8601) since which a replica has lacked a recovery point that is newer than its own newest one.
- * Undefined if the replica is up to date or empty. Recovery points of unreplicated kinds and those that failed verification do not count.
+ * Returns the time (ISO 8601) at which a replica repository fell behind the source's own repository. Returns undefined if the replica
+ * repository is up to date or empty. Ignores recovery points that failed verification or whose kind is not replicated.
  */
 export function findReplicaLagStart(
   primary: readonly PointSummary[],
@@ -88,8 +94,8 @@ export function findReplicaLagStart(
 }
 
 /**
- * Returns the candidates down to the last of the `newest` usable ones. Older ones would not be replicated anyway, so they are not reported
- * as skipped.
+ * Applies the `newest` limit to the replication candidates, counting only the usable candidates. Older candidates would not be replicated
+ * anyway, so they must not be reported as skipped.
  */
 function limitToNewest(candidates: { point: PointSummary }[], usable: PointSummary[], newest: number | undefined): PointSummary[] {
   const last = newest === undefined ? undefined : usable[newest - 1]
@@ -109,7 +115,10 @@ function describeArchived(
 
 const hasPoint = (points: readonly PointSummary[], id: string) => points.some((point) => point.id === id)
 
-/** Verification at the depths `list` and `read` checks the stored objects, so replicating them again repairs such a failure. */
+/**
+ * Returns true if a replica failed verification at the depth `list` or `read`. Those depths check the stored objects, so replicating the
+ * recovery point again repairs the damage.
+ */
 const isDamaged = ({ verification }: PointSummary) =>
   verification?.ok === false && (verification.depth === 'list' || verification.depth === 'read')
 
@@ -135,7 +144,7 @@ function withParents(points: PointSummary[], primary: readonly PointSummary[], r
   return ordered
 }
 
-/** Error codes that indicate a problem with one repository, so a replica repository may succeed. */
+/** The error codes after which a read falls back to a replica repository. Each indicates a problem that may affect only one repository. */
 export const FALLBACK_ERROR_CODES: readonly string[] = [
   'STORE_UNREACHABLE',
   'STALLED',

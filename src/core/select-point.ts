@@ -6,18 +6,19 @@ export function newestFirst(a: Pick<PointSummary, 'createdAt' | 'id'>, b: Pick<P
   return Date.parse(b.createdAt) - Date.parse(a.createdAt) || (a.id < b.id ? 1 : -1)
 }
 
-/** Clocks of different machines may differ by this much before a time counts as wrong. */
+/** The tolerated difference between the clocks of two machines. A timestamp further in the future counts as wrong. */
 const CLOCK_TOLERANCE_MS = 3_600_000
 
 /**
- * True if the recovery point is dated more than an hour after `now` (epoch milliseconds). A clock was wrong, so its real age is unknown.
+ * Returns true if the recovery point is dated more than an hour after `now` (epoch milliseconds). Such a date comes from a wrong clock, so
+ * the real age is unknown.
  */
 export const isFutureDated = ({ createdAt }: Pick<PointSummary, 'createdAt'>, now: number): boolean =>
   Date.parse(createdAt) > now + CLOCK_TOLERANCE_MS
 
 /**
- * Returns the newest recovery point. A safety backup is returned only if there is no other, because it contains the state that a restore
- * replaced.
+ * Returns the newest recovery point. Skips the safety backups taken before restores unless no other recovery point exists, because they
+ * contain data that was deliberately replaced.
  */
 export function findNewestPoint(points: readonly PointSummary[]): PointSummary | undefined {
   const sorted = [...points].sort(newestFirst)
@@ -27,13 +28,14 @@ export function findNewestPoint(points: readonly PointSummary[]): PointSummary |
 /** A selected recovery point. */
 export interface PointSelection {
   id: string
-  /** Warnings for the operator who restores it. */
+  /** Warnings for the operator who restores this recovery point. */
   warnings: string[]
 }
 
 /**
- * Selects the newest recovery point without a failed verification, or the newest if all failed. The warnings name the newer
- * ones that were skipped. Recovery points dated after `now` (epoch milliseconds) rank last, because their real age is unknown.
+ * Selects the default recovery point for a restore: the newest that has not failed verification, or the newest if all have failed. The
+ * warnings name the skipped recovery points. Recovery points dated after `now` (epoch milliseconds) rank last, because their real age is
+ * unknown.
  */
 export function selectDefaultPoint(points: readonly PointSummary[], now = Number.POSITIVE_INFINITY): PointSelection | undefined {
   const regular = points.filter(({ kind }) => kind !== 'pre_restore')
@@ -50,7 +52,7 @@ export function selectDefaultPoint(points: readonly PointSummary[], now = Number
   return { id: chosen.id, warnings: [...wrongClock, ...skipped, ...listPointWarnings(chosen, points)] }
 }
 
-/** Returns the warnings for restoring a recovery point: a failed verification, or that it is a safety backup. */
+/** Returns warnings about restoring a recovery point that failed verification, or that is the safety backup of an earlier restore. */
 export function listPointWarnings(point: PointSummary, points: readonly PointSummary[]): string[] {
   const failure = describeVerificationFailure(point, points)
   return [
@@ -73,8 +75,8 @@ export function describeVerificationFailure(
 }
 
 /**
- * Searches these recovery points and their dependencies. Each is visited once, because an incremental backup may list all its predecessors,
- * which makes the number of paths exponential.
+ * Returns the first recovery point that failed verification among `ids` and their dependencies. Visits each recovery point once, because an
+ * incremental backup may list all its predecessors, which makes the number of paths exponential.
  */
 function findFailed(ids: readonly string[], points: readonly PointSummary[]): PointSummary | undefined {
   if (ids.length === 0 || !points.some(({ verification }) => verification?.ok === false)) return undefined
@@ -88,21 +90,25 @@ function findFailed(ids: readonly string[], points: readonly PointSummary[]): Po
   return undefined
 }
 
-/** Returns the base for an incremental backup: the newest recovery point, or undefined if it may be damaged. */
+/** Returns the newest recovery point as the base for an incremental backup. Returns undefined if that recovery point may be damaged. */
 export function selectIncrementalBase(points: readonly PointSummary[]): PointSummary | undefined {
   return unlessSuspect(points.toSorted(newestFirst)[0], points)
 }
 
 /**
- * Returns the recovery point that a dump may share objects with: the newest without dependencies, or undefined if it may be damaged.
- * If each dump shared objects with its predecessor, they would form a chain, and retention could never prune any of them.
+ * Returns the recovery point whose stored objects a new dump may reuse: the newest recovery point without dependencies. Returns undefined
+ * if that recovery point may be damaged. Always reusing the previous dump would form a chain of dependencies that retention could never
+ * prune.
  */
 export function selectDumpBase(points: readonly PointSummary[]): PointSummary | undefined {
   const standalone = points.filter(({ kind, parents }) => kind !== 'pre_restore' && parents.length === 0)
   return unlessSuspect(standalone.sort(newestFirst)[0], points)
 }
 
-/** Rejects the base if any recovery point since its oldest dependency failed verification, because a shared object may be the cause. */
+/**
+ * Returns the base recovery point unless it may be damaged. The base is suspect if any recovery point since its oldest dependency failed
+ * verification, because a shared object may be the cause.
+ */
 function unlessSuspect(base: PointSummary | undefined, points: readonly PointSummary[]): PointSummary | undefined {
   const owners = points.filter(({ id }) => id === base?.id || base?.parents.includes(id))
   const since = Math.min(...owners.map(({ createdAt }) => Date.parse(createdAt)))
@@ -117,14 +123,14 @@ export function getDepthRank({ depth }: { depth: VerificationDepth }): number {
   return VERIFICATION_DEPTHS.indexOf(depth)
 }
 
-/** True if `later` passed strictly after the failure, at the same or a greater depth. A shallower verification cannot clear a failure. */
+/** Returns true if the verification `later` clears an earlier failure: it passed afterwards, at the same or a greater depth. */
 export function clearsFailure(later: VerificationOutcome, failure: VerificationOutcome): boolean {
   return later.ok && getDepthRank(later) >= getDepthRank(failure) && Date.parse(later.at) > Date.parse(failure.at)
 }
 
 /**
- * Returns the recovery points of one source whose failed verification was not cleared by a later verification of any of its recovery
- * points. The source is unhealthy while there is one.
+ * Returns the recovery points of one source whose verification failure still counts. A failure is cleared when any recovery point of the
+ * source later passes at the same or a greater depth. Until then, the source is unhealthy.
  */
 export function findUnclearedFailures(points: readonly PointSummary[]): PointSummary[] {
   const verifications = points.flatMap(({ verification }) => verification ?? [])

@@ -7,9 +7,12 @@ export const setMemberSchema = z.looseObject({
   source: z.string(),
   repository: z.string(),
   required: z.boolean(),
-  /** The members that must be restored before this one. */
+  /** The sources of the set that must be restored before this source. */
   after: z.array(z.string()),
-  /** The source's position at the barrier, in a driver-specific format. The recovery point contains all data up to it. */
+  /**
+   * The source's position when the backup of the set began, in a driver-specific format. The recovery point contains all data up to this
+   * position.
+   */
   barrier: z.record(z.string(), z.string()),
   /** The recovery point ID. Absent if the backup failed, in which case `problem` has the reason. */
   id: z.string().optional(),
@@ -22,12 +25,15 @@ export type SetMember = z.infer<typeof setMemberSchema>
 export const setRecordSchema = defineRecord('set', {
   set: z.string(),
   id: z.string(),
-  /** The time of the barrier. Each member's recovery point contains the data that its source had at this time. */
+  /**
+   * The time at which the positions of all sources were recorded. Each recovery point of the set contains the data that its source had at
+   * this time.
+   */
   createdAt: isoTime,
   completedAt: isoTime,
-  /** True if every required member has a recovery point. */
+  /** True if every required source of the set has a recovery point. */
   complete: z.boolean(),
-  /** In restore order. */
+  /** The sources of the set with their recovery points, in restore order. */
   members: z.array(setMemberSchema),
   checks: z.array(checkResultSchema),
   workflowId: z.string(),
@@ -35,11 +41,14 @@ export const setRecordSchema = defineRecord('set', {
 })
 export type SetRecord = z.infer<typeof setRecordSchema>
 
-/** Placeholder for the fingerprint of a member that cannot be restored in place. Such a member is restored to a new instance. */
+/**
+ * The placeholder that replaces the confirmation fingerprint of a source that cannot be restored in place. When its set is restored, such a
+ * source is restored to a new instance.
+ */
 export const NEW_INSTANCE_FINGERPRINT = 'new-instance'
 
 /**
- * Sorts members so that each follows those in its `after`. Otherwise the given order is kept.
+ * Sorts the sources of a set so that each follows its dependencies, which `after` lists. Otherwise the given order is kept.
  *
  * @throws CONFIG_INVALID if there is a cycle, or a dependency that is not a member.
  */
@@ -72,7 +81,10 @@ export interface SetCheck {
   right: SetCheckOperand
 }
 
-/** Evaluates a comparison between two members. `points` has their manifests by source name. The check fails if either value is unknown. */
+/**
+ * Compares two values, such as row counts, from two sources of a set. `points` has the manifests by source name. The check fails if either
+ * value is unknown.
+ */
 export function evaluateSetCheck({ name, left, is, right }: SetCheck, points: ReadonlyMap<string, Manifest>): VerificationCheck {
   const read = ({ source, item, fact }: SetCheckOperand) => {
     const manifest = points.get(source)

@@ -3,14 +3,14 @@
 /** Wraps text in double quotes, and escapes the characters that a shell would still interpret inside them. */
 export const doubleQuote = (text: string): string => `"${text.replace(/[\\"$`]/g, '\\$&')}"`
 
-/** Returns the text as a single shell argument. It adds single quotes only if they are needed. */
+/** Returns the text as a single shell argument, in single quotes if necessary. */
 export const quoteShellArg = (word: string): string => (/^[\w@%+=:,./-]+$/.test(word) ? word : `'${word.replaceAll("'", `'\\''`)}'`)
 
-/** The fields of the `restore` workflow's input that appear in its command line. */
+/** The options of a restore in place, from which its `holdfast restore` command line is built. */
 export interface InPlaceCommandOptions {
   source: string
   recoveryPoint: string
-  /** The fingerprint of the live target. Without it, the command is refused and prints the fingerprint. */
+  /** The fingerprint that confirms which live system is replaced. If omitted, the command fails and prints the required fingerprint. */
   confirm?: string
   parts?: readonly string[]
   into?: string
@@ -21,7 +21,7 @@ export interface InPlaceCommandOptions {
   safetyBackup?: boolean
 }
 
-/** Returns the command for a restore in place. It includes every given option, so that it restores exactly the same data. */
+/** Returns the command line for a restore in place. The command includes every given option, so that it restores exactly the same data. */
 export function formatInPlaceCommand(request: InPlaceCommandOptions): string {
   const { source, recoveryPoint, confirm, parts, into, mode, to, toSequence, repository, safetyBackup = true } = request
   const options = { confirm, part: parts, into, mode, to, 'to-sequence': toSequence, repository }

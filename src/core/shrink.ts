@@ -1,7 +1,8 @@
 /**
- * The shrink guard: detects that a source lost much of its data, and protects one earlier recovery point until a person accepts it.
+ * The shrink guard detects a shrink, which is a large drop in the size of a source between backups. The guard protects one earlier recovery
+ * point from deletion until a person accepts the shrink.
  *
- * The state is part of the manifests, so it is published atomically with a backup and reaches replicas with it. Each new manifest
+ * The guard's state is part of the manifests, so it is published and replicated atomically with a backup. Each new manifest
  * repeats the unaccepted shrink and the last acceptance, so pruning older recovery points changes neither.
  */
 import { type PointSelection, isFutureDated, newestFirst, describeVerificationFailure, selectDefaultPoint } from './select-point.ts'
@@ -10,22 +11,22 @@ import type { Manifest, PointSummary, Shrink } from './records.ts'
 
 const HOUR_MS = 3_600_000
 const DAY_MS = 24 * HOUR_MS
-/** A recovery point that is older than this is not used as the reference from one day earlier. */
+/** The maximum age of the recovery point that represents the source's size one day earlier. */
 const MAX_REFERENCE_AGE_MS = 36 * HOUR_MS
-/** A recovery point with this fraction of the day's largest size is complete enough to be held instead of the largest. */
+/** The fraction of the day's largest size at which a backup counts as complete. After a data loss, the newest complete backup is held. */
 const NEARLY_COMPLETE = 0.9
-/** A smaller loss is noise, for which retention keeps no additional recovery point. */
+/** The smallest decrease in size, as a fraction, for which retention keeps an additional recovery point. A smaller decrease is noise. */
 const MIN_DECLINE = 0.01
 
 type MeasuredPoint = Pick<PointSummary, 'id' | 'kind' | 'driver' | 'label' | 'createdAt' | 'sizeBytes' | 'counts'>
 type Loss = Pick<Shrink, 'measure' | 'before' | 'after'> & { reference: PointSummary; fraction: number }
 
-/** Converts the setting `shrinkThreshold` (`50%` or `off`) to a fraction. Returns undefined if the guard is disabled. */
+/** Converts the setting `shrinkThreshold`, such as `50%`, to a fraction. Returns undefined for `off`. */
 export const parseShrinkThreshold = (setting: string): number | undefined =>
   setting === 'off' ? undefined : Number.parseInt(setting, 10) / 100
 
 /**
- * Returns the shrink guard's fields for the manifest of a new recovery point.
+ * Checks whether a new recovery point is much smaller than earlier ones (a shrink), and returns the manifest fields that record the result.
  *
  * @param points - The published recovery points of the same source, in any order.
  * @param threshold - A loss of more than this fraction (0 to 1) is a shrink. If undefined, no new shrink is detected.
@@ -41,7 +42,10 @@ export function checkShrink(
   return { shrink, shrinkAcceptedUpTo: findLastAcceptance(points) }
 }
 
-/** Returns the oldest unaccepted shrink, if any. `points` are the recovery points of one source, in any order. */
+/**
+ * Returns the oldest shrink (a large drop in a source's size) that no person has accepted yet, if any. `points` are the recovery points of
+ * one source, in any order.
+ */
 export function findUnacceptedShrink(points: readonly PointSummary[]): Shrink | undefined {
   const accepted = findLastAcceptance(points)
   return points
@@ -50,8 +54,9 @@ export function findUnacceptedShrink(points: readonly PointSummary[]): Shrink | 
 }
 
 /**
- * Returns the recovery point that an unaccepted shrink holds. `points` belong to one source in one repository. If a replica repository
- * lacks the recovery point that the shrink names, its newest recovery point from before the shrink is held.
+ * Returns the recovery point that is protected from deletion because the source shrank and no person has accepted that yet. `points` belong
+ * to one source in one repository. If a replica repository lacks that recovery point, returns its newest recovery point from before the
+ * shrink.
  */
 export function findShrinkHold(points: readonly PointSummary[]): PointSummary | undefined {
   const shrink = findUnacceptedShrink(points)
@@ -61,10 +66,10 @@ export function findShrinkHold(points: readonly PointSummary[]): PointSummary | 
 }
 
 /**
- * Returns the largest recovery point of the last day if the source is smaller now. Retention keeps it: with frequent backups and a
- * small `keepLast`, a gradual loss would otherwise delete its own reference before it reaches the threshold.
+ * Returns the largest recovery point of the last day if the source is smaller now. Retention keeps this recovery point for later size
+ * comparisons. Otherwise frequent backups and a small `keepLast` would prune it before a gradual data loss reaches the threshold.
  *
- * While a shrink is unaccepted, no second one is detected. All recovery points since that shrink are then compared, whatever their age.
+ * While a detected shrink awaits acceptance, all recovery points since that shrink are compared, regardless of their age.
  */
 export function findDeclineReference(points: readonly PointSummary[]): PointSummary | undefined {
   const [newest, ...earlier] = withoutSafetyBackups(points)
@@ -80,8 +85,9 @@ export function findDeclineReference(points: readonly PointSummary[]): PointSumm
 }
 
 /**
- * Returns a further loss of more than `threshold` (0 to 1) between an unaccepted shrink and the newest backup. It raised no incident
- * of its own, so the person who accepts the first shrink may not know of it. `heldId` is the largest backup before that loss.
+ * Detects a second large drop in a source's size while the first drop is still unaccepted. `threshold` is a fraction from 0 to 1. The
+ * second drop raises no incident, so the person who accepts the first may not know of it. In the result, `heldId` is the largest backup
+ * before the second drop.
  */
 export function findSecondShrink(points: readonly PointSummary[], threshold: number): Shrink | undefined {
   const [newest] = withoutSafetyBackups(points)
@@ -92,23 +98,23 @@ export function findSecondShrink(points: readonly PointSummary[], threshold: num
   return { id: newest.id, at: newest.createdAt, heldId: loss.reference.id, measure, before, after }
 }
 
-/** Returns the loss and the held recovery point as text without a final period. */
+/** Describes how much a source shrank and which recovery point is held as a result. The text has no final period. */
 export function describeShrink({ measure, before, after, id, heldId }: Shrink): string {
   const amounts = measure === 'bytes' ? `${formatBytes(before)} to ${formatBytes(after)}` : `${before} to ${after} ${measure}`
   return `The source shrank from ${amounts} in ${id}. ${heldId} is held until you accept the change`
 }
 
-/** Returns the command that accepts the shrink and releases its hold. */
+/** Returns the command that accepts a source's smaller size and releases the held recovery point. */
 export const acceptShrinkCommand = (source: string, { heldId }: Shrink): string =>
   `holdfast point accept-shrink ${source} ${heldId} --reason "…"`
 
-/** Returns the description followed by the commands to accept and to restore, for output that has no separate field for a command. */
+/** Returns the warning that a source shrank, including the commands to accept the change and to restore the earlier data. */
 export const shrinkWarning = (source: string, shrink: Shrink): string =>
   `${describeShrink(shrink)}: ${acceptShrinkCommand(source, shrink)}. If the loss was an accident: holdfast restore ${source} ${shrink.heldId}`
 
 /**
- * Selects the recovery point for a restore that names none, with a warning if it was taken after an unaccepted shrink.
- * `now` is in epoch milliseconds.
+ * Selects the default recovery point for a restore. Adds a warning if the source shrank before that backup and no person has accepted the
+ * change. `now` is in epoch milliseconds.
  */
 export function chooseForRestore(points: readonly PointSummary[], now: number): PointSelection | undefined {
   const choice = selectDefaultPoint(points, now)
@@ -135,7 +141,10 @@ function detectShrink(point: MeasuredPoint, points: readonly PointSummary[], thr
   return { id: point.id, at: point.createdAt, heldId: reference.id, measure, before, after }
 }
 
-/** Compares every measure that both recovery points have. Returns the largest loss first; among equal ones, the newest reference. */
+/**
+ * Lists each measure, such as bytes or rows, that is smaller in `point` than in one of the `references`. The largest relative loss comes
+ * first. Equal losses keep the order of `references`.
+ */
 function listLosses(point: MeasuredPoint, references: readonly PointSummary[]): Loss[] {
   const current = measuresOf(point)
   return references
@@ -148,7 +157,10 @@ function listLosses(point: MeasuredPoint, references: readonly PointSummary[]): 
     .sort((a, b) => b.fraction - a.fraction)
 }
 
-/** Selects the previous backup, the backup from one day earlier, and all between them, newest first. Ignores those before an acceptance. */
+/**
+ * Selects the backups to compare a new backup's size with, newest first: the previous backup, the backup from one day earlier, and all
+ * backups between them. Ignores backups from before a person last accepted a smaller size.
+ */
 function selectReferences(point: MeasuredPoint, points: readonly PointSummary[]): PointSummary[] {
   const since = findLastAcceptance(points)
   const earlier = withoutSafetyBackups(points)
@@ -158,7 +170,9 @@ function selectReferences(point: MeasuredPoint, points: readonly PointSummary[])
   return earlier.filter((other, index) => index === 0 || other === dayAgo || ageMs(other, point) < DAY_MS)
 }
 
-/** Drivers and engines measure sizes differently. Only the recovery points of pgBackRest have a label. */
+/**
+ * Returns true if two recovery points have the same driver and engine, so that their sizes are comparable. Only pgBackRest sets `label`.
+ */
 const isComparable = (a: MeasuredPoint, b: MeasuredPoint): boolean =>
   a.driver === b.driver && (a.label === undefined) === (b.label === undefined)
 

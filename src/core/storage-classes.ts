@@ -17,7 +17,7 @@ export const isArchiveClass = (storageClass: string | undefined): boolean => ARC
 
 /** A rule that moves old recovery points to another storage class. */
 export interface Transition {
-  /** The minimum age, such as `90d`. */
+  /** The minimum age of the recovery points to move, such as `90d`. */
   after: string
   storageClass: StorageClass
   /** Limits the rule to these kinds of recovery points. */
@@ -26,7 +26,7 @@ export interface Transition {
 
 /** The storage class transitions to perform now, and the postponed transitions. */
 export interface TransitionPlan {
-  /** Newest first, so that a dependency is moved after the recovery points that need it. */
+  /** The recovery points to move, newest first, so that a dependency is moved after the recovery points that need it. */
   move: { id: string; storageClass: StorageClass }[]
   /** Recovery points that are old enough to be archived, but must remain readable. */
   stay: { id: string; why: string }[]
@@ -35,8 +35,8 @@ export interface TransitionPlan {
 /**
  * Plans storage class transitions for the retained recovery points of one source.
  *
- * It never archives the newest recovery point of a kind, the newest verified one, or a dependency of an unarchived one, because a backup,
- * verification or restore may need them at once. If `healthy` is false, it archives nothing.
+ * Never archives recovery points that a backup, verification or restore may need immediately: the newest of each kind, the newest
+ * verified, and the dependencies of unarchived recovery points. Archives nothing if the source failed verification (`healthy` is false).
  */
 export function planTransitions(
   points: readonly PointSummary[],
@@ -64,7 +64,7 @@ export function planTransitions(
   return plan
 }
 
-/** Returns the storage class of the matching rule with the greatest age. */
+/** Returns the storage class that a recovery point is due for. If several rules match, the rule with the greatest minimum age applies. */
 function selectTargetClass({ kind, createdAt }: PointSummary, transitions: readonly Transition[], now: Date): StorageClass | undefined {
   const age = (now.getTime() - Date.parse(createdAt)) / 1000
   return transitions
@@ -73,7 +73,10 @@ function selectTargetClass({ kind, createdAt }: PointSummary, transitions: reado
     .at(-1)?.storageClass
 }
 
-/** True if some artifacts still need to be moved, for example after an interrupted run. Archived artifacts are never moved. */
+/**
+ * Returns true if some artifacts of the recovery point are not in the target storage class yet, for example after an interrupted run.
+ * Ignores artifacts in an archive storage class, which are never moved.
+ */
 const needsTransition = ({ storageClasses = ['STANDARD'] }: PointSummary, to: StorageClass): boolean =>
   storageClasses.some((current) => current !== to && !isArchiveClass(current))
 
@@ -86,7 +89,10 @@ function findReasonToStayReadable(point: PointSummary, sorted: readonly PointSum
   return needing && `${needing.id} needs it`
 }
 
-/** Returns the archive storage class that the recovery point or a direct dependency is in, or undefined if no retrieval is needed. */
+/**
+ * Returns the archive storage class, such as GLACIER, of a recovery point or one of its direct dependencies. Returns undefined if all the
+ * data is readable without retrieval.
+ */
 export function findArchiveClass({ storageClasses = [], parents }: PointSummary, points: readonly PointSummary[]): string | undefined {
   const needed = points.filter(({ id }) => parents.includes(id)).flatMap((one) => one.storageClasses ?? [])
   return [...storageClasses, ...needed].find(isArchiveClass)

@@ -11,16 +11,16 @@ export interface WeeklyWindow {
 }
 
 export interface WindowSchedule {
-  /** If the list is empty, every time of day is open. */
+  /** The weekly windows in which work is allowed. An empty list allows work at any time. */
   open: readonly WeeklyWindow[]
-  /** Inclusive date ranges, with dates like `2026-12-24`. */
+  /** The inclusive date ranges in which no work is allowed, with dates like `2026-12-24`. */
   closed: readonly { first: string; last: string }[]
   timezone: string
 }
 
 export interface WindowState {
   open: boolean
-  /** When the state changes next. Absent if it does not change within eight days. */
+  /** The time at which the window next opens or closes. Absent if that is more than eight days away. */
   until?: Date
 }
 
@@ -60,7 +60,7 @@ export function parseDateRange(text: string): { first: string; last: string } {
 
 const isDate = (text: string) => new Date(`${text}T00:00:00Z`).toJSON()?.startsWith(text) === true
 
-/** Returns whether the windows are open at a time, and when that changes. */
+/** Returns whether a time is inside an open window, and when the next window opens or the current window closes. */
 export function getWindowState(windows: WindowSchedule, at: Date): WindowState {
   const clock = createLocalClock(windows.timezone)
   const open = isOpen(windows, clock(at))

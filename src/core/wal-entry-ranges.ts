@@ -1,4 +1,4 @@
-/** Parses and detects gaps in WAL segments whose names contain a range of entry numbers. */
+/** Parses WAL segment names that contain a range of entry numbers, and detects gaps between the segments. */
 
 /** Matches the name of a Raft cluster's WAL segment, such as `101-200.wal`. */
 export const ENTRY_RANGE_PATTERN = '^(?<first>\\d+)-(?<last>\\d+)\\.wal$'
@@ -46,6 +46,6 @@ export function findEntryGaps(segments: readonly EntryRange[], after = (segments
 /** An archived log segment. */
 export interface EntrySegment extends EntryRange {
   name: string
-  /** No entry in the segment was written after this time. */
+  /** The time at which the segment was archived. All its entries were written by this time. */
   archivedAt: Date
 }

@@ -18,42 +18,45 @@ import type { EntryGap } from './wal-entry-ranges.ts'
 
 /** The files to prune from a `holdfast wal push` archive. */
 export interface WalPrunePlan {
-  /** File names, oldest first. */
+  /** The names of the files that can be deleted, oldest first. */
   prunable: string[]
   /** The number of expired segments that are kept, and the recovery point that needs them. */
   needed?: { segments: number; by: string }
-  /** The reason why nothing can be pruned. */
+  /** The reason why no WAL can be pruned. */
   skipReason?: string
-  /** Gaps in the WAL after the recovery point `after`. Replay from that recovery point cannot pass them. */
+  /** The gaps in the WAL that follows a recovery point, whose ID is `after`. Replay from that recovery point stops at the first gap. */
   missing?: { gaps: EntryGap[]; after: string }
 }
 
-/** The summary of a `WalPrunePlan` in a retention report. */
+/** The entry of a retention report that summarizes the pruning of one WAL archive. */
 export interface WalPruneReport extends Pick<WalPrunePlan, 'needed' | 'skipReason'> {
   archive: string
   keep: string
   segments: number
   bytes: number
-  /** `first` and `last` are the names of the first and last segment to prune. */
+  /** The name of the first segment to prune. `last` is the name of the last segment. */
   first?: string
   last?: string
-  /** Set if waiting will not resolve the `skipReason`. */
+  /** True if pruning was skipped because of a problem that will not go away by itself. */
   unhealthy?: true
   /** The segment whose object lock stopped the pruning. Only the segments before it were deleted. */
   locked?: string
 }
 
 interface ArchivePruneRules {
-  /** Files that were archived before this time have expired. */
+  /** The retention cutoff. Files that were archived before this time have expired. */
   before: Date
-  /** The recovery point that reaches furthest back, and the first position that it needs. Absent if none uses the archive. */
+  /**
+   * The earliest WAL position that any recovery point needs, and the ID of that recovery point. Absent if no recovery point uses the
+   * archive.
+   */
   oldest?: { id: string; position: number }
   /** True if the source still writes to the archive. */
   isCurrent: boolean
 }
 
 /**
- * Selects the leading files that have expired and that no recovery point needs.
+ * Selects the files to prune from the start of a WAL archive. Stops at the first file that has not expired or that a recovery point needs.
  *
  * @param files - In WAL order. `position` is the last position in a file, in the driver's unit, such as a segment or entry number.
  */
@@ -77,19 +80,20 @@ function takeWhile<T>(items: readonly T[], predicate: (item: T) => boolean): rea
 /** A backup in the pgBackRest repository, whether or not a recovery point references it. */
 export interface ArchivedBackup extends PitrBase {
   type: 'full' | 'incremental' | 'differential'
-  /** Labels of the backups that it depends on, oldest first. */
+  /** Labels of the backups that this backup depends on, oldest first. */
   needs: string[]
-  /** True if it is a recovery point that replay may start from. */
+  /** True if this backup is a Holdfast recovery point from which WAL replay may start. */
   base: boolean
 }
 
 export type WalExpiry =
   | {
       /**
-       * All WAL from the start of this many of the newest full backups is kept. Older backups keep only the WAL that makes them consistent.
+       * The number of newest full backups whose subsequent WAL is kept completely. Older backups keep only the WAL that makes them
+       * consistent.
        */
       keepFulls: number
-      /** Names of the segments that this prunes, oldest first. */
+      /** Names of the WAL segments to prune, oldest first. */
       segments: string[]
       /** Labels of the backups that keep only the WAL that makes them consistent. */
       alone: string[]
@@ -135,8 +139,8 @@ export function planWalExpiry(archive: WalArchiveListing, backups: readonly Arch
 }
 
 /**
- * Returns the labels of the base backups that the recovery window needs, with their dependencies. Each contiguous range of WAL that extends
- * into the window needs one base, on each timeline.
+ * Returns the labels of the base backups that the point-in-time recovery window needs, with their dependencies. On each timeline, every
+ * contiguous range of WAL that extends into the window needs one base backup.
  *
  * @param windowStart - The earliest time that must remain recoverable, in epoch milliseconds.
  */
@@ -157,7 +161,10 @@ export function listWindowBaseLabels(archive: WalArchiveListing, backups: readon
 const isRangeInWindow = ({ lastStoredAt }: SegmentRange, windowStart: number) => Date.parse(lastStoredAt) + 1000 > windowStart
 const endedBefore = ({ stoppedAt }: PitrBase, windowStart: number) => Date.parse(stoppedAt) + 1000 <= windowStart
 
-/** Lists the segments that pgBackRest would expire. It compares segment names as strings, so the timeline takes precedence. */
+/**
+ * Lists the WAL segments that pgBackRest would expire. pgBackRest compares segment names as strings, so every segment of an earlier
+ * timeline counts as older.
+ */
 function listExpiredSegments(backups: readonly ArchivedBackup[], root: number, archive: WalArchiveListing): string[] {
   const from = backups[root]?.walStart ?? ''
   const alone = backups.slice(0, root)

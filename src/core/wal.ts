@@ -92,13 +92,13 @@ export function parseHistory(text: string): TimelineFork[] {
 /** A JSON-serializable listing of a WAL archive. */
 export interface WalArchiveListing {
   segmentBytes: number
-  /** Complete segments only, in any order. */
+  /** The complete WAL segments in the archive, in any order. */
   segments: { wal: string; storedAt: string; bytes?: number }[]
   /** The ancestors of each timeline. Timeline 1 has none. */
   histories: Record<number, TimelineFork[]>
 }
 
-/** The segment numbers that one timeline contributes to a history, inclusive. `to` is Infinity for the last timeline. */
+/** The inclusive range of segment numbers that replay reads from one timeline. `to` is Infinity for the last timeline. */
 export interface TimelineSpan {
   timeline: number
   from: number
@@ -106,8 +106,8 @@ export interface TimelineSpan {
 }
 
 /**
- * Returns the timelines that replay follows to reach this one, oldest first. The segment that contains a fork belongs to the child
- * timeline, which has a copy of the parent's bytes before the fork.
+ * Returns the timelines that replay follows to reach the given timeline, oldest first, each with its segment range. The segment that
+ * contains a fork belongs to the child timeline, which has a copy of the parent's bytes before the fork.
  */
 export function listTimelineSpans(timeline: number, archive: Pick<WalArchiveListing, 'histories' | 'segmentBytes'>): TimelineSpan[] {
   let from = 0
@@ -152,8 +152,8 @@ export function newestSegment({ segments }: Pick<WalArchiveListing, 'segments'>,
 }
 
 /**
- * Returns the timelines that have WAL of their own, in ascending order. A timeline is omitted if a descendant's history includes its last
- * segment.
+ * Returns the timelines that end a branch of the WAL history, in ascending order. A timeline is omitted if the history of a descendant
+ * includes its last archived segment.
  */
 export function listBranchTimelines(archive: WalArchiveListing): number[] {
   const lastOf = new Map<number, number>()

@@ -8,7 +8,10 @@ import type { ArchivedWalFile } from '../repository/wal/list.ts'
 import type { BackupOutput, BackupRequest, Job, ReplayStopTarget, SnapshotHandle, SourceContext } from './job.ts'
 import type { WalPrunePlan } from '../core/wal-retention.ts'
 
-/** For engines that first write a file or snapshot. `backup` uploads it in a separate activity, so a retry does not repeat the snapshot. */
+/**
+ * The capability of engines that first write a backup to a local file or snapshot. The driver's `backup` method uploads the snapshot in a
+ * separate activity, so a retried upload does not repeat the snapshot.
+ */
 export interface Snapshots<C> {
   /** Makes the engine write the snapshot. A retry finds the existing snapshot by the request's ID. */
   create(job: Job<C>, request: BackupRequest): Promise<SnapshotHandle>
@@ -16,11 +19,11 @@ export interface Snapshots<C> {
   remove(job: Job<C>, id: string): Promise<void>
   /** Decides whether enough was written since the newest recovery point to take another. */
   isDue?(job: Job<C>, newest: Manifest | undefined): Promise<BackupDueResult>
-  /** Prunes the engine's snapshots on the source host, but only those whose content is in a verified recovery point. */
+  /** Prunes the engine's snapshots on the source host. A snapshot is deleted only if a verified recovery point contains its data. */
   prune?(job: Job<C>, retention: SnapshotRetentionRequest): Promise<SnapshotExpiry>
 }
 
-/** For engines that can replay a log up to a target. */
+/** The point-in-time recovery capability, for engines that can replay a log up to a target position. */
 export interface PointInTime<C> {
   /** Selects the base backup and timeline for a target, without side effects. Throws TARGET_OUT_OF_RANGE or TARGET_AMBIGUOUS. */
   plan(
@@ -30,28 +33,34 @@ export interface PointInTime<C> {
   ): Promise<{ label: string; timeline: number; pointId?: string }>
   /** Returns the recovery windows and gaps of a source that archives its WAL. */
   window?(source: SourceContext<C>): Promise<RecoveryWindows>
-  /** Ends the current WAL segment and returns its name once the archive has it. */
+  /** Ends the current WAL segment, waits until the segment is archived, and returns its name. */
   switchWal?(source: SourceContext<C>): Promise<string>
   /** Returns the labels of the base backups that the recovery window needs. */
   findBases?(source: SourceContext<C>, retention: Pick<WalRetentionRequest, 'window' | 'points'>): Promise<string[]>
   /** Selects the segments of a Holdfast WAL archive that no recovery point needs. It deletes nothing. */
   planWalPruning?(source: SourceContext<C>, retention: WalPruneRequest): WalPrunePlan
   /**
-   * Prunes the engine's own archive up to the recovery window, except the WAL that makes each recovery point consistent. With `dryRun`, it
-   * only reports the amount. If nothing can be pruned, the reason is returned, not thrown.
+   * Deletes WAL that is older than the recovery window from the engine's own archive. WAL that a recovery point needs to become consistent
+   * is kept. With `dryRun`, only reports the amount. If nothing can be pruned, the result states the reason.
    */
   pruneWal?(source: SourceContext<C>, retention: WalRetentionRequest): Promise<ArchiveExpiry>
 }
 
-/** For engines that store their backups themselves, such as pgBackRest. A manifest then references a backup by its label. */
+/**
+ * The capability of engines that store backups in their own repository, such as pgBackRest. A manifest references such a backup by the
+ * engine's label.
+ */
 export interface ExternalRepository<C> {
   /** Checks that the referenced backup exists, without reading its data. This is the verification depth `list`. */
   check(job: Job<C>, manifest: Manifest): Promise<VerificationCheck[]>
-  /** Reads the whole repository, and reports the damage that affects `manifest`, or else all damage. This is the depth `read`. */
+  /**
+   * Reads the engine's whole repository and reports damage, for the verification depth `read`. If `manifest` is given, only damage to that
+   * recovery point is reported.
+   */
   verify(job: Job<C>, manifest?: Manifest): Promise<{ ok: boolean; problems: string[] }>
   /** Deletes a backup after its manifest was deleted. Throws POINT_PROTECTED if another backup depends on it. */
   delete(job: Job<C>, label: string): Promise<void>
-  /** Returns the labels of the backups that depend on this one. */
+  /** Returns the labels of the backups that depend on the backup `label`. */
   dependents(job: Job<C>, label: string): Promise<string[]>
   /** Deletes the data of a backup that will never be published. Backups whose labels are in `published` are kept. */
   discard(job: Job<C>, id: string, published: readonly string[]): Promise<void>
@@ -62,8 +71,8 @@ export interface Importer<C> {
   /**
    * Scans paths or other driver-specific locations for backups.
    *
-   * @param known - Origins of the recovery points of all sources that share the engine's repository.
-   * @param own - Origins of this source's recovery points, which an imported backup may depend on.
+   * @param known - The `origin` identifiers of all backups that any source has already recorded from the engine's repository.
+   * @param own - The `origin` identifiers of this source's recovery points. An imported backup may depend on these recovery points.
    */
   scan(job: Job<C>, from: readonly string[], known: ReadonlySet<string>, own?: ReadonlySet<string>): Promise<ImportScanResult>
   /** Imports a backup that `scan` returned. Throws INTEGRITY if it has changed since the scan. */
@@ -78,7 +87,7 @@ export interface Importer<C> {
 /** Whether enough was written to take another backup. */
 export interface BackupDueResult {
   due: boolean
-  /** The reason, for operators who inspect a run that did nothing. */
+  /** Explains why a backup is or is not due, for operators who inspect a run that took no backup. */
   detail: string
 }
 
@@ -95,20 +104,23 @@ export interface SnapshotRetentionRequest {
 export interface WalRetentionRequest {
   /** The recovery window, such as `7d`. Every moment in it must remain recoverable. */
   window: string
-  /** The recovery points of all sources that use the archive. `usable` means no failed verification, so replay may start from it. */
+  /**
+   * The recovery points of all sources that use the archive. `usable` is true if a recovery point has no failed verification, so that WAL
+   * replay may start from that recovery point.
+   */
   points: readonly { manifest: Manifest; usable: boolean }[]
   /** In a dry run: the recovery points that a real run would already have deleted. */
   pruned?: readonly Manifest[]
   dryRun: boolean
 }
 
-/** The input for planning the pruning of a `holdfast wal push` archive. `files` lists its segments. */
+/** The input for selecting the segments to prune from an archive that `holdfast wal push` writes. `files` lists the archived segments. */
 export interface WalPruneRequest {
   archive: string
   files: readonly ArchivedWalFile[]
-  /** All retained recovery points, regardless of their archive. */
+  /** All retained recovery points, even if they use another WAL archive. */
   points: readonly Manifest[]
-  /** IDs of the recovery points that failed verification, or whose dependency did. */
+  /** IDs of the recovery points that failed verification, or that depend on a recovery point that failed verification. */
   unusable?: readonly string[]
   /** Segments that were archived at or after this time are kept. */
   before: Date
@@ -116,9 +128,9 @@ export interface WalPruneRequest {
 
 /** A backup that was taken without Holdfast and can be imported. */
 export interface ImportableBackup {
-  /** A stable identifier that does not depend on the location, such as a digest or an engine label. */
+  /** A stable identifier of the backup, such as a digest or an engine label. It does not change if the backup is moved. */
   origin: string
-  /** Its location, for display. */
+  /** The location of the backup, for display. */
   from: string
   kind: PointKind
   createdAt: string
@@ -133,7 +145,7 @@ export interface ImportableBackup {
 
 /** The result of scanning for backups to import. */
 export interface ImportScanResult {
-  /** Oldest first, so that each backup follows its dependencies. */
+  /** The backups that can be imported, oldest first, so that each backup follows its dependencies. */
   backups: ImportableBackup[]
   /** Number of backups that were imported earlier. */
   already: number

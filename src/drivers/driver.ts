@@ -22,35 +22,41 @@ import type {
 export interface Driver<C> {
   /** Inspects the source without changing it. */
   preflight(job: Job<C>): Promise<PreflightResult>
-  /** Takes one consistent backup. It leaves nothing on the source, even after a failure or cancellation. */
+  /** Takes one consistent backup. No temporary data remains on the source, even after a failure or cancellation. */
   backup(job: BackupJob<C>): Promise<BackupOutput>
-  /** Restores to a new instance in the empty `job.dir`, isolated from archiving, replication and the network. */
+  /**
+   * Restores a recovery point to a new instance in the empty directory `job.dir`. The instance is isolated from archiving, replication and
+   * the network.
+   */
   restore(job: RestoreJob<C>): Promise<RestoreOutput>
   /** Checks a restored instance. A failed check is returned, not thrown. */
   verify(job: VerifyJob<C>): Promise<VerificationCheck[]>
 
-  /** The options of a restore to a new instance. The core refuses all others. */
+  /** The options that the driver supports for a restore to a new instance. Holdfast rejects any other option. */
   restoreOptions?: readonly RestoreOption[]
-  /** The kind of item that the restore option `parts` selects, for the restore form, such as `collections`. */
+  /** A hint for the restore form that names the items that the option `parts` can select, such as `collections`. */
   partsHint?: string
   /** True if the driver takes backups of the kinds `incremental` and `differential`. */
   isIncremental?: boolean
-  /** True if a recovery point may reuse objects of `BackupRequest.base`. An incremental driver does so only for incremental backups. */
+  /**
+   * True if a new recovery point may reuse the stored objects of an earlier recovery point (`BackupRequest.base`). A driver with
+   * `isIncremental` reuses objects only in incremental backups.
+   */
   sharesObjects?: boolean
-  /** True if the driver starts servers in `job.dir`. The core then stops all processes in that directory before it removes it. */
+  /** True if the driver starts servers in `job.dir`. Holdfast then stops all processes in that directory before removing the directory. */
   startsServers?: boolean
   /** Lists the external programs that the source needs, for `holdfast doctor`. */
   programs?(config: C): RequiredProgram[]
   /** Removes the parts of a new instance that are outside `job.dir`. The directory may be missing or incomplete. */
   cleanup?(job: ScratchJob<C>): Promise<void>
   /**
-   * Returns the source's current position in a driver-specific format. Every later backup contains the data up to it. If the engine
-   * supports it, this also creates a restore point named `label`.
+   * Returns the source's current write position, such as a WAL location, in a driver-specific format. Every later backup contains the data
+   * up to that position. If the engine supports restore points, this also creates a restore point named `label`.
    */
   mark?(job: Job<C>, label: string): Promise<Record<string, string>>
 
   inPlace?: InPlace<C, unknown>
-  /** Advice for the operator if `inPlace` is absent. */
+  /** Advice to show if the operator requests a restore in place and the driver does not support that. */
   inPlaceHint?: string
   snapshots?: Snapshots<C>
   pointInTime?: PointInTime<C>
@@ -58,7 +64,7 @@ export interface Driver<C> {
   importer?: Importer<C>
 }
 
-/** The export `driver` of a driver's `driver.ts`. Use a function if the capabilities depend on the configuration. */
+/** The value that a driver's `driver.ts` exports as `driver`. Use the function form if the capabilities depend on the configuration. */
 export type DriverDefinition<C> = Driver<C> | ((config: C) => Driver<C>)
 
 /** The name of a restore option. */
@@ -67,11 +73,14 @@ export type RestoreOption = keyof DriverRestoreOptions
 /** An external program that must be installed on the worker. */
 export interface RequiredProgram {
   program: string
-  /** Its use, such as `takes checkpoints`. */
+  /** The reason why Holdfast needs the program, such as `takes checkpoints`. */
   purpose: string
-  /** The arguments that print its version. Defaults to `--version`. */
+  /** The arguments that make the program print its version. Defaults to `--version`. */
   args?: string[]
-  /** Replaces `args` for a program that may not print its version. Returns undefined if it runs but the version is unknown. */
+  /**
+   * Reads the version of a program that may have no version flag, instead of running the program with `args`. Returns undefined if the
+   * program runs but its version is unknown.
+   */
   readVersion?(signal: AbortSignal): Promise<string | undefined>
 }
 
@@ -82,38 +91,49 @@ export interface RequiredProgram {
  * missing, keeps its contents between attempts, and removes it after `commit` or `rollback`. `Staged` must be JSON-serializable.
  */
 export interface InPlace<C, Staged> {
-  /** The options of a restore in place. The core refuses all others. */
+  /** The options that the driver supports for a restore in place. Holdfast rejects any other option. */
   restoreOptions?: readonly RestoreOption[]
   /** Identifies the live target, which the operator must confirm. `options` may select another target. */
   identify(job: Job<C>, options: DriverRestoreOptions): Promise<LiveTarget>
-  /** Checks the preconditions, such as free space, without changing anything. The core then checks the confirmation. */
+  /**
+   * Checks the preconditions of the restore, such as free space, without changing anything. Runs before Holdfast checks the operator's
+   * confirmation.
+   */
   check?(job: Omit<ConfirmedJob<C>, 'dir'>): Promise<void>
-  /** True if an interrupted commit recorded `job.confirm`. The core then accepts it, although that commit changed the fingerprint. */
+  /**
+   * Returns true if this restore resumes an interrupted commit that had the same confirmation (`job.confirm`). Holdfast then accepts the
+   * confirmation, even though the interrupted commit changed the fingerprint of the live target.
+   */
   isResuming?(job: Omit<ConfirmedJob<C>, 'dir'>): Promise<boolean>
-  /** Returns the changes that the restore would make, without changing anything. The core adds them to a request for confirmation. */
+  /** Returns the changes that the restore would make, without applying them. The operator sees these changes when asked to confirm. */
   diff?(job: Omit<RestoreJob<C>, 'dir'>): Promise<RestoreDiff>
-  /** True if `diff` is too slow or costly to run for every request for confirmation. */
+  /** True if computing the changes with `diff` is too slow or costly to run automatically before each confirmation. */
   isDiffExpensive?: boolean
-  /** Stages and checks the restored data, after removing the leftovers of an earlier attempt. It does not change the live data. */
+  /** Removes the leftovers of an earlier attempt, then stages and checks the restored data. The live data is not changed. */
   stage(job: RestoreJob<C>): Promise<StageResult<Staged>>
   /**
-   * Replaces the live data with the staged data. It must call `job.requireConfirmed` before its first change. It must accept only the data
-   * that `staged` identifies, because a stale attempt may have recreated other data incompletely.
+   * Replaces the live data with the staged data. An implementation must call `job.requireConfirmed` before its first change. It must also
+   * check that the staged data matches `staged`, because a stale attempt may have replaced that data with an incomplete copy.
    */
   commit(job: ConfirmedJob<C>, staged: Staged): Promise<InPlaceCommitResult>
   /** Removes the staged data outside `job.dir`, and undoes an unfinished commit. Does nothing after a finished commit. */
   rollback?(job: RestoreJob<C>): Promise<void>
-  /** Lists the checks to run after the commit, once dependent applications are back. A failure degrades the restore. */
+  /** Lists the checks to run after the commit, once dependent applications have restarted. A failed check marks the restore as degraded. */
   postChecks?(config: C): { name: string; run(job: Job<C>): Promise<void> }[]
-  /** True if a restore with these options includes the projections, so they need no rebuild. */
+  /**
+   * Returns true if a restore with these options also restores the projections (data derived from the source), so that no rebuild is
+   * needed.
+   */
   restoresProjections?(options: DriverRestoreOptions): boolean
 }
 
 /** The identity of a live target, and the phrases that ask for its confirmation. */
 export interface LiveTarget {
-  /** Changes if another system takes the place of the target. */
+  /**
+   * An identifier of the live target, which the operator repeats to confirm the restore. It changes if another system replaces the target.
+   */
   fingerprint: string
-  /** Such as `the live server redis:6379`. */
+  /** The name of the live target in messages, such as `the live server redis:6379`. */
   name: string
   /** The statement that the operator confirms, such as `this is the server to restore over`. */
   meaning: string
@@ -121,9 +141,12 @@ export interface LiveTarget {
 
 /** A step of a restore in place that has the operator's confirmation. */
 export interface ConfirmedJob<C> extends RestoreJob<C> {
-  /** The fingerprint that the operator gave. */
+  /** The fingerprint of the live target, as the operator entered it to confirm the restore. */
   confirm: string
-  /** Throws CONFIRM_MISMATCH unless `confirm` is the fingerprint of `target`. Without `target`, it calls `identify`. */
+  /**
+   * Throws CONFIRM_MISMATCH unless the operator confirmed the fingerprint of `target`. By default, the target comes from
+   * `InPlace.identify`.
+   */
   requireConfirmed(target?: LiveTarget): Promise<void>
 }
 
@@ -132,7 +155,7 @@ export interface StageResult<Staged> {
   /** The name of the restored database, collection or directory. */
   database: string
   bytes: number
-  /** Identifies the staged data. The core passes it to `commit`. */
+  /** A driver-specific value that identifies the staged data. Holdfast passes this value to `commit`. */
   staged: Staged
   warnings?: string[]
 }
@@ -146,7 +169,7 @@ export interface InPlaceCommitResult {
   notes?: string[]
   /** Warnings about data that is missing although the commit succeeded. */
   warnings?: string[]
-  /** True if `job.dir` must stay, because a retry of the commit needs its journal. */
+  /** True if the scratch directory `job.dir` must be kept, because a retry of the commit needs the journal in that directory. */
   keepsDir?: boolean
 }
 
@@ -159,6 +182,6 @@ export interface RestoreDiff {
   changed: number
   removed: number
   same: number
-  /** The first changes; the list may be truncated. */
+  /** The first few changed items, by name. The list may be incomplete. */
   changes: { change: 'added' | 'changed' | 'removed'; name: string; why?: string }[]
 }

@@ -1,4 +1,4 @@
-/** The arguments that the core passes to a driver, and the results that a driver returns. */
+/** The arguments that Holdfast passes to a driver, and the results that a driver returns. */
 import type { PointKind } from '../core/ids.ts'
 import type { DriverContext } from '../core/progress.ts'
 import type { Artifact, DatabaseContent, EngineBackupReference, Inventory, Manifest, Omission } from '../core/records.ts'
@@ -13,15 +13,15 @@ export interface SourceContext<C> {
   config: C
   /** The libpq connection string of a PostgreSQL source, with its password. Empty for other sources. */
   connection: string
-  /** Resolves a secret reference. Call it only when the value is needed. */
+  /** Returns the value of a secret, given its reference in the configuration. Call this only when the value is needed. */
   secret(reference: string): Promise<string>
-  /** Opens a WAL archive by name. With `together`, it includes the archive's replicas, which may reach further back. */
+  /** Opens a WAL archive by name. With `together`, reads also use the archive's replicas, which may have older segments. */
   archive?(name: string, options?: { together?: boolean }): Promise<FetchableWalArchive>
   /** The Temporal server and namespace that Holdfast runs on, which a restore must never overwrite. */
   orchestrator: { address: string; namespace: string }
 }
 
-/** One operation on a source. If it fails after `signal` was aborted, the core reports CANCELLED. */
+/** The context of one operation on a source. If the operation fails after `signal` was aborted, Holdfast reports CANCELLED. */
 export interface Job<C> extends SourceContext<C>, DriverContext {}
 
 /** One backup attempt. */
@@ -30,7 +30,7 @@ export interface BackupJob<C> extends Job<C> {
   sink: ArtifactSink
 }
 
-/** An operation with a scratch directory. The core creates it with mode 0700, and later removes it. */
+/** The context of an operation that has a scratch directory. Holdfast creates the directory with mode 0700, and later removes it. */
 export interface ScratchJob<C> extends Job<C> {
   dir: string
 }
@@ -38,13 +38,13 @@ export interface ScratchJob<C> extends Job<C> {
 /** A restore to a new instance, or one step of a restore in place. */
 export interface RestoreJob<C> extends ScratchJob<C> {
   manifest: Manifest
-  /** `toFile` throws SPACE_SHORT before it downloads an artifact that does not fit. */
+  /** Reads the artifacts of the recovery point. `toFile` throws SPACE_SHORT before it downloads an artifact that does not fit. */
   artifacts: ArtifactSource
-  /** Only the options that the driver lists in `restoreOptions`. */
+  /** The requested restore options. Contains only options that the driver lists in `restoreOptions`. */
   options: DriverRestoreOptions
-  /** Where replay stops. Only a driver with `pointInTime` receives a target other than `latest`. */
+  /** The position at which log replay stops. Only a driver with the `pointInTime` capability receives a target other than `latest`. */
   stopAt?: ReplayStopTarget
-  /** True if the instance is for an operator, and false if it is for a verification. */
+  /** True if an operator will use the restored instance, and false if the instance exists only for a verification. */
   promote?: boolean
 }
 
@@ -52,9 +52,9 @@ export interface RestoreJob<C> extends ScratchJob<C> {
 export interface VerifyJob<C> extends ScratchJob<C> {
   manifest: Manifest
   instance: RestoredInstance
-  /** `restore` compares names and counts, and `full` also compares contents. */
+  /** The verification depth. `restore` compares names and counts, and `full` also compares contents. */
   depth: 'restore' | 'full'
-  /** The source's `verify.checks`. */
+  /** The user-defined checks from the source's `verify.checks` setting. */
   checks: readonly UserDefinedCheck[]
 }
 
@@ -77,8 +77,9 @@ export interface PreflightResult {
 export interface SourcePreflightCheck extends HealthCheckResult {
   required: boolean
   /**
-   * How a backup reports the check if it fails and is not required. By default it is a warning, which degrades the run.
-   * `note` is advice on the setup, which does not degrade the run. `byBackup` means that `backup` reports the same problem.
+   * Controls how a backup reports the failure of an optional check. By default, the failure is a warning that marks the run as degraded.
+   * `note` reports advice on the setup and does not degrade the run. `byBackup` skips the report, because the driver's `backup` method
+   * reports the same problem.
    */
   report?: 'note' | 'byBackup'
 }
@@ -87,29 +88,31 @@ export interface SourcePreflightCheck extends HealthCheckResult {
 export interface BackupRequest {
   id: string
   kind: PointKind
-  /** Starts at 1. Each attempt writes to different keys, so that a stale attempt cannot overwrite the objects of a later one. */
+  /**
+   * The attempt number, from 1. Each attempt writes to different keys, so that a stale attempt cannot overwrite a later attempt's objects.
+   */
   attempt: number
   /**
-   * Labels of the engine backups that recovery points reference. An incremental backup must build on one of them, because retention does
-   * not protect others. If absent, any backup may be the base.
+   * Labels of the backups in the engine's own repository that belong to a recovery point. An incremental backup must use one of these
+   * backups as its base, because retention protects only these. If absent, any backup may be the base.
    */
   known?: readonly string[]
   /**
-   * The recovery point whose objects may be reused. Absent if the driver does not share objects, or if there is no suitable base, for
-   * example because it has other recipients.
+   * An earlier recovery point whose stored objects this backup may reuse. Absent if the driver does not share objects, or if no recovery
+   * point is suitable, for example after a change of encryption keys.
    */
   base?: Manifest
-  /** Reads the artifacts of `base`; fails with KEY_MISSING on a worker without an identity. */
+  /** Reads the artifacts of the base recovery point. Fails with KEY_MISSING on a worker that has no age identity to decrypt them. */
   baseSource?: ArtifactSource
-  /** The result of `snapshot`, if the driver implements it. */
+  /** The snapshot to upload, as returned by `Snapshots.create`. Absent if the driver takes no snapshots. */
   snapshot?: SnapshotHandle
-  /** The last checkpoint that an earlier attempt of this run passed to `keep`, with a reader for it. */
+  /** The last checkpoint that an earlier attempt of this backup saved with `keep`, and an artifact source for reading the checkpoint. */
   kept?: { checkpoint: Artifact; source: ArtifactSource }
-  /** Saves a checkpoint for the next attempt: a small artifact that lists the objects stored so far, which that attempt may reuse. */
+  /** Saves a checkpoint, which is a small artifact that lists the objects stored so far. The next attempt may reuse these objects. */
   keep?(checkpoint: Artifact): void
 }
 
-/** Locates a snapshot that is ready for upload, in a driver-specific format. It is JSON-serializable and has no secrets. */
+/** A driver-specific reference to a snapshot that is ready for upload. The reference is JSON-serializable and contains no secrets. */
 export type SnapshotHandle = Readonly<Record<string, string | number | boolean>>
 
 /** The result of a backup, from which the manifest is built. */
@@ -120,17 +123,20 @@ export interface BackupOutput {
   content?: DatabaseContent
   inventory?: Inventory
   /**
-   * Number of items in the whole source by plural unit, such as `{ keys: 1200 }`, for the shrink guard. Omit a unit that could not
-   * be counted. Rows are taken from `content`.
+   * Item counts of the whole source, keyed by a plural unit, such as `{ keys: 1200 }`. Holdfast uses the counts to detect a source that has
+   * shrunk unexpectedly. Omit a unit that could not be counted. Row counts are taken from `content`.
    */
   counts?: Record<string, number>
-  /** Size of the whole source, also for an incremental or deduplicated backup. */
+  /** Size of the whole source in bytes, even for an incremental or deduplicated backup. */
   sizeBytes: number
-  /** Set if it differs from the sum of the artifacts, because the engine stored the data itself. */
+  /**
+   * The storage that the backup occupies, in bytes. Needed only if this differs from the total size of the artifacts, for example because
+   * the engine stored the data itself.
+   */
   storedBytes?: number
   fileCount: number
   warnings: string[]
-  /** Data of the source that the backup does not contain. Collect it with `createOmissions`, and do not repeat it in `warnings`. */
+  /** The source data that the backup left out. Collect the omissions with `createOmissions`, and do not repeat them in `warnings`. */
   omissions?: Omission[]
 }
 
@@ -138,7 +144,10 @@ export interface BackupOutput {
 export interface DriverRestoreOptions {
   /** Restore only these files, graphs, collections or schemas, by the names that `holdfast point show` lists. */
   parts?: readonly string[]
-  /** PostgreSQL, to a new instance only: the driver may omit the rows of all other tables. */
+  /**
+   * The PostgreSQL tables whose rows must be restored. The driver may omit the rows of all other tables. Applies only to a restore to a new
+   * instance.
+   */
   tables?: readonly string[]
   /** A destination other than the configured location of the source, such as a directory or another name. */
   into?: string
@@ -165,25 +174,28 @@ export interface ReplayStopTarget {
 /** A restored, isolated instance, or the destination of a restore. It is JSON-serializable, because activities exchange it. */
 export interface RestoredInstance {
   kind: 'scratch' | 'new-instance'
-  /** The directory that contains all its files. */
+  /** The directory that contains all files of the instance. */
   dir: string
-  /** A libpq connection string, URL or path, without secrets. Scratch instances listen on a socket in `dir`, or on loopback. */
+  /**
+   * The address of the instance without secrets: a libpq connection string, a URL or a path. A scratch instance listens on a socket in
+   * `dir`, or on the loopback interface.
+   */
   connection: string
   /** The name of the restored database, collection or directory. */
   database: string
-  /** The command that inspects the instance, if it is not `psql` with `connection`. */
+  /** A shell command with which the operator can inspect the instance. Defaults to `psql` with the instance's connection string. */
   connect?: string
 }
 
 /** The result of a restore to a new instance. */
 export interface RestoreOutput {
   target: RestoredInstance
-  /** Where replay stopped, for engines that replay. */
+  /** The position at which log replay stopped. Set only by engines that replay a log. */
   stoppedAt?: { lsn?: string; time?: string; xid?: string; sequence?: string; timeline?: number; paused: boolean }
   bytes: number
   /** Information for the operator. */
   notes?: string[]
-  /** Describes requested data that may be missing. */
+  /** Warnings about requested data that may be missing from the restored instance. */
   warnings?: string[]
 }
 

@@ -15,7 +15,10 @@ import { requireFreeSpace } from './kit/free-space.ts'
 import { createMarkedDir, ensureMarkedDir, removeMarkedDir, requireMarkedDir } from './kit/scratch-dir.ts'
 import { removeServerDir } from './kit/scratch-server.ts'
 
-/** A source with its driver, as activities and commands use it. The methods are those of `Driver`, with a context in place of a job. */
+/**
+ * A configured source bound to its driver, for use by activities and commands. Its methods correspond to the `Driver` methods, but take a
+ * `DriverContext` instead of a job.
+ */
 export type Source = ReturnType<typeof openSource>
 
 /** The arguments that all steps of one restore in place share. */
@@ -28,7 +31,7 @@ export interface InPlaceRequest {
   options?: DriverRestoreOptions
 }
 
-/** The destination and the target of a restore to a new instance. */
+/** The directory, options and point-in-time target of a restore to a new instance. */
 export interface NewInstanceRequest {
   dir: string
   options?: DriverRestoreOptions
@@ -36,7 +39,7 @@ export interface NewInstanceRequest {
   promote?: boolean
 }
 
-/** Binds a driver to a source. It contacts nothing until a method is called. */
+/** Binds a driver to a source. No connection is opened until a method of the result is called. */
 export function openSource<C extends { driver: string }>(definition: DriverDefinition<C>, source: SourceContext<C>) {
   const driver = typeof definition === 'function' ? definition(source.config) : definition
   const runJob = createJobRunner(source)
@@ -79,7 +82,7 @@ export function openSource<C extends { driver: string }>(definition: DriverDefin
     },
     verify: (context: DriverContext, manifest: Manifest, instance: RestoredInstance, how: Pick<VerifyJob<C>, 'depth' | 'checks'>) =>
       runJob(context, (job) => driver.verify({ ...job, ...how, manifest, instance, dir: instance.dir })),
-    /** Stops the instance and removes `dir`. It is idempotent, and also works after a partial restore. */
+    /** Stops a restored instance and removes its directory. Idempotent, and also works after a partial restore. */
     destroy,
     inPlace: driver.inPlace && openInPlace(source, driver, driver.inPlace),
     inPlaceHint: driver.inPlaceHint,
@@ -143,7 +146,7 @@ function openInPlace<C extends { driver: string }>(source: SourceContext<C>, dri
   }
 }
 
-/** Returns a function that runs an operation with a job. An error after an abort becomes CANCELLED, whatever the engine reported. */
+/** Returns a function that builds a job for the source and runs an operation with that job. Any error after an abort becomes CANCELLED. */
 function createJobRunner<C>(source: SourceContext<C>) {
   return async <T>({ signal, onProgress, requireCurrent }: DriverContext, operation: (job: Job<C>) => Promise<T>): Promise<T> => {
     try {
@@ -160,7 +163,7 @@ type Method = (...args: unknown[]) => Promise<unknown>
 type BoundMethod<M, First> = M extends (first: never, ...rest: infer Rest) => infer Result
   ? (...args: [First] extends [never] ? Rest : [First, ...Rest]) => Result
   : undefined
-/** A capability whose methods take `First` as their first parameter, or lose that parameter if `First` is `never`. */
+/** A driver capability in which the first parameter of each method is replaced by `First`, or is removed if `First` is `never`. */
 type Bound<T, First> = { [K in keyof T]: BoundMethod<T[K], First> }
 
 function bind<T extends object, First>(capability: T | undefined, call: (method: Method, ...args: never[]) => unknown) {
@@ -186,7 +189,10 @@ const noReplayError = ({ source, id, driver }: Manifest) =>
     next: 'choose the recovery point by its id',
   })
 
-/** An ignored option would make the user assume that it had been applied. The restore activity checks `tables`. */
+/**
+ * Throws INPUT_INVALID for a restore option that the driver does not support, so that no option is silently ignored. The option `tables` is
+ * skipped, because the restore activity checks it.
+ */
 function refuseUnsupportedOptions<C extends { driver: string }>(
   { source, config }: SourceContext<C>,
   driver: Driver<C>,

@@ -16,7 +16,7 @@ export interface SiteControlData {
   checkpointLsn: string
   redoLsn: string
   timeline: number
-  /** All values by label. */
+  /** All values that pg_controldata printed, keyed by their labels. */
   raw: Record<string, string>
 }
 
@@ -29,7 +29,7 @@ export async function isStartBlocked(site: { dataDir: string }): Promise<boolean
 }
 
 /**
- * Selects the values that a failover needs.
+ * Extracts the values that a failover needs from the output of pg_controldata.
  * @throws INTEGRITY if a required line is missing.
  */
 function toSiteControlData(raw: Record<string, string>): SiteControlData {
@@ -71,8 +71,8 @@ export const isShutDownBefore = (control: SiteControlData, lsn: string): boolean
   control.state === 'shut down' && parseLsn(control.checkpointLsn) < parseLsn(lsn)
 
 /**
- * Calls `use` with a directory that contains `global/pg_control`, for programs that require this path. It is the data directory, or a
- * temporary directory with a copy if fencing has renamed the file.
+ * Calls `use` with a directory that contains `global/pg_control`, for programs that require this path. Normally this is the data directory.
+ * If fencing has renamed the control file, a temporary directory with a copy of the file is used.
  *
  * @throws NOT_FOUND if the data directory has no control file under either name.
  */

@@ -1,5 +1,6 @@
 /**
- * The fencing epoch of a site: an increasing number, stored next to the data directory, that keeps stale runs from changing the site.
+ * Manages the fencing epoch of a site. The epoch is an increasing number that prevents stale runs from changing the site. It is stored next
+ * to the data directory.
  *
  * Every action that could cause a split brain is a single command, which takes a file lock and then checks the epoch. The command's own
  * process holds the lock, never the worker. A suspended worker therefore holds no lock, and raising the epoch can kill the lock holder
@@ -28,7 +29,10 @@ const epochFile = (site: { dataDir: string }) => join(epochFolder(site), 'epoch'
 
 const EXIT_BUSY = 75
 const EXIT_STALE = 76
-/** Prefix on stderr that distinguishes a refusal by the guard script from a command with the same exit code. */
+/**
+ * Prefix of the messages with which the epoch check refuses to run a command. The prefix distinguishes a refusal from a command that fails
+ * with the same exit code.
+ */
 const GUARD_MESSAGE_PREFIX = 'holdfast-epoch:'
 
 // The lock is on descriptor 9, opened for reading so that any user may take it.
@@ -102,7 +106,7 @@ export async function runUnderEpoch(site: EpochSite, epoch: number, command: Com
   }
 }
 
-/** Replaces the long guard script in an error message with the wrapped command. */
+/** Shortens an error message by replacing the shell script that checks the epoch with the command that the script wraps. */
 function hideGuardInError(error: unknown, guarded: Command, command: Command): unknown {
   if (!(error instanceof HoldfastError) || !error.message.includes(describeCommand(guarded))) return error
   const message = error.message.replace(describeCommand(guarded), describeCommand(command))
@@ -197,7 +201,7 @@ export async function listLockHolders(path: string): Promise<number[]> {
   return [...new Set([...holders, ...records.map(Number)])]
 }
 
-/** The check of `holdsLock` as a shell script. Arguments: the file, then the pids. */
+/** A shell script that prints which of the given processes hold a flock on a file. Its arguments are the file, followed by the PIDs. */
 const PRINT_HOLDERS = `file=$1; shift
 for pid; do for fd in /proc/$pid/fd/*; do
   [ "$fd" -ef "$file" ] && grep -q '^lock:.*FLOCK' "/proc/$pid/fdinfo/\${fd##*/}" && printf '%s\\0' "$pid"

@@ -42,7 +42,7 @@ export function decideFailover({ group, mode, home, facts }: FailoverPlanInput):
   return { from, to, epoch: Math.max(...epochs) + 1, checks }
 }
 
-/** Returns the failed primary: the site opposite the standby, or the home site if no site is a running standby. */
+/** Returns the failed primary: the site that is not the standby, or the configured primary site if no site is a running standby. */
 function findFailedPrimary(names: string[], facts: Record<string, SiteFacts>, home: string): string | undefined {
   const standby = names.find((name) => facts[name]?.role === 'standby')
   return standby ? names.find((name) => name !== standby) : home
@@ -55,7 +55,7 @@ function checkTargetSite(mode: FailoverMode, to: string, target: SiteFacts | und
   return [{ name: 'host answers', ok, blocks: true, detail }, ...(mode === 'rebuild' ? [] : checkStandby(to, target))]
 }
 
-/** Warns the approver if the old primary still answers and only its worker is down. */
+/** Returns a non-blocking failed check if the old primary's server still answers and only its worker is down. */
 function checkOldPrimaryDown(from: string, old: SiteFacts | undefined): PlanChecks {
   if (old?.listensAt === undefined) return []
   const detail = `the server of ${from} answers at ${old.listensAt}; only the worker on its host does not. Start that worker: you may not need a failover`
@@ -114,7 +114,7 @@ export interface SlotCheckInput {
   from: string
   to: string
   facts: Record<string, SiteFacts>
-  /** The group's own slot, which is recreated wherever it is needed. */
+  /** The name of the group's own replication slot. The check ignores this slot, because Holdfast recreates it when needed. */
   own: string
 }
 

@@ -95,11 +95,11 @@ export interface ReplicationSlot {
   kind: string
   active: boolean
   restartLsn: string | null
-  /** `reserved`, `extended`, `unreserved` or `lost`. Null if the slot has never reserved WAL. */
+  /** The availability of the slot's WAL: `reserved`, `extended`, `unreserved` or `lost`. Null if the slot has never reserved WAL. */
   walStatus: string | null
   /** Bytes of WAL that the slot retains on the site's disk. */
   retainedBytes: number | null
-  /** Such as `idle_timeout`. Available from PostgreSQL 17. */
+  /** The reason why the slot was invalidated, such as `idle_timeout`. Null for a valid slot, and always null before PostgreSQL 17. */
   invalidationReason: string | null
 }
 
@@ -180,7 +180,7 @@ export async function ensureSlot(primary: Site): Promise<void> {
   await querySite(primary, `select pg_create_physical_replication_slot($1, true) where not exists (select ${existing})`, name)
 }
 
-/** Waits until the group's slot is inactive. It can stay active for a while after its WAL receiver was killed. */
+/** Waits until the group's replication slot is inactive. A slot can remain active for a while after its WAL receiver was killed. */
 export async function awaitSlotFree(primary: Site): Promise<void> {
   const name = primary.database.slot
   const free = async () => !(await listSlots(primary)).some((slot) => slot.name === name && slot.active)

@@ -30,7 +30,10 @@ async function readSegmentHeader(path: string): Promise<{ pageAddress: bigint; s
   }
 }
 
-/** Returns the segment size from the first readable segment, or undefined if there is none. Throws if the directory cannot be listed. */
+/**
+ * Returns the WAL segment size in bytes from the first readable segment, or undefined if no segment is readable. Throws if the directory
+ * cannot be listed.
+ */
 export async function readSegmentBytes(walDir: string): Promise<number | undefined> {
   for (const name of (await readdir(walDir)).filter((file) => SEGMENT_NAME.test(file))) {
     const header = await readSegmentHeader(join(walDir, name))
@@ -63,9 +66,11 @@ export async function linkSegment(source: WalSegmentSource, position: bigint, se
 export interface CollectedSegments {
   folder: string
   begin: bigint
-  /** Position after the last segment found without a gap. */
+  /** The WAL position at the end of the last consecutive segment. */
   end: bigint
-  /** A segment of this timeline after the gap. If set, the WAL continues beyond the readable range. */
+  /**
+   * The name of a later segment of the same timeline that follows a missing segment. If set, the WAL continues beyond the readable range.
+   */
   beyondGap: string | undefined
 }
 

@@ -1,10 +1,10 @@
 /** Tracks the secrets that this process has resolved, and removes them from log output. */
 
 const secrets = new Set<string>()
-/** Shorter values are not redacted, because they would match ordinary words. */
+/** The minimum length of a secret that is redacted. Shorter values would match ordinary words. */
 const MIN_SECRET_LENGTH = 4
 
-/** Registers a value for redaction. If it is a connection string, its password is also registered separately. */
+/** Registers a secret for redaction from log output. For a connection string, also registers the password on its own. */
 export function hideSecret(value: string): void {
   for (const word of [value, ...extractPasswords(value)]) {
     if (word.length < MIN_SECRET_LENGTH) continue

@@ -1,13 +1,13 @@
 /**
- * The server side of both PostgreSQL drivers' backups. Names their sessions, so that a retry can terminate those that a killed worker left
- * behind, and records the WAL position at the barrier of a recovery set.
+ * Server-side helpers for the backups of both PostgreSQL drivers. Names backup sessions, so that a retry can terminate the sessions of a
+ * killed worker. Also records the WAL position when several sources are backed up together as a recovery set.
  */
 import { hash } from 'node:crypto'
 import { queryRows, queryValue, withClient } from './client.ts'
 
 /**
- * Returns a name that is stable across the attempts of a run. It includes a hash of the source, because backups of two sources that start
- * in the same second have the same id.
+ * Returns a name for a backup run that is the same in all its attempts. The name includes a hash of the source, because two backups that
+ * start in the same second have the same id.
  */
 export function buildRunName({ name, connection, config }: { name: string; connection: string; config: object }, id: string): string {
   const source = hash('sha256', JSON.stringify([name, connection, config]))

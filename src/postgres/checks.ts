@@ -38,8 +38,8 @@ async function runUserCheck(connection: string, sql: string, signal?: AbortSigna
 }
 
 /**
- * Checks tables and indexes for corruption with pg_amcheck. If the amcheck extension is not in the database, it is created for the duration
- * of the check.
+ * Checks tables and indexes for corruption with pg_amcheck. If the database lacks the amcheck extension, creates the extension for the
+ * duration of the check.
  *
  * `--heapallindexed` is not used, because the restore has just built all indexes.
  */
@@ -84,9 +84,12 @@ function parseUncheckedIndexes(report: string): string[] {
 const UNCHECKED_INDEX = /^btree index "(.*)":\n +ERROR: +(?:function|relation|type|operator) .* does not exist$/m
 
 export interface CompareOptions {
-  /** `replayed` allows a sequence to be up to 32 values ahead, as it can be after WAL replay. It may never be behind. */
+  /**
+   * How sequence values are compared. `equal` requires the recorded value. `replayed` allows a sequence to be up to 32 values ahead, as
+   * happens after WAL replay.
+   */
   sequences: 'equal' | 'replayed'
-  /** `counts` compares row counts only. */
+  /** How tables are compared: by row count only (`counts`), or also by row digest (`digests`, the default). */
   depth?: 'counts' | 'digests'
 }
 
@@ -168,7 +171,7 @@ export async function runUserSql(connection: string, { sql, ...options }: UserQu
   })
 }
 
-/** A function or operator on the search path that could run in place of a built-in one, and whose owner is not a superuser. */
+/** A function or operator on the search path that could run in place of a built-in. Its owner is not a superuser. */
 interface ShadowingObject {
   name: string
   owner: string
@@ -189,7 +192,10 @@ const SEARCH_PATH_RISK_SQL = `select current_setting('is_superuser') = 'on' as s
   ) found on found.namespace = n.oid join pg_roles r on r.oid = found.owner
   where n.nspname <> 'pg_catalog' and not r.rolsuper) as shadowing`
 
-/** Fallback for a standby, where the temporary function of `runAsRole` cannot be created. */
+/**
+ * Runs a user's query without the database's search path. This is the fallback on a standby, which cannot create the temporary function
+ * that reduces privileges.
+ */
 async function runWithoutSearchPath(client: Client, sql: string, { name, owner }: ShadowingObject): Promise<unknown[][]> {
   await client.query('begin read only')
   const query = client.query<unknown[]>({ text: sql, rowMode: 'array' })
@@ -201,8 +207,8 @@ async function runWithoutSearchPath(client: Client, sql: string, { name, owner }
 }
 
 /**
- * Runs the query in a temporary SECURITY DEFINER function owned by `role`. Code inside such a function cannot regain the session's
- * privileges, as it could after `set role`. The transaction is never committed.
+ * Runs a user's query in a temporary SECURITY DEFINER function owned by `role`. Unlike with `set role`, code inside such a function cannot
+ * regain the session's privileges. The transaction is never committed.
  */
 async function runAsRole(role: string, client: Client, sql: string): Promise<unknown[][]> {
   const body = `select pg_catalog.row_to_json(answer) from (${sql.replace(/;\s*$/, '')}\n) answer`

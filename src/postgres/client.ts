@@ -21,7 +21,7 @@ export interface ConnectOptions {
   database?: string
   applicationName?: string
   timeoutMs?: number
-  /** Aborting closes the socket, even during a query. */
+  /** Signal that closes the session's socket when aborted, even during a query. */
   signal?: AbortSignal
 }
 
@@ -60,7 +60,10 @@ export async function connect(connection: string, options: ConnectOptions = {}):
   throw connectionError(server, new Error('no way to connect'))
 }
 
-/** Reports each answered query to the watchdog as progress. After a stall the socket is closed, which rejects pending queries. */
+/**
+ * Registers a session with the watchdog that detects stalled activities. Each answered query counts as progress. After a stall the watchdog
+ * closes the socket, which rejects pending queries.
+ */
 function watchClient(client: Client, server: string): void {
   const watchdog = currentWatchdog()
   if (!watchdog) return
@@ -82,7 +85,10 @@ export async function withClient<T>(connection: string, options: ConnectOptions,
   }
 }
 
-/** An open session, or a connection string for which a session is opened and closed again. */
+/**
+ * The target of a query: an open session, or a connection string. With a connection string, a session is opened for the query and closed
+ * afterwards.
+ */
 type QueryTarget = Client | string
 
 const withSession = <T>(target: QueryTarget, use: (client: Client) => Promise<T>): Promise<T> =>
@@ -177,12 +183,16 @@ function connectionError(server: string, cause: unknown): HoldfastError {
   })
 }
 
-/** PgBouncer reports `unsupported startup parameter: options`. If it is configured to ignore the parameter, `beginSession` detects that. */
+/**
+ * Matches the connection errors that indicate a connection pooler. PgBouncer reports `unsupported startup parameter: options`. If PgBouncer
+ * ignores the parameter instead, `connect` throws an error that also matches.
+ */
 const POOLER_MESSAGE = /\boptions\b/
 
 /**
- * Poolers are rejected because no workaround is safe. Session settings may leak to the application that gets the same server connection
- * next, and with Holdfast's search path that application would not find its tables.
+ * Builds the SOURCE_UNFIT error for a connection through a pooler such as PgBouncer. Poolers are unsafe, because Holdfast's session
+ * settings may leak to the next application on the same server connection. With Holdfast's search path, that application would not find its
+ * tables.
  */
 function poolerError(server: string, cause: unknown): HoldfastError {
   return errors.sourceUnfit(`${server} is reached through a connection pooler such as PgBouncer: ${messageOf(cause)}`, {

@@ -4,7 +4,7 @@ import { errors, type HoldfastError } from '../core/errors.ts'
 /** Connection parameters by libpq keyword, such as `host` and `dbname`. */
 export type ConnectionParams = Readonly<Record<string, string>>
 
-/** The supported keywords, each with the environment variable that libpq reads it from. */
+/** Maps each supported connection keyword to its libpq environment variable. */
 const ENV_BY_KEYWORD: Record<string, string> = {
   host: 'PGHOST',
   hostaddr: 'PGHOSTADDR',
@@ -57,8 +57,8 @@ export function withDatabase(connection: string, dbname: string): string {
 }
 
 /**
- * Formats a database name as a program argument. PostgreSQL's programs would read some plain names as connection strings, and pg_amcheck
- * reads `--database` as a pattern.
+ * Formats a database name as the connection string `dbname=…`, for use as a program argument. PostgreSQL's programs would read some plain
+ * names as connection strings, and pg_amcheck reads `--database` as a pattern.
  */
 export const databaseArgument = (dbname: string): string => formatConnection({ dbname })
 

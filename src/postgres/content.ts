@@ -9,13 +9,16 @@ import { hashSchema, type SchemaHashOptions } from './schema-hash.ts'
 import { quoteLiteral } from './sql.ts'
 
 export interface ContentOptions {
-  /** Defaults to the whole database. */
+  /** The schemas and tables to measure. Defaults to the whole database. */
   selection?: TableSelection
-  /** `logical` includes unlogged tables. `physical`, the default, skips them because they are empty after recovery. */
+  /**
+   * The kind of backup that the measurement is for. `logical` includes unlogged tables. `physical`, the default, skips unlogged tables
+   * because they are empty after recovery.
+   */
   carried?: 'logical' | 'physical'
   /** Additional filter on the selected tables. */
   tables?: (relation: Relation) => boolean
-  /** `counts` leaves the row digests empty. */
+  /** The level of detail: row counts only (`counts`), or also row digests (`digests`, the default). */
   depth?: 'counts' | 'digests'
   /** If false, sequences are skipped. */
   sequences?: boolean
@@ -41,7 +44,9 @@ const DIGEST_SETTINGS: Record<string, string> = {
   idle_in_transaction_session_timeout: '0',
 }
 
-/** Returns the `set local` statements that apply the settings that digests need for the rest of a transaction. */
+/**
+ * Returns `set local` statements that fix the output format of values for the rest of a transaction, so that row digests are comparable.
+ */
 export function digestSettingsSql(): string {
   return Object.entries(DIGEST_SETTINGS)
     .map(([name, value]) => `set local ${name} = ${name === 'search_path' ? value : `'${value}'`}`)
@@ -91,7 +96,10 @@ async function measureTables(readers: readonly Client[], relations: Relation[], 
   return Object.fromEntries(Object.entries(found).sort(([a], [b]) => (a < b ? -1 : 1)))
 }
 
-/** Avoids `::text`, because the table owner may have defined a cast for the row type, whose function would run in this session. */
+/**
+ * SQL expression for an order-independent digest of a table's rows. Avoids `::text`, because the table owner may have defined a cast whose
+ * function would then run in this session.
+ */
 const TABLE_DIGEST_SQL = `coalesce(sum(hashtextextended(textin(record_out(holdfast_row.*)) collate "C", 0)), 0)::text`
 
 async function measureTable(client: Client, { kind, name }: Relation, depth: ContentOptions['depth'] = 'digests') {
@@ -201,7 +209,8 @@ async function readSequenceValues(client: Client, sequences: readonly SequenceDe
 }
 
 /**
- * Combines two readings of the sequences into ranges. Returns `before`, with `until` set to the later value for each sequence that changed.
+ * Combines an earlier and a later reading of the sequences into ranges. Each sequence keeps its earlier value. If the sequence has changed,
+ * its field `until` holds the later value.
  */
 export function mergeSequenceReadings(before: Sequences, after: Sequences): Sequences {
   return Object.fromEntries(

@@ -16,7 +16,7 @@ export interface TocEntry {
   id: number
   /** The object's OID in the source database. For table data, the OID of the table. */
   oid: number
-  /** `TABLE`, `TABLE DATA`, `SEQUENCE SET`, `ACL`, … */
+  /** The type of the entry, such as `TABLE`, `TABLE DATA`, `SEQUENCE SET` or `ACL`. */
   kind: string
   /** Unquoted object name. */
   name: string
@@ -30,12 +30,13 @@ export interface TocEntry {
   /** Ids of the entries that this entry depends on. */
   needs: number[]
   /**
-   * A comment or ACL inherits the section of the preceding entry. Entries parsed from a script have no `section`, `drop` or `tablespace`.
+   * The archive section of the entry. A comment or ACL inherits the section of the preceding entry. Entries parsed from a script have no
+   * `section`, `drop` or `tablespace`.
    */
   section?: ArchiveSection
-  /** The DROP statement. */
+  /** The statement that drops the object. */
   drop?: string
-  /** Empty for the database's default tablespace. */
+  /** The tablespace of the object. Empty for the database's default tablespace. */
   tablespace?: string
 }
 
@@ -58,11 +59,17 @@ export const hasInserts = ({ copy }: TocEntry): boolean => copy === ''
 export const loadTargetName = (entry: TocEntry): string =>
   hasInserts(entry) ? qualifiedEntryName(entry) : parseCopyTarget(entry.copy).name
 
-/** False for a partition that is loaded through its parent table, together with the other partitions. */
+/**
+ * Returns true if an entry's rows are loaded directly into their own table. Returns false for a partition that is loaded through its parent
+ * table.
+ */
 export const isLoadedDirectly = (entry: TocEntry): boolean => unquoted(loadTargetName(entry)) === unquoted(qualifiedEntryName(entry))
 const unquoted = (name: string): string => name.replaceAll('"', '')
 
-/** The directory format uses the format code of tar, because both have the same files. */
+/**
+ * The format codes in the header of a pg_dump archive. The directory format uses the code of the tar format, because both have the same
+ * files.
+ */
 const FORMATS = { custom: 1, directory: 3 } as const
 
 /** Thrown when the buffered bytes end inside a value. The parser then waits for the next chunk. */
@@ -70,18 +77,18 @@ const NEED_MORE_BYTES = new Error('the TOC is incomplete')
 
 class UnknownArchiveError extends Error {}
 
-/** An archive stores an integer as a sign byte followed by four bytes. */
+/** Size of an integer in a pg_dump archive: a sign byte followed by four bytes. */
 export const NUMBER_BYTES = 5
 
-/** Patches the SQL of an entry in place. It cannot change the length. */
+/** A callback that modifies the SQL of an archive entry in place. The length of the SQL cannot change. */
 type PatchSql = (sql: Buffer, kind: string) => void
 
 /** Returns the file offset of an entry's data, or undefined if the data is absent. Offsets let pg_restore seek instead of scanning. */
 export type DataOffsetLookup = (id: number) => number | undefined
 
 /**
- * Creates a streaming parser for the header and TOC. It modifies the input buffers to apply `patch` and the data offsets. Its `take` method
- * throws `UnknownArchiveError` for an unsupported format.
+ * Creates a streaming parser for the header and table of contents of a pg_dump archive. The parser modifies its input buffers to apply
+ * `patch` and the data offsets. Its `take` method throws `UnknownArchiveError` for an unsupported format.
  */
 export function createTocParser(patch: PatchSql, findDataOffset: DataOffsetLookup = () => undefined) {
   const entries: TocEntry[] = []

@@ -19,13 +19,16 @@ import { parseMajorVersion, readDataDirVersion } from './programs.ts'
 
 export interface InstanceOptions {
   dataDir: string
-  /** Defaults to `scratchSocketDir` of the data directory's parent. */
+  /** Directory for the server's Unix socket. Defaults to the directory `socket` next to the data directory. */
   socketDir?: string
   binDir: string
   osUser?: string | undefined
-  /** Passed on the command line, so they override all configuration files. Must not contain secrets. */
+  /**
+   * Additional server settings. The settings are passed on the command line, so they override all configuration files and must not contain
+   * secrets.
+   */
   settings?: Readonly<Record<string, string>>
-  /** Defaults to `<dataDir>.log`. */
+  /** Path of the server log. Defaults to `<dataDir>.log`. */
   logFile?: string
   /** Time allowed until the server accepts connections, including recovery. Defaults to two minutes. */
   timeoutMs?: number
@@ -68,8 +71,8 @@ const ISOLATION_SETTINGS = {
 export const scratchSocketDir = (dir: string): string => join(shortPath(dir), 'socket')
 
 /**
- * Starts the instance unless it is already running. A new start resolves once the server accepts connections (read-only ones during
- * recovery).
+ * Starts a PostgreSQL instance and waits until it accepts connections, which are read-only during recovery. Returns immediately if the
+ * instance is already running.
  *
  * @throws PROCESS_FAILED if the server does not start. The message contains the last error from its log.
  */
@@ -106,8 +109,8 @@ export async function startInstance(options: InstanceOptions): Promise<PostgresI
 }
 
 /**
- * Counts the server's CPU and I/O usage as progress, because WAL replay and checkpoints report none. The server is not a child of the
- * worker, so it is found by its pid file.
+ * Reports the server's CPU and I/O usage as progress to the watchdog that detects stalls. WAL replay and checkpoints show no other
+ * progress. The server is found by its pid file, because it is not a child of the worker.
  */
 function watchInstance(dataDir: string): void {
   const isBusy = createUsageProbe('server')
@@ -119,8 +122,8 @@ function watchInstance(dataDir: string): void {
 }
 
 /**
- * Stops the instance with a fast shutdown, then an immediate one, then by killing every process in the data directory. Does nothing if it
- * is not running. `graceMs` limits the fast shutdown and defaults to 60 seconds.
+ * Stops a PostgreSQL instance if it is running. Escalates from a fast shutdown to an immediate shutdown, and finally kills every process in
+ * the data directory. `graceMs` limits the fast shutdown and defaults to 60 seconds.
  */
 export async function stopInstance(options: { dataDir: string; graceMs?: number }): Promise<void> {
   await stopPostmaster(options.dataDir, options.graceMs ?? 60_000)
@@ -187,7 +190,7 @@ async function readPidFile(dataDir: string): Promise<string[] | undefined> {
   return text?.split('\n')
 }
 
-/** Line 7 of the pid file has the key and id of the System V shared memory segment, which a killed postmaster leaves behind. */
+/** Removes the System V shared memory segment of a killed postmaster. Line 7 of the pid file has the segment's key and id. */
 async function removeSharedMemory(pidFile: string[] | undefined): Promise<void> {
   const [, ownKey, ownId] = /^\s*(\d+)\s+(\d+)/.exec(pidFile?.[6] ?? '') ?? []
   if (ownId === undefined) return
@@ -270,7 +273,10 @@ export async function giveToPostgres(path: string, osUser?: string): Promise<voi
   if (user) await run({ program: 'chown', args: ['--no-dereference', user, path] })
 }
 
-/** Libraries that only observe the server. Any other library could affect systems outside the restored instance. */
+/**
+ * Preload libraries that are safe in a restored instance, because they only observe the server. Any other library could affect outside
+ * systems.
+ */
 const SAFE_PRELOAD_LIBRARIES = ['pg_stat_statements', 'pgaudit']
 /** File in the data directory that lists the libraries to preload at every start. */
 const PRELOAD_FILE = 'holdfast.preload'
@@ -295,7 +301,10 @@ export async function configurePreloadLibraries(
 
 export const readPreloadLibraries = (dataDir: string): Promise<string> => readFile(join(dataDir, PRELOAD_FILE), 'utf8').catch(() => '')
 
-/** The library folder differs between packages and builds. It is recognized by `plpgsql.so`, which every server has. */
+/**
+ * Lists the files in the library folder of a PostgreSQL installation. The location differs between packages, so the folder is recognized by
+ * `plpgsql.so`, which every server has.
+ */
 async function listInstalledLibraries(binDir: string): Promise<string[]> {
   for (const folder of ['lib', 'lib/postgresql', 'lib64/pgsql']) {
     const found = await readdir(join(binDir, '..', folder)).catch(() => [] as string[])

@@ -32,7 +32,10 @@ export async function checkCollations(client: Client): Promise<SourcePreflightCh
   return warningCheck('collations', false, detail, `in each of these databases run: reindex database; ${refresh}`)
 }
 
-/** Runs `checkCollations` on a restored instance, which may be on a different machine than the source. Returns a failure as a warning. */
+/**
+ * Returns a warning if a restored instance has other collation versions than its indexes were built with. This can happen if the instance
+ * runs on a different machine than the source.
+ */
 export async function listCollationWarnings(client: Client): Promise<string[]> {
   const { ok, detail, next } = await checkCollations(client)
   return ok ? [] : [`${detail}. To mend it, ${next}`]
@@ -63,8 +66,8 @@ export async function checkExtensions(
 }
 
 /**
- * Runs `checkExtensions` for the extensions of all databases in a cluster, as a physical backup contains them all. Returns an empty list if
- * the worker has no matching server programs.
+ * Checks that the worker has the extensions of all databases in a cluster, because a physical backup contains every database. Returns an
+ * empty list if the worker has no matching server programs.
  */
 export async function checkClusterExtensions(
   client: Client,

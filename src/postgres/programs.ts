@@ -6,12 +6,12 @@ import { findProgram } from '../process/command.ts'
 import { run } from '../process/run.ts'
 import { queryValue } from './client.ts'
 
-/** A source or site configuration whose `binDir` has been resolved. */
+/** A configuration whose `binDir`, the directory of the PostgreSQL programs, is known. */
 export type WithPrograms<C> = C & { binDir: string }
 
 export interface PostgresInstallation {
   folder: string
-  /** For example `15.18`. */
+  /** The PostgreSQL version of the installation, for example `15.18`. */
   version: string
   /** True if the installation includes the server, and not only client programs. */
   server: boolean
@@ -20,9 +20,9 @@ export interface PostgresInstallation {
 export interface ProgramRequirements {
   /** A server version such as `15.18 (Debian …)` or `15`. If omitted, the newest installation is used. */
   version?: string | undefined
-  /** Also accepts newer major versions. This is safe for dumps, but a data directory needs its own major version. */
+  /** If true, newer major versions match too. This is safe for dumps, but a data directory needs its own major version. */
   newer?: boolean
-  /** Requires the server programs, to start an instance or read a data directory. */
+  /** If true, the installation must include the server programs, which are needed to start an instance or read a data directory. */
   server?: boolean
 }
 
@@ -47,7 +47,7 @@ export async function findBinDir(requirements: ProgramRequirements): Promise<str
   })
 }
 
-/** Selects the closest matching major version, and its newest minor release if several are installed. */
+/** Selects the PostgreSQL installation with the closest matching major version. Among several minor releases, selects the newest. */
 export function selectInstallation(
   all: readonly PostgresInstallation[],
   { version, newer = false, server = false }: ProgramRequirements,
@@ -81,7 +81,10 @@ async function probeInstallation(folder: string): Promise<PostgresInstallation |
 
 const versionCache = new Map<string, string>()
 
-/** Cached per file, because failover sites are probed every second. A package update changes the inode or mtime and so the cache key. */
+/**
+ * Returns the version of a program, cached per file because failover sites are probed every second. A package update changes the inode or
+ * mtime, which invalidates the cache entry.
+ */
 async function readCachedVersion(program: string): Promise<string> {
   const { mtimeMs, ino } = await stat(program)
   const file = `${program} ${ino} ${mtimeMs}`
@@ -107,9 +110,9 @@ export async function readDataDirVersion(dataDir: string): Promise<string | unde
   return (await readFile(join(dataDir, 'PG_VERSION'), 'utf8').catch(() => undefined))?.trim()
 }
 
-/** Returns 15 for `15.18`. */
+/** Returns the major part of a PostgreSQL version, such as 15 for `15.18`. */
 export const parseMajorVersion = (version: string): number => Number.parseInt(version, 10)
-/** Returns 18 for `15.18`, and 0 if the version has no minor part. */
+/** Returns the minor part of a PostgreSQL version, such as 18 for `15.18`, or 0 if that part is missing. */
 export const parseMinorVersion = (version: string): number => Number(/^\d+\.(\d+)/.exec(version)?.[1] ?? 0)
 
 /** Returns the `server_version` setting, for example `15.18 (Debian …)`. */

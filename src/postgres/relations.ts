@@ -7,7 +7,7 @@ import { USER_SEARCH_PATH } from './session.ts'
 /** A user table or materialized view. `bytes` is its size without indexes. */
 export interface Relation {
   oid: number
-  /** `schema.table`, quoted where SQL needs it. */
+  /** The qualified name `schema.table`, quoted for SQL if necessary. */
   name: string
   schema: string
   table: string
@@ -27,7 +27,10 @@ export interface TableSelection {
   excludeTables?: readonly string[] | undefined
 }
 
-/** `pg_table_size` would block on an exclusively locked table, so the size of such a table is estimated from its statistics. */
+/**
+ * SQL expression for the size of a table in bytes. The size of an exclusively locked table is estimated from its statistics, because
+ * `pg_table_size` would block.
+ */
 const TABLE_SIZE_SQL = `case when exists (select from pg_catalog.pg_locks l where l.relation = c.oid and l.mode = 'AccessExclusiveLock' and l.granted)
   then c.relpages::float8 * pg_catalog.current_setting('block_size')::int else pg_catalog.pg_table_size(c.oid)::float8 end`
 
@@ -79,8 +82,8 @@ export function selectionCondition({ schemas = [], tables = [], excludeTables = 
 }
 
 /**
- * pg_dump resolves an unqualified table name with the user's search path. This condition does the same, because Holdfast's sessions do not
- * use that path.
+ * SQL condition that is true if a table is the first of its name on the user's search path. pg_dump resolves unqualified names in this way.
+ * Holdfast's sessions use another search path, so they need this condition.
  */
 const IS_FIRST_ON_SEARCH_PATH = `c.oid = (select v.oid from ${USER_SEARCH_PATH} join pg_catalog.pg_namespace vn on vn.nspname = path.schema
   join pg_catalog.pg_class v on v.relnamespace = vn.oid and v.relname = c.relname order by path.at limit 1)`

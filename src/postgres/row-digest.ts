@@ -29,7 +29,7 @@ export class RowDigest {
     }
   }
 
-  /** Like `update`, for all bytes of `chunk`. */
+  /** Adds all bytes of a chunk of COPY text to the digest. */
   updateFrom(chunk: Buffer): void {
     this.update(new DataView(chunk.buffer, chunk.byteOffset, chunk.length), 0, chunk.length)
   }
@@ -47,8 +47,8 @@ export class RowDigest {
   }
 
   /**
-   * Fast path that reads whole words. Every byte of a database passes through here, so it uses local variables that `| 0` marks as 32-bit
-   * integers. Returns the offset where it stopped: at an incomplete word, or at a possible end-of-data marker.
+   * Hashes the input four bytes at a time, as the fast path. Returns the offset of the first incomplete word or possible end-of-data
+   * marker. Every byte of a database passes through here, so the state is held in local variables that `| 0` marks as 32-bit integers.
    */
   #takeWords(view: DataView, from: number, to: number): number {
     let one = this.#one | 0
@@ -94,7 +94,7 @@ export class RowDigest {
     return at
   }
 
-  /** Slow path that reads a single byte. */
+  /** Hashes a single byte. This is the slow path for input that cannot be read as whole words. */
   #take(byte: number): void {
     if (byte !== NEWLINE) {
       this.#word |= byte << (8 * this.#filled)

@@ -32,8 +32,8 @@ export async function hashSchema({ connection, binDir, snapshot, selection = {},
 }
 
 /**
- * Removes the differences between dumps of equal databases: comments, session settings, the random `\restrict` key, the order of objects,
- * and the form of array casts.
+ * Normalizes a schema dump so that equal databases produce equal text. Removes comments, session settings, the random `\restrict` key and
+ * array casts, and sorts the objects.
  */
 function normaliseSchema(ddl: string): string {
   const statements = ddl.split(/^--\n-- (?:Name|Data for Name): .*\n--$/m)

@@ -66,7 +66,10 @@ async function listSpaceRequirements(client: Client, databaseBytes: number): Pro
   return rows
 }
 
-/** Adds the free bytes to each requirement and groups them by mount point. `COPY FROM PROGRAM` runs in the data directory. */
+/**
+ * Measures the free disk space for each space requirement, and groups the requirements by mount point. Paths are relative to the data
+ * directory, where `COPY FROM PROGRAM` runs `df`.
+ */
 async function groupByDisk(client: Client, requirements: readonly SpaceRequirement[]): Promise<(SpaceRequirement & { free: number })[][]> {
   await client.query(`${NO_EVENT_TRIGGERS}; begin read write`)
   try {

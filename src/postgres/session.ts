@@ -11,8 +11,8 @@ import { currentWatchdog, progressWatchdog, watchRequest } from '../process/watc
 import { type ConnectionParams, describeConnection, formatConnection, parseConnection, pgEnvironment, withDatabase } from './conninfo.ts'
 
 /**
- * Settings in the startup packet override database and role settings. `default_transaction_read_only` is deliberately absent, because a
- * canary write must fail if applications cannot write.
+ * Settings that every Holdfast session sends in its startup packet, where they override database and role settings.
+ * `default_transaction_read_only` is deliberately absent, because a test write must fail if applications cannot write.
  */
 const STARTUP_SETTINGS: Readonly<Record<string, string>> = {
   statement_timeout: '0',
@@ -29,7 +29,7 @@ const STARTUP_SETTINGS: Readonly<Record<string, string>> = {
   local_preload_libraries: '',
 }
 
-/** Makes the server drop a session and its locks if the worker loses its connection and cannot end the session after a stall. */
+/** Returns TCP settings that make the server end a session, and release its locks, if the worker becomes unreachable. */
 function deadClientSettings(): Record<string, string> {
   const watchdog = currentWatchdog()
   if (!watchdog) return {}
@@ -38,27 +38,34 @@ function deadClientSettings(): Record<string, string> {
   return { tcp_keepalives_idle: '60', tcp_keepalives_interval: '30', tcp_user_timeout: String(timeoutMs) }
 }
 
-/** Timeouts that exist only in newer versions. An older server rejects a startup packet that names them. */
+/** Timeout settings that exist only in newer PostgreSQL versions. An older server rejects a startup packet that names these settings. */
 const NEWER_TIMEOUTS = ['idle_session_timeout', 'transaction_timeout']
 
 /** Marker setting that shows whether the startup options reached the server. A connection pooler may drop them. */
 const OPTIONS_MARKER = 'holdfast.session'
 
-/** `pg_temp` must be listed last. If it is not listed, temporary tables take precedence over system catalogs. */
+/**
+ * The safe search path of Holdfast's sessions. `pg_temp` must be listed last, or temporary tables would take precedence over system
+ * catalogs.
+ */
 const SEARCH_PATH = 'pg_catalog,pg_temp'
 
 /**
- * SQL `from` item `path (schema, at)` that lists the search path of the database and role, in order. Use it to resolve names that a user
- * wrote.
+ * SQL `from` item that lists the schemas on the user's search path, for resolving names that a user wrote. The alias is `path`, with the
+ * columns `schema` and `at` (the position).
  */
 export const USER_SEARCH_PATH = `unnest(current_setting('holdfast.schemas')::name[]) with ordinality path (schema, at)`
 
-/** Only superusers are reset to their login role. Other roles may get their privileges from `alter role … set role`. */
+/**
+ * SQL expression that is true if the login role is a superuser. Holdfast resets only superusers to their login role, because other roles
+ * may get their privileges from `alter role … set role`.
+ */
 const IS_SUPERUSER = `(select r.rolsuper from pg_catalog.pg_roles r where r.rolname operator(pg_catalog.=) session_user)`
 
 /**
- * Sets the search path after connecting, as PostgreSQL's own programs do, so that `reset search_path` restores the user's path. All names
- * and operators are qualified, because this statement still runs with the user's path.
+ * The first statement of every session, which switches to the safe search path. Setting the path after connecting, as PostgreSQL's own
+ * programs do, lets `reset search_path` restore the user's path. All names and operators are qualified, because this statement still runs
+ * with the user's path.
  */
 const BEGIN_SESSION_SQL = `select pg_catalog.set_config('holdfast.schemas', pg_catalog.current_schemas(true)::pg_catalog.text, false),
   pg_catalog.set_config('search_path', '${SEARCH_PATH}', false),
@@ -74,7 +81,7 @@ function appendSettings({ options }: ConnectionParams, settings: Readonly<Record
   return [...(options ? [options] : []), ...Object.entries(settings).map(([name, value]) => `-c ${name}=${value}`)].join(' ')
 }
 
-/** Returns the startup `options` that `beginSession` expects. */
+/** Returns the `options` connection parameter with the startup settings of a Holdfast session. */
 export const startupOptions = (params: ConnectionParams): string =>
   appendSettings(params, { ...STARTUP_SETTINGS, ...deadClientSettings(), [OPTIONS_MARKER]: 'own' })
 
@@ -104,8 +111,8 @@ export async function withTablesOnly<T>(client: Client, use: () => Promise<T>): 
 }
 
 /**
- * Returns the environment for programs such as pg_dump that clear the search path themselves. The user's path is kept, because they resolve
- * table patterns with it.
+ * Returns the environment variables for programs such as pg_dump that clear the search path themselves. The user's search path is kept,
+ * because these programs first use it to resolve table patterns.
  *
  * @param more - Additional server settings.
  */
@@ -114,12 +121,13 @@ export function programEnvironment(connection: string, more: Readonly<Record<str
   return { ...pgEnvironment(connection), PGAPPNAME: sessionName(connection), PGOPTIONS: options }
 }
 
-/** Returns `programEnvironment` with the safe search path added, for psql. */
+/** Returns the environment variables for psql: the connection, Holdfast's session settings and the safe search path. */
 export const psqlEnvironment = (connection: string, more: Readonly<Record<string, string>> = {}): Record<string, string> =>
   programEnvironment(connection, { search_path: SEARCH_PATH, ...more })
 
 /**
- * Returns `psqlEnvironment` for long-running work, with all session timeouts that the server supports disabled.
+ * Returns the environment variables for a long-running PostgreSQL program such as psql or pg_amcheck. Sets the safe search path, and
+ * disables all session timeouts that the server supports.
  *
  * @param client - Used to read the server's settings and the role's privileges.
  * @param options - `writes` overrides a read-only default and, for a superuser, disables triggers and event triggers.
@@ -138,7 +146,7 @@ export async function longRunningEnvironment(client: Client, connection: string,
   })
 }
 
-/** Runs the statement with `name` as $1 in a new session, and returns the number of rows. */
+/** A function that runs a statement in a new session, with `name` as the parameter $1, and returns the number of rows. */
 type SessionQuery = (connection: string, sql: string, name: string) => Promise<number>
 
 let countRows: SessionQuery = async () => 0
@@ -150,8 +158,8 @@ export function setSessionQuery(query: SessionQuery): void {
 const SESSIONS = `from pg_stat_activity where starts_with(application_name || ' ', $1 || ' ')`
 
 /**
- * Finds sessions whose statement is running and is not waiting for its client or another session. Excludes pg_dump's COPY, whose output is
- * a better sign of progress, and statements younger than 100 ms, which may be polls.
+ * Query for the sessions that are doing work: their statement is running, and is not waiting for the client or another session. Excludes
+ * pg_dump's COPY, whose output is a better sign of progress. Also excludes statements younger than 100 ms, which may be polls.
  *
  * @see https://www.postgresql.org/docs/current/monitoring-stats.html#WAIT-EVENT-TABLE
  */
@@ -161,12 +169,14 @@ const WORKING_SESSIONS_SQL = `select ${SESSIONS} and state = 'active'
 
 /** Matches the names that a backup assigns to the sessions of one attempt: `holdfast <run name> <attempt>`. */
 const UNIQUE_NAME = /^holdfast \S+-[0-9a-f]{8} \d+/
-/** PostgreSQL truncates names to 63 bytes, and the watchdog id needs 9 of them. */
+/**
+ * Maximum length of an `application_name` before the watchdog's id is appended. PostgreSQL truncates names to 63 bytes, and the id needs 9.
+ */
 const NAME_LENGTH = 54
 
 /**
- * Returns the `application_name` for a new session. Under a watchdog the name is unique to the attempt, so that the watchdog can detect the
- * session's activity and terminate it after a stall.
+ * Returns the `application_name` for a new session. If a watchdog monitors the current attempt for stalls, the name is unique to that
+ * attempt. The watchdog can then detect the session's activity, and terminate the session after a stall.
  */
 export function sessionName(connection: string, options: { applicationName?: string; database?: string } = {}): string {
   const requested = options.applicationName ?? parseConnection(connection)['application_name'] ?? 'holdfast'
@@ -185,7 +195,8 @@ export function sessionName(connection: string, options: { applicationName?: str
 }
 
 /**
- * Counts activity of the sessions called `name` as progress until `request` settles. For programs that set their own `application_name`.
+ * Awaits `request`, and meanwhile reports the activity of the sessions called `name` as progress to the stall watchdog. Use this function
+ * for programs that set their own `application_name`.
  */
 export function watchSessions<T>(connection: string, name: string, request: Promise<T>): Promise<T> {
   return watchRequest({ isWorking: () => isWorking(connection, name) }, request)

@@ -4,7 +4,7 @@ import { type Client, closeSession, connect, type ConnectOptions, queryRow, quer
 
 /** Open sessions that all see the same snapshot. */
 export interface SnapshotReaders {
-  /** The first session exported the snapshot, unless an existing snapshot was given. */
+  /** The open sessions, each in a read-only transaction on the shared snapshot. If the snapshot is new, the first session exported it. */
   clients: readonly [Client, ...Client[]]
   snapshot: string
   /** The server's time (ISO 8601, UTC) and WAL position, read right after the snapshot was exported or imported. */
@@ -15,9 +15,9 @@ export interface SnapshotReaders {
 const BEGIN = 'begin transaction isolation level repeatable read read only'
 
 /**
- * Opens `count` sessions (default 1) in read-only transactions on one snapshot, runs `use`, and closes the sessions afterwards. If
- * `snapshot` is given, they import it instead of exporting a new one. `lockWaitMs` defaults to 60 seconds. Aborting cancels running
- * queries.
+ * Runs `use` with `count` sessions (default 1) in read-only transactions on one snapshot, and closes the sessions afterwards. A new
+ * snapshot is exported unless the option `snapshot` names an existing one. `lockWaitMs` defaults to 60 seconds. Aborting the signal cancels
+ * running queries.
  */
 export async function withReaders<T>(
   connection: string,
@@ -50,7 +50,10 @@ export async function withReaders<T>(
   }
 }
 
-/** Disables the timeouts that the server, role or database may set, and sets the lock timeout. */
+/**
+ * Returns the settings of a snapshot session. The settings apply the lock timeout, and disable the other timeouts of the server, role or
+ * database.
+ */
 function readerSettings(version: number, lockWaitMs: number): string[] {
   return [
     'statement_timeout = 0',

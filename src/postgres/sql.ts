@@ -19,7 +19,7 @@ export function quoteLiteral(value: string): string {
   return value.includes('\\') ? ` E'${value.replaceAll('\\', '\\\\').replaceAll("'", "''")}'` : `'${value.replaceAll("'", "''")}'`
 }
 
-/** Reverses `quoteIdentifier`. Returns a name without quotes unchanged. */
+/** Removes the double quotes and escaping from an SQL identifier. Returns an unquoted name unchanged. */
 export const unquoteIdentifier = (name: string): string => (name.startsWith('"') ? name.slice(1, -1).replaceAll('""', '"') : name)
 
 const ATTVER_PREFIX = Buffer.from('pg_attver=')

@@ -39,13 +39,19 @@ export interface ChainStageResult {
 
 /** A running pipeline of programs. */
 export interface Chain {
-  /** The output of the last program. It ends after all programs have succeeded, or fails with the error of `done`. */
+  /**
+   * The output stream of the last program. The stream ends only after all programs have succeeded. If the pipeline fails, the stream emits
+   * that error.
+   */
   stdout: Readable
-  /** Settles after all programs have exited. On failure, the error names the program that caused it. `stdout` must be consumed. */
+  /**
+   * A promise that settles after all programs have exited. On failure, the error names the program that caused the failure. The caller must
+   * consume `stdout`, or the pipeline blocks.
+   */
   done: Promise<void>
   /** Stops all programs and their children, and resolves when they have exited. */
   stop(): Promise<void>
-  /** Returns one entry per program. The entries are final once `stdout` has ended. */
+  /** Returns the exit code and stderr of each program. The values are final once the output stream has ended. */
   ended(): ChainStageResult[]
 }
 
@@ -108,7 +114,7 @@ function startStage(command: Command, previous: Stage | undefined, hasInput: boo
 interface Stage extends LaunchedProgram {
   stderr: CapturedOutput
   ended?: { exit: Exit; at: number }
-  /** True if the program was still running when the chain was stopped. Its exit status is then not the cause of the failure. */
+  /** True if the program was still running when the pipeline was stopped, so that its exit status is not the cause of the failure. */
   stopped?: boolean
 }
 
@@ -120,7 +126,10 @@ interface SupervisedChain extends ChainOptions {
   stop(): Promise<void>
 }
 
-/** After a failure, how long to wait for other programs that fail for the same cause before stopping them. It allows for a busy machine. */
+/**
+ * How long to wait after one program fails before stopping the others, which may be about to fail for the same reason. The value is
+ * generous enough for a busy machine.
+ */
 const SAME_CAUSE_MS = 500
 
 /** Resolves when all programs have succeeded and all input and output is transferred. Otherwise stops the programs and rejects. */
@@ -148,7 +157,7 @@ async function requireSuccessfulExit(stage: Stage, { accept = [0] }: SupervisedC
   if (code === null || !accept.includes(code)) throw new StageFailed()
 }
 
-/** Signals that a program failed. The root cause is determined after all programs have exited. */
+/** An internal error that is thrown if a program in the pipeline fails. The root cause is determined after all programs have exited. */
 class StageFailed extends Error {}
 
 async function stopAndDiagnose(chain: SupervisedChain, error: unknown): Promise<Error> {
@@ -196,7 +205,7 @@ function listFailedStages(stages: Stage[]): EndedStage[] {
   return stages.filter((stage): stage is EndedStage => !stage.stopped && stage.ended !== undefined && stage.ended.exit.code !== 0)
 }
 
-/** The first program closed its stdin before the input ended. This is a failure even if the program exited with 0. */
+/** An internal error that is thrown if the first program closes its stdin before the input ends, even if the program exits with 0. */
 class InputRefused extends Error {
   readonly command: Command
 

@@ -7,14 +7,14 @@ import { errors } from '../core/errors.ts'
 /** A program with its arguments and environment, for `run`, `startChain` or `startDaemon`. */
 export interface Command {
   program: string
-  /** Must not contain secrets, because every user of the machine can read the arguments of a process. */
+  /** The program's arguments. They must not contain secrets, because every user of the machine can read the arguments of a process. */
   args: readonly string[]
-  /** Added to the worker's environment. May contain secrets. */
+  /** Environment variables for the program, in addition to the worker's environment. They may contain secrets. */
   env?: Readonly<Record<string, string>>
   cwd?: string
   /** The operating system user to run as. Ignored unless the worker is root. */
   user?: string | undefined
-  /** Written to stdin, which is then closed. */
+  /** The program's input. Stdin is closed after this data is written. */
   stdin?: string | Buffer
 }
 
@@ -34,7 +34,8 @@ export function findProgram({ program, env, cwd }: ProgramQuery): string | undef
 }
 
 /**
- * Returns the path of the command's executable. Resolving it before the start distinguishes a missing program from exit code 127.
+ * Returns the path of the command's executable. Looking it up before the start distinguishes a missing program from a program that exits
+ * with code 127.
  *
  * @throws TOOL_MISSING if it is not found or not executable.
  */

@@ -3,7 +3,10 @@
 /** Limits for `mapOrdered`. `concurrency` is the maximum number of pending items. */
 export interface MapOrderedLimits<T> {
   concurrency: number
-  /** The cost of an item, such as its size. The total of all pending items stays within `maxWeight`, but a heavier item may run alone. */
+  /**
+   * Returns the cost of an item, such as its size. The total cost of all pending items is limited to `maxWeight`, but a single item above
+   * that limit may run alone.
+   */
   weight(item: T): number
   maxWeight: number
 }
@@ -40,7 +43,7 @@ export async function* mapOrdered<T, R>(
   }
 }
 
-/** Suits small requests to a remote repository, which takes about 30 ms to answer each. */
+/** The default concurrency limit. It suits small requests to a remote repository, which take about 30 ms each. */
 const DEFAULT_CONCURRENCY = 16
 
 /**

@@ -14,12 +14,15 @@ export interface FolderProcess {
   name: string
 }
 
-/** A process is unreadable for a moment while it changes its user or exits, so a scan with a hidden process is repeated. */
+/**
+ * Maximum number of scans of /proc while a possible server is unreadable. A process is briefly unreadable while it changes its user or
+ * exits.
+ */
 const SCANS = 10
 const SCAN_PAUSE_MS = 200
 
 /**
- * Lists the live processes whose working directory is `folder` or inside it. Zombies are not live: they hold nothing.
+ * Lists the running processes whose working directory is `folder` or a subdirectory. Zombie processes are ignored.
  *
  * @throws PROCESS_HIDDEN if a process may be a server of this folder, and the worker is not allowed to inspect it.
  */
@@ -37,7 +40,10 @@ export async function processesIn(folder: string): Promise<FolderProcess[]> {
   }
 }
 
-/** `denied` lists the processes that stayed unreadable. `uids` lists the users whose ordinary processes were readable. */
+/**
+ * Reads the working directory of every process. In the result, `denied` lists the unreadable processes, and `uids` lists the users whose
+ * processes the worker can normally read.
+ */
 async function readWorkingDirectories(): Promise<{ directories: Map<number, string>; denied: number[]; uids: number[] }> {
   const directories = new Map<number, string>()
   const denied: number[] = []
@@ -68,9 +74,9 @@ async function selectInside(root: string, directories: Map<number, string>): Pro
 }
 
 /**
- * Returns an unreadable process that may be a server of the folder. Every machine has unreadable processes, such as sshd, so only the
- * processes of the folder's owner count. All of them count if the worker cannot act as that user. Otherwise a process counts if its command
- * line or PostgreSQL's pid file connects it with the folder.
+ * Returns the PID of an unreadable process that may be a server using the folder. Only processes of the folder's owner are considered,
+ * because every machine has unreadable processes, such as sshd. If the worker cannot act as the owner, any such process is a match.
+ * Otherwise, the process must name the folder on its command line or appear in PostgreSQL's PID file.
  */
 async function findHiddenServer(root: string, denied: number[], readableUids: number[]): Promise<number | undefined> {
   const folder = await stat(root).catch(ifMissing(undefined))
@@ -107,7 +113,10 @@ export async function stopProcessesIn(folder: string, graceMs = 5_000): Promise<
   await stopProcesses(listTargets, graceMs, `the processes in ${folder} to end`, `the killed processes in ${folder} to end`)
 }
 
-/** Sends SIGTERM, and SIGKILL after `graceMs`. `what` and `whatAfterKill` complete the timeout messages of the two phases. */
+/**
+ * Stops the listed processes with SIGTERM, and with SIGKILL after `graceMs`. `what` and `whatAfterKill` describe the two waits in timeout
+ * errors.
+ */
 async function stopProcesses(listTargets: () => Promise<number[]>, graceMs: number, what: string, whatAfterKill = what): Promise<void> {
   const signalTargets = async (signal: NodeJS.Signals) => {
     for (const pid of await listTargets()) sendSignal(pid, signal)
@@ -123,7 +132,7 @@ async function stopProcesses(listTargets: () => Promise<number[]>, graceMs: numb
 export const markerEnv = (mark: string): Record<string, string> => ({ HOLDFAST_MARK: mark })
 
 /**
- * Stops all processes with the marker: with SIGTERM, and with SIGKILL after `graceMs`.
+ * Stops all processes whose environment has the marker from `markerEnv`. Sends SIGTERM, and SIGKILL after `graceMs`.
  *
  * @throws PROCESS_TIMEOUT if a process is still running 30 s after SIGKILL.
  */
@@ -131,7 +140,7 @@ export async function stopMarked(mark: string, graceMs = 5_000): Promise<void> {
   await stopProcesses(() => listMarkedPids(mark), graceMs, `the processes of ${mark} to end`)
 }
 
-/** Lists the processes with the marker of `markerEnv`. Zombies have no environment, so they are not listed. */
+/** Lists the processes whose HOLDFAST_MARK environment variable equals `mark`. Zombies have no environment, so they are not listed. */
 export async function listMarkedPids(mark: string): Promise<number[]> {
   const marker = `HOLDFAST_MARK=${mark}`
   const found: number[] = []

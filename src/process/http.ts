@@ -8,33 +8,36 @@ import { type ErrorCode, errors, HoldfastError, messageOf } from '../core/errors
 
 /** The options of one request. Without `timeoutMs` and `idleMs`, only `signal` limits its duration. */
 export interface HttpRequest {
-  /** Defaults to GET. */
+  /** The HTTP method. Defaults to GET. */
   method?: Dispatcher.HttpMethod
-  /** Undefined values are not sent. */
+  /** The request headers. Undefined values are not sent. */
   headers?: Record<string, string | undefined>
-  /** Sent as the body, with its content type. */
+  /** An object to send as a JSON request body, with the matching content type. */
   json?: object
-  /** Streamed as the body, and destroyed when the request ends. */
+  /** A stream to send as the request body. The stream is destroyed when the request ends. */
   body?: Readable
   signal?: AbortSignal
   /** The timeout of the whole request, including the response body. */
   timeoutMs?: number
-  /** The longest time without any transferred data. */
+  /** The idle timeout: the request fails if no data is transferred for this long. */
   idleMs?: number
-  /** Replaces `idleMs` until the response headers arrive. */
+  /** The timeout for receiving the response headers. Defaults to the idle timeout `idleMs`. */
   headersMs?: number
   /** The trusted certificate authority in PEM format, instead of the system's. */
   ca?: string
-  /** Opens a connection for this request alone, which resolves the host name again. `lookup` replaces the resolver. */
+  /**
+   * If set, the request uses its own connection instead of the pool, so the host name is resolved again. `lookup` replaces the DNS
+   * resolver.
+   */
   newConnection?: { lookup?: LookupFunction }
   followRedirects?: boolean
-  /** Names the server in errors. Defaults to the origin of the URL, because its other parts may be secret. */
+  /** The name of the server in error messages. Defaults to the origin of the URL, because the rest of the URL may be secret. */
   peer?: string
-  /** Describes the request in errors. */
+  /** A description of the request for error messages. */
   action?: string
-  /** The code of a connection error or timeout. Defaults to SOURCE_UNREACHABLE. */
+  /** The error code to throw after a connection failure or timeout. Defaults to SOURCE_UNREACHABLE. */
   errorCode?: ErrorCode
-  /** The key of the source's configuration that sets the timeout, for the advice in errors. */
+  /** The name of the source setting that controls the timeout. A timeout error advises the operator to raise this setting. */
   timeoutKey?: string
 }
 
@@ -87,11 +90,11 @@ export async function withResponse<T>(url: string, options: HttpRequest, read: (
   }
 }
 
-/** Like `withResponse`, but reads the whole body as UTF-8 text. */
+/** Sends a request, and returns the response with its whole body as UTF-8 text. Throws the same errors as `withResponse`. */
 export const requestText = (url: string, options: HttpRequest) =>
   withResponse(url, options, async ({ body, ...response }) => ({ ...response, text: await text(body) }))
 
-/** Credentials in a URL are sent as basic authentication, as curl does. */
+/** Returns a basic authentication header for the user name and password in a URL, if present, as curl does. */
 function basicAuthHeader({ username, password }: URL): { authorization?: string } {
   if (!username && !password) return {}
   return { authorization: `Basic ${Buffer.from(decodeURIComponent(`${username}:${password}`)).toString('base64')}` }
@@ -111,7 +114,7 @@ export function getConnectionPool(ca: string | undefined, bodyTimeout = 0): Agen
 }
 
 /**
- * Starts the timeout of a request, also for a library that sends the request itself.
+ * Starts the timeout of an HTTP request. Also usable for requests that a third-party library sends.
  *
  * @returns The signal to send the request with, and a function that converts its failure to a `HoldfastError`.
  */

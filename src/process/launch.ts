@@ -19,12 +19,13 @@ export interface Exit {
 export interface LaunchedProgram {
   command: Command
   child: ChildProcess
-  /** Also the ID of its process group. */
+  /** The process ID of the program, which is also the ID of its process group. */
   pid: number
   /** Resolves when the program exits. Never rejects. */
   exited: Promise<Exit>
   /**
-   * True if the program has exited and its group was empty at that time. The ID may have been reused since, so it must not be signalled.
+   * Returns true if the program has exited and left no process in its group. The group ID may then have been reused, so no signal may be
+   * sent to that ID.
    */
   allGone(): boolean
 }
@@ -32,8 +33,8 @@ export interface LaunchedProgram {
 /**
  * Spawns a program and registers it with the progress watchdog.
  *
- * With `tied`, the kernel sends it SIGTERM when the starting thread ends, even if the worker is killed with SIGKILL. Otherwise a dump that
- * waits for a table lock would outlive its worker.
+ * If `tied` is true, the kernel sends SIGTERM to the program when the starting thread ends, even if the worker is killed with SIGKILL.
+ * Otherwise a dump that waits for a table lock would outlive its worker.
  */
 export function launch(command: Command, stdio: StdioOptions, { tied = true, isServer = false } = {}): LaunchedProgram {
   const user = resolveRunAsUser(command.user)
@@ -62,7 +63,10 @@ export function launch(command: Command, stdio: StdioOptions, { tied = true, isS
   return launched
 }
 
-/** The CPU time, I/O and successful end of a program are progress of the attempt that started it. After a stall it is killed. */
+/**
+ * Registers a program with the watchdog of the current attempt. The program's CPU time, I/O and successful exit count as progress. If the
+ * attempt stalls, the program is killed.
+ */
 function watchProgram({ command, pid, exited, allGone }: LaunchedProgram, isServer: boolean): void {
   const watchdog = currentWatchdog()
   if (!watchdog) return
@@ -121,7 +125,7 @@ function groupExists(group: number): boolean {
   }
 }
 
-/** Returns the state letter of the process, or undefined if it is in another group or cannot be read. */
+/** Returns the state letter of a process from /proc, such as `Z`. Returns undefined if the process is in another group or is unreadable. */
 function memberState(pid: string, group: number): string | undefined {
   try {
     // The process name, in parentheses, may itself contain spaces and parentheses.
@@ -136,7 +140,7 @@ function memberState(pid: string, group: number): string | undefined {
 export interface TerminateOptions {
   /** Time between the first signal and SIGKILL. The default is 10 s. */
   graceMs?: number
-  /** The first signal. The default is SIGTERM. */
+  /** The signal that asks the program to stop, before SIGKILL is used. The default is SIGTERM. */
   signal?: NodeJS.Signals
 }
 

@@ -10,7 +10,7 @@ import { execFile } from 'node:child_process'
 import { readdir, readFile, stat } from 'node:fs/promises'
 import { requireProgram } from './command.ts'
 
-/** The entry exists, but this process may not read it. */
+/** The result of reading a /proc entry that exists but that this process has no permission to read. */
 export const DENIED = Symbol('denied')
 
 const OWNER_READ_TIMEOUT_MS = 30_000
@@ -20,7 +20,10 @@ export async function listPids(): Promise<number[]> {
   return (await readdir('/proc')).filter((entry) => /^\d+$/.test(entry)).map(Number)
 }
 
-/** Awaits a read below /proc/PID. Returns undefined if the process has ended, or DENIED. Throws any other error. */
+/**
+ * Awaits a read below /proc/PID and returns its result. Returns undefined if the process has ended, and DENIED if permission is missing.
+ * Throws any other error.
+ */
 export async function readProc<T>(read: Promise<T>): Promise<T | undefined | typeof DENIED> {
   try {
     return await read
@@ -32,7 +35,10 @@ export async function readProc<T>(read: Promise<T>): Promise<T | undefined | typ
   }
 }
 
-/** Returns the name and parent of a process, undefined if it has ended or is a zombie, or DENIED. */
+/**
+ * Returns the name and parent PID of a process. Returns undefined if the process has ended or is a zombie, and DENIED if permission is
+ * missing.
+ */
 export async function readStatus(pid: number): Promise<{ name: string; parent: number } | undefined | typeof DENIED> {
   const text = await readProc(readFile(`/proc/${pid}/stat`, 'utf8'))
   if (typeof text !== 'string') return text
@@ -47,7 +53,7 @@ export async function readOwner(pid: number): Promise<{ uid: number; gid: number
 }
 
 /**
- * Runs a program that reads /proc once per owner of the processes, as that owner. Does nothing unless this process is root.
+ * Reads the /proc entries of other users' processes, by running a program once as each owner. Does nothing unless the worker is root.
  *
  * @param argsOf - Builds the arguments for the processes of one owner. The program must end each output record with a NUL byte.
  * @returns The output records, and the users that the program ran as. A process that is still unreadable has no record.
@@ -75,7 +81,10 @@ export async function readAsOwners(
   return result
 }
 
-/** Returns stdout, or undefined if the program could not start or was killed. A process that ends meanwhile causes an exit code. */
+/**
+ * Runs a program as another user and returns its stdout, or undefined if the program could not start or was killed. A non-zero exit code is
+ * accepted, because an inspected process may end during the read.
+ */
 function runAs(owner: { uid: number; gid: number }, program: string, args: string[]): Promise<string | undefined> {
   // The other user can read the environment of the program, so it must not inherit the secrets of the worker.
   const options = { ...owner, env: {}, cwd: '/', timeout: OWNER_READ_TIMEOUT_MS, killSignal: 'SIGKILL', maxBuffer: 2 ** 26 } as const
@@ -91,19 +100,20 @@ interface Usage {
 }
 
 /**
- * Decides what counts as work. For a `tool`, a single written byte does. A `server` writes a little even when it is idle.
- * A `helper` is one of Holdfast's own Node programs: it polls while it waits, so its CPU time does not count either.
+ * The kind of a monitored program, which determines the activity that counts as progress. For a `tool`, any written byte counts. A `server`
+ * must exceed a CPU or I/O threshold, because an idle server also writes a little. A `helper` is one of Holdfast's own Node programs; it
+ * polls while waiting, so only the I/O threshold applies.
  */
 export type ProgramKind = 'tool' | 'server' | 'helper'
 
-/** USER_HZ is 100 on every architecture that Node supports. */
+/** Milliseconds per CPU time tick in /proc. The tick rate USER_HZ is 100 on every architecture that Node supports. */
 const MS_PER_TICK = 10
-/** Rates that an idle program with timers stays below. */
+/** The CPU and I/O rates above which a program counts as busy. An idle program that only runs timers is below both rates. */
 const BUSY = { cpuShare: 0.03, bytesPerSecond: 64 * 1024 }
 
 /**
- * Returns a probe that is true if the process tree used CPU or did I/O since the previous call. It is always true on systems without /proc,
- * where a stalled program cannot be distinguished from a busy one. See proc_pid_stat(5) and proc_pid_io(5).
+ * Creates a function that reports whether a process tree has used CPU or done I/O since the previous call. On systems without /proc, the
+ * function always returns true, because a stall cannot be detected. See proc_pid_stat(5) and proc_pid_io(5).
  */
 export function createUsageProbe(kind: ProgramKind): (pid: number) => Promise<boolean> {
   let previous = { at: performance.now(), usages: new Map<number, Usage>() }
@@ -130,7 +140,7 @@ async function readTreeUsage(root: number): Promise<Map<number, Usage>> {
   return new Map(await Promise.all([...tree].map(async ({ pid, cpuMs }) => [pid, { cpuMs, ...(await readIoCounters(pid)) }] as const)))
 }
 
-/** Empty if the process has ended, or if its counters are hidden from this user. */
+/** Reads a file below /proc/PID. Returns an empty string if the process has ended or this user may not read the file. */
 const readProcFileOrEmpty = (pid: number, file: string): Promise<string> => readFile(`/proc/${pid}/${file}`, 'utf8').catch(() => '')
 
 async function readCpuStat(pid: number): Promise<{ pid: number; parent: number; group: number; cpuMs: number }> {

@@ -10,7 +10,7 @@ import { allowSilence } from './watchdog.ts'
 /** Options of `run`. */
 export interface RunOptions {
   signal?: AbortSignal
-  /** Time limit of the program. While it applies, the progress watchdog is suspended, unless `mustProgress` is set. */
+  /** Time limit of the program. If set, the watchdog's stall timeout is suspended while the program runs, unless `mustProgress` is true. */
   timeoutMs?: number
   mustProgress?: boolean
   /** Exit codes that count as success. The default is `[0]`. */
@@ -97,7 +97,7 @@ async function exitOrStop(launched: LaunchedProgram, { signal, timeoutMs, graceM
 export interface DaemonOptions {
   /** The file to which stdout and stderr are appended. Its directory must exist. */
   logFile: string
-  /** Stops the program when aborted. */
+  /** A signal that stops the program when the signal is aborted. */
   signal?: AbortSignal
 }
 
@@ -111,7 +111,8 @@ export interface Daemon {
 }
 
 /**
- * Starts a server without waiting for it to be ready; use `until` for that. If it is started from the main thread, it ends with the worker.
+ * Starts a server in the background, without waiting until it is ready. A server that is started from the main thread is stopped when the
+ * worker exits.
  */
 export async function startDaemon(command: Command, { logFile, signal }: DaemonOptions): Promise<Daemon> {
   if (signal?.aborted) throw cancelledError(describeCommand(command), signal)

@@ -10,7 +10,7 @@ export interface UntilOptions {
   timeoutMs: number
   /** The polling interval. The default is 50 ms. */
   everyMs?: number
-  /** Completes the error message "waited 5 s for …". */
+  /** A description of the awaited condition. It completes the timeout message "waited 5 s for …". */
   what: string
   signal?: AbortSignal
 }
@@ -46,7 +46,7 @@ export async function until<T>(check: () => Promise<T | undefined | false> | T |
   }
 }
 
-/** Like `until`, but returns false after the timeout instead of throwing. */
+/** Polls `check` until it returns true. Unlike `until`, returns false after the timeout instead of throwing. */
 export async function becomesTrue(check: () => Promise<boolean>, options: UntilOptions): Promise<boolean> {
   return until(check, options).catch((error: unknown) => {
     if (hasErrorCode(error, 'PROCESS_TIMEOUT')) return false

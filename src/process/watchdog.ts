@@ -11,16 +11,22 @@ import { copyFile } from 'node:fs/promises'
 
 /** A program, connection or request that an attempt holds or waits for. */
 export interface WatchedResource {
-  /** Its name in the stall error, such as `pg_dump`. */
+  /** The name of the resource in the error that reports a stall, such as `pg_dump`. */
   label?: string
-  /** Polled while there is no other progress. Returns true if the resource is busy. An error counts as false. */
+  /**
+   * Returns true if the resource is busy. The watchdog polls this method while the attempt reports no other progress. An error counts as
+   * false.
+   */
   isWorking?(): Promise<boolean> | boolean
-  /** Releases the resource after a stall. It must be idempotent. The message of an error becomes part of the stall error. */
+  /**
+   * Releases the resource after a stall. Must be idempotent. If this method throws, its message is added to the error that reports the
+   * stall.
+   */
   stop?(): Promise<void> | void
 }
 
 export interface Stall {
-  /** Labels of the resources that were open. */
+  /** Labels of the programs, connections and requests that were open when the attempt stalled. */
   waitingFor: string[]
   /** Messages of the errors that occurred while resources were released. */
   leftovers: string[]
@@ -32,7 +38,7 @@ export interface WatchdogOptions {
   errorOf(stall: Stall): Error
 }
 
-/** Timeout of a probe or a release, which may hang on the same dead connection as the work. */
+/** Timeout for checking or releasing a watched resource. Both calls may hang on the same dead connection as the stalled work. */
 const RESOURCE_TIMEOUT_MS = 20_000
 /** How long stalled work may take for its own clean-up before it is abandoned. */
 const CLEANUP_MS = 30_000
@@ -42,7 +48,7 @@ const storage = new AsyncLocalStorage<{ watchdog: Watchdog; isPolling: boolean }
 
 /** Monitors one attempt, and aborts it after `timeoutMs` without progress. */
 export class Watchdog {
-  /** Unique to the attempt, for naming its sessions on a server. */
+  /** A random ID of the attempt, which is used to name its database sessions. */
   readonly id = randomBytes(4).toString('hex')
   readonly timeoutMs: number
   readonly #errorOf: WatchdogOptions['errorOf']
@@ -60,17 +66,17 @@ export class Watchdog {
     this.#errorOf = errorOf
   }
 
-  /** Aborted when a stall is detected. */
+  /** A signal that is aborted when the watchdog detects a stall. */
   get signal(): AbortSignal {
     return this.#stalled.signal
   }
 
-  /** Aborted when the watchdog stops waiting for stalled work. */
+  /** A signal that is aborted when the watchdog stops waiting for stalled work to end. */
   get abandoned(): AbortSignal {
     return this.#abandoned.signal
   }
 
-  /** True if the last progress is older than the timeout, including time under `allowSilence`. */
+  /** True if no progress was made for longer than the timeout, even counting periods in which the timeout was suspended. */
   get isOverdue(): boolean {
     return this.#silentMs > this.timeoutMs
   }
@@ -80,7 +86,10 @@ export class Watchdog {
     this.#silentMs = 0
   }
 
-  /** Registers a resource and returns a function that unregisters it. A resource replaces an earlier one with the same key. */
+  /**
+   * Registers a resource with the watchdog, and returns a function that unregisters the resource. An earlier resource with the same key is
+   * replaced.
+   */
   watch(resource: WatchedResource, key: unknown = resource): () => void {
     this.#resources.set(key, resource)
     return () => void this.#resources.delete(key)
@@ -94,7 +103,10 @@ export class Watchdog {
     }
   }
 
-  /** Runs the work. After a stall it throws the error of `errorOf`, even if the work ignores the signal and never settles. */
+  /**
+   * Runs `body` under the watchdog. After a stall, throws the error that the option `errorOf` builds, even if `body` ignores the abort
+   * signal and never settles.
+   */
   async run<T>(body: () => Promise<T>): Promise<T> {
     const work = storage.run({ watchdog: this, isPolling: false }, async () => body())
     const settled = work.then(
@@ -112,7 +124,7 @@ export class Watchdog {
     throw error
   }
 
-  /** Resolves with true at a stall, and with false when the work has settled. */
+  /** Monitors the work. Resolves with true if the work stalls, or with false once the work has settled. */
   #awaitStall(settled: Promise<unknown>): Promise<boolean> {
     const tickMs = Math.min(this.timeoutMs / 5, LONGEST_TICK_MS)
     const { promise, resolve } = Promise.withResolvers<boolean>()
@@ -151,7 +163,7 @@ export class Watchdog {
   }
 }
 
-/** Returns the result of `work`, or undefined after `ms`. */
+/** Returns the result of `work`, or undefined if `work` takes longer than `ms` milliseconds. */
 function raceTimeout<T>(ms: number, work: Promise<T>): Promise<T | undefined> {
   const late = Promise.withResolvers<undefined>()
   const timer = setTimeout(() => late.resolve(undefined), ms)
@@ -161,22 +173,31 @@ function raceTimeout<T>(ms: number, work: Promise<T>): Promise<T | undefined> {
 /** Returns the watchdog of the current attempt, if any. */
 export const currentWatchdog = (): Watchdog | undefined => storage.getStore()?.watchdog
 
-/** Returns the watchdog to report progress to, or undefined inside `asPolling`. Save the result if progress arrives in a callback. */
+/**
+ * Returns the watchdog that receives progress reports. Returns undefined during a status check that runs under `asPolling`. If progress
+ * arrives in an event callback, call this function beforehand, because the callback may run in another async context.
+ */
 export function progressWatchdog(): Watchdog | undefined {
   const store = storage.getStore()
   return store?.isPolling ? undefined : store?.watchdog
 }
 
-/** Records that a unit of work was completed, such as a request or a chunk. Never call it from a timer. */
+/**
+ * Tells the watchdog that a unit of work was completed, such as a request or a chunk. Never call this from a timer, which would hide a
+ * stall.
+ */
 export const noteProgress = (): void => progressWatchdog()?.noteProgress()
 
-/** Runs a status check whose queries and programs do not count as progress, because a loop could repeat them forever. */
+/**
+ * Runs a status check without counting its queries and programs as progress. Otherwise an endless polling loop would never be detected as a
+ * stall.
+ */
 export function asPolling<T>(check: () => T): T {
   const watchdog = currentWatchdog()
   return watchdog ? storage.run({ watchdog, isPolling: true }, check) : check()
 }
 
-/** Starts something that the attempt does not own, such as a connection that other attempts share. */
+/** Calls `start` outside the current watchdog. Use this to open a resource that outlives the attempt, such as a shared connection. */
 export const withoutWatchdog = <T>(start: () => T): T => storage.exit(start)
 
 /** Registers the resource with the watchdog until the request settles. A successful request counts as progress. */
@@ -204,7 +225,10 @@ export async function allowSilence<T>(work: Promise<T>, limitMs?: number): Promi
   return watchRequest({}, work)
 }
 
-/** Rejects when the attempt is abandoned, so that a `finally` around work that hangs still runs. */
+/**
+ * Waits for `work`, but rejects if the watchdog abandons the stalled attempt. This lets the caller's `finally` block run even if `work`
+ * hangs.
+ */
 export async function unlessAbandoned<T>(work: Promise<T>): Promise<T> {
   const signal = currentWatchdog()?.abandoned
   if (!signal) return work
@@ -223,5 +247,5 @@ export async function* readChunks(path: PathLike, signal?: AbortSignal): AsyncGe
   }
 }
 
-/** Like `fs.copyFile`. The kernel reports no progress, so the stall timeout is suspended for up to {@link LOCAL_IO_MS}. */
+/** Copies a file with `fs.copyFile`. The kernel reports no progress, so the stall timeout is suspended for up to {@link LOCAL_IO_MS}. */
 export const copyLargeFile = (from: PathLike, to: PathLike): Promise<void> => allowSilence(copyFile(from, to), LOCAL_IO_MS)

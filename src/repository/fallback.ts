@@ -3,7 +3,7 @@ import { HoldfastError, isIntegrityError } from '../core/errors.ts'
 import { compareKeys, type ObjectInfo, type StoreReader } from './stores/store.ts'
 import type { FetchableWalArchive } from './wal/layout.ts'
 
-/** The error of one repository during a fallback. */
+/** A repository whose read failed, and the error of that read. */
 export interface RepositoryFailure<Repository = string> {
   repository: Repository
   error: HoldfastError
@@ -36,10 +36,10 @@ export async function tryRepositories<Repository, T>(
 }
 
 /**
- * Calls `read` on a WAL archive. If the data is damaged or has an invalid signature, it tries each of the archive's repositories until one
- * returns a value.
+ * Calls `read` on a WAL archive. If the data is damaged or has an invalid signature, repeats the call on each of the archive's repositories
+ * until a call returns a value.
  *
- * @returns The result. If a replica supplied it, `fallback` has that archive and the message of the original error.
+ * @returns The value (`found`). If a replica supplied the value, `fallback` has that replica and the message of the original error.
  * @throws The original error if no repository returns a value.
  */
 export async function readWalWithFallback<T>(

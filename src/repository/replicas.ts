@@ -61,9 +61,9 @@ export async function readWithReplicaFallback<T>(
   return { ...result, warnings }
 }
 
-/** Where a recovery point was found. */
+/** Describes the repository and the storage class in which a recovery point was found. */
 export interface PointOrigin {
-  /** The replica repository, if it is not the source's own repository. */
+  /** The name of the replica repository that has the recovery point. Absent if the source's own repository is used. */
   repository?: string
   /** A warning that explains why the source's own repository was not used. */
   fallbackWarning?: string
@@ -74,17 +74,20 @@ export interface PointOrigin {
 /** The recovery points of a source in one repository. */
 export interface RepositoryListing extends CatalogListing {
   repository: string
-  /** The only id to consider. Set if an earlier repository has that recovery point in an archive storage class. */
+  /**
+   * Restricts the selection to the recovery point with this ID. Set if an earlier repository has that recovery point only in an archive
+   * storage class, so that the search continues for a readable replica.
+   */
   onlyId?: string
 }
 
 interface RepositorySearch<T> {
   source: string
-  /** Uses only this repository, without a fallback. */
+  /** The only repository to search. If set, no fallback to a replica happens. */
   repository?: string
   /** Selects a recovery point in one repository, or throws. */
   select(listing: RepositoryListing): Promise<T> | T
-  /** See `tryRepositories`. */
+  /** Decides whether to try the next repository after an error. By default, only a cancellation stops the search. */
   canFallBack?(error: HoldfastError): boolean
   /** Returns the warning for a recovery point that is read from `replica` instead of `own`. */
   describeFallback(own: string, replica: string, failure: HoldfastError): string | undefined
@@ -125,8 +128,9 @@ export async function searchRepositories<T extends { id: string }>(
 }
 
 /**
- * Opens a `holdfast wal push` archive in its own repository, or else in the first readable replica. With `together`, segments that one
- * repository lacks are read from the others. If none is readable, returns the own repository, so that reads report its error.
+ * Opens a WAL archive that `holdfast wal push` writes. Uses the archive's own repository, or else the first readable replica. With
+ * `together`, segments that one repository lacks are read from the others. If no repository is readable, uses the archive's own repository,
+ * so that reads report the error of that repository.
  *
  * @throws NOT_FOUND if the archive is not configured.
  */
@@ -142,7 +146,7 @@ export async function openWalArchive(config: Config, archive: string, { together
   })
   if (replicas.length === 0) return open(own)
 
-  /** An archive is empty on an unmounted disk. */
+  /** Opens the archive in one repository. Returns undefined if the archive is empty, as happens if its disk is not mounted. */
   const openUnlessEmpty = async (repository: string) => {
     const opened = await open(repository)
     let hasSegments = false
@@ -153,7 +157,7 @@ export async function openWalArchive(config: Config, archive: string, { together
     }
     return hasSegments ? opened : undefined
   }
-  /** Skips repositories that are empty, fail or time out. */
+  /** Opens the archive in the first readable repository, or in all of them. Skips repositories that are empty, fail or time out. */
   const openReadable = async ({ all }: { all: boolean }) => {
     const readable: FetchableWalArchive[] = []
     await tryRepositories([own, ...replicas], async (repository) => {

@@ -168,7 +168,8 @@ const updateBodySchemas: Partial<Record<UpdateName, z.ZodObject>> = {
 }
 
 /**
- * Builds the input of an update, with the authenticated user as the actor. A second person is identified by `secondToken`.
+ * Builds the input of a workflow update, with the authenticated user as the actor. If the action needs a second person, that person is
+ * identified by the access token in `secondToken`.
  *
  * @throws UNAUTHENTICATED if `secondToken` is invalid or belongs to an agent.
  * @throws PERMISSION_DENIED if the second person is not an approver.
@@ -188,7 +189,7 @@ export async function buildUpdateInput(
   return { ...fields, actor, secondPerson: second.name }
 }
 
-/** The filter schema allows no quotes in values, so they cannot inject into the query. */
+/** Lists the runs that match a filter. The filter schema allows no quotes in values, which prevents injection into the Temporal query. */
 function findRuns(client: Client, { source, group, type, before, limit }: z.output<typeof runFilterSchema>): Promise<RunListing[]> {
   const conditions = [
     type === undefined ? VISIBLE_RUNS_QUERY : `WorkflowType = '${type}'`,
@@ -237,7 +238,7 @@ const startHeadersSchema = z.object({
 /** Input fields that the server fills in from the authenticated user. */
 const ACTOR_FIELDS = ['requestedBy', 'actor']
 
-/** Registers a route that starts each workflow type, with the same input as in the Temporal UI. */
+/** Registers one POST route per workflow type. Each route starts the workflow, and accepts the same input as the Temporal UI. */
 function addStartRoutes(server: FastifyInstance, { client }: Pick<WebContext, 'client'>): void {
   const api = server.withTypeProvider<ZodTypeProvider>()
   for (const type of Object.keys(WORKFLOWS) as WorkflowType[]) {

@@ -8,7 +8,7 @@ import { writeDurably } from '../repository/stores/durable-files.ts'
 import type { WorkflowType } from '../contract/inputs.ts'
 import type { UPDATES } from '../contract/messages.ts'
 
-/** Matches a token. The fixed prefix makes leaked tokens detectable in URLs, logs and source code. */
+/** Matches an access token. The fixed prefix makes leaked tokens detectable in URLs, logs and source code. */
 export const TOKEN_PATTERN = /hft_[\w-]{43}/
 
 const recordSchema = z.strictObject({
@@ -68,7 +68,7 @@ export async function createToken(
 }
 
 /**
- * Deletes a token. The server rejects it from the next request on.
+ * Deletes an access token. The server rejects the token from the next request on.
  *
  * @throws NOT_FOUND if no token has this name.
  */
@@ -90,17 +90,17 @@ export function authenticateToken(tokens: readonly TokenRecord[], token: string,
   return { name: found.name, role: found.role, by: 'token', agent: found.agent }
 }
 
-/** A token has 256 random bits, so a slow password hash would add no security. */
+/** Returns the SHA-256 hash of a token. A token has 256 random bits, so a slow password hash would add no security. */
 const hashToken = (token: string): string => createHash('sha256').update(token).digest('hex')
 
-/** Workflows that delete recovery points, allow their deletion, or change who can decrypt them. */
+/** The workflows that require the admin role. They delete recovery points, allow their deletion, or change who can decrypt them. */
 const ADMIN_WORKFLOWS: readonly WorkflowType[] = ['deleteRecoveryPoint', 'holdRecoveryPoint', 'retention', 'rotateKeys']
 /** Returns the lowest role that may start a workflow of this type. */
 export const roleToStart = (type: WorkflowType): Role => (ADMIN_WORKFLOWS.includes(type) ? 'admin' : 'operator')
 
 /** The name of a workflow update that an operator can send, such as `approve` or `pause`. */
 export type UpdateName = keyof typeof UPDATES
-/** Updates that review another person's request. */
+/** The workflow updates that require the approver role, because they review another person's request. */
 const APPROVER_UPDATES: readonly UpdateName[] = ['approve', 'reject', 'attestFenced']
 /** Returns the lowest role that may send this update to a run. */
 export const roleToUpdate = (update: UpdateName): Role => (APPROVER_UPDATES.includes(update) ? 'approver' : 'operator')

@@ -12,7 +12,7 @@ export function startEventStream(reply: FastifyReply): void {
   reply.raw.writeHead(200, { ...(reply.getHeaders() as Record<string, string>), 'content-type': 'text/event-stream' })
 }
 
-/** Registers `/events`. */
+/** Registers the `/events` route, which sends an event to open pages whenever the status overview changes. */
 export function addEventsRoute(server: FastifyInstance, state: RefreshingCache<Overview>): void {
   server.get<{ Querystring: { seen?: string } }>('/events', ({ raw, query }, reply) => {
     startEventStream(reply)
@@ -35,7 +35,7 @@ export function addEventsRoute(server: FastifyInstance, state: RefreshingCache<O
 /** Returns the URL of the event stream for a page that shows this overview. */
 export const getEventsUrl = (overview: Overview): string => `/events?seen=${hashOverview(overview)}`
 
-/** Hashes the overview without the values that change merely because time passes. */
+/** Returns a hash of the status overview, for detecting changes. Ignores values that change only because time passes, such as ages. */
 function hashOverview(overview: Overview): string {
   const cached = versions.get(overview)
   if (cached) return cached

@@ -3,7 +3,7 @@ import { Gauge, Registry } from 'prom-client'
 import { type GroupOverview, isGroupReady } from '../status/failover-groups.ts'
 import type { Health, Overview, SourceOverview } from '../status/health.ts'
 
-/** The values of `holdfast_health` and `holdfast_source_health`. Only 5 is healthy. */
+/** Maps each health state to its value in the metrics `holdfast_health` and `holdfast_source_health`. Only 5 is healthy. */
 export const HEALTH_VALUES: Record<Health, number> = {
   unknown: -1,
   failing: 0,
@@ -16,7 +16,7 @@ export const HEALTH_VALUES: Record<Health, number> = {
 }
 const HEALTH_HELP = '5 recoverable, 4 at risk or not within the objectives, 3 stale, 2 unverified, 1 never backed up, 0 failing, -1 unknown'
 
-/** A gauge with one sample per item. Undefined samples are omitted. */
+/** The definition of a Prometheus gauge with one sample per item, such as per source. Undefined samples are omitted. */
 type Metric<T> = [name: string, help: string, read: (item: T) => number | boolean | undefined]
 
 const SOURCE_METRICS: Metric<SourceOverview>[] = [

@@ -23,7 +23,7 @@ export interface WebServerOptions extends Pick<WebContext, 'services' | 'config'
 /** A listening web server. */
 export interface RunningWebServer {
   url: string
-  /** False if neither a token nor a proxy is configured. The web UI is then read-only. */
+  /** True if users can sign in and start runs. If neither a token nor a proxy is configured, the web UI is read-only. */
   canAct: boolean
   stop(): Promise<void>
 }
@@ -57,7 +57,7 @@ export async function startWebServer({ services, config, host = LOOPBACK, port, 
   }
 }
 
-/** Caches the overview. A reader gets a verdict that accounts for the age of the cached observations. */
+/** Creates a cache for the status overview. Each read reassesses the health, so that the result accounts for the age of the cached data. */
 export function createOverviewCache(collect: () => Promise<Overview>): RefreshingCache<Overview> {
   const cached = createRefreshingCache(collect, REFRESH_INTERVAL_MS, isCompleteOverview)
   return { ...cached, read: async () => assessHealth(await cached.read(), Date.now()) }

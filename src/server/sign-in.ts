@@ -25,7 +25,7 @@ declare module 'fastify' {
 
 const COOKIE = 'holdfast'
 const MONTH_SECONDS = 30 * 86_400
-/** While no token or proxy is configured, local requests get read-only access as this user. */
+/** The read-only user that local requests are assigned to while no token or proxy is configured. */
 const LOCAL_VIEWER: Principal = { name: 'somebody on this machine', role: 'viewer', by: 'local' }
 const SIGN_IN_LIMIT = { max: 10, timeWindow: '1 minute' }
 
@@ -65,11 +65,14 @@ export function addAuthentication(server: FastifyInstance, { access }: Pick<Conf
   server.post('/sign-out', { config: { open: true } }, async (_, reply) => reply.clearCookie(COOKIE, { path: '/' }).redirect('/', 303))
 }
 
-/** True if the browser uses HTTPS, possibly through a proxy that terminates TLS. A forged header only makes the cookie stricter. */
+/**
+ * Returns true if the browser uses HTTPS, possibly through a proxy that terminates TLS. A forged header is harmless, because the only
+ * effect is the `Secure` flag on the session cookie.
+ */
 const isHttpsRequest = ({ protocol, headers }: FastifyRequest): boolean =>
   [protocol, headers['x-forwarded-proto'], headers.origin].some((value) => String(value).startsWith('https'))
 
-/** Accepts only URL-encoded paths on this server, to prevent open redirects. */
+/** Returns the path if it is a URL-encoded path on this server, and `/` otherwise. This prevents open redirects. */
 const toLocalPath = (path: string | undefined): string => (path && /^\/(?![/\\])[!-~]*$/.test(path) ? path : '/')
 
 async function authenticateRequest(request: FastifyRequest, { tokensFile, proxy }: Config['access']): Promise<Principal | undefined> {

@@ -11,8 +11,8 @@ const UNVALIDATED_CHECKS_SQL = `select conrelid::regclass::text as table, quote_
     and conrelid = any($1::regclass[]) order by 1, 2`
 
 /**
- * Validates NOT VALID check constraints, without blocking readers or writers. A constraint that reads other tables is NOT VALID in an
- * instance that has only this table's rows.
+ * Validates the NOT VALID check constraints of a recreated table, without blocking readers or writers. A constraint that reads other tables
+ * may have been restored as NOT VALID, because those tables are empty in the restored instance.
  *
  * @returns A warning for each failure, with the statement to retry.
  */
@@ -33,8 +33,8 @@ export async function validateCheckConstraints(live: Client, { tree }: TableInfo
 }
 
 /**
- * Returns statements that add the NOT VALID check constraints that a partition inherits from its parent. pg_dump omits them, but ATTACH
- * PARTITION requires them, with the same validity as in the live parent.
+ * Returns statements that add a partition's inherited NOT VALID check constraints. pg_dump omits these constraints, but ATTACH PARTITION
+ * requires them, with the same validity as in the live parent table.
  */
 export async function buildInheritedCheckSql({ restored, live }: TableRestoreSessions, { name }: TableInfo): Promise<string[]> {
   const { rows } = await restored.query<{ parent: string; check: string }>(
@@ -56,9 +56,9 @@ interface ForeignKey {
   table: string
   name: string
   definition: string
-  /** An SQL literal. */
+  /** The comment on the foreign key, as an SQL literal or `NULL`. */
   comment: string
-  /** Before PostgreSQL 18, a partitioned table does not accept a NOT VALID foreign key. */
+  /** True if the referencing table is partitioned. Before PostgreSQL 18, a partitioned table does not accept a NOT VALID foreign key. */
   isPartitioned: boolean
 }
 
@@ -68,8 +68,8 @@ const FOREIGN_KEYS_SQL = `select k.conrelid::regclass::text as table, quote_iden
   where k.contype = 'f' and k.conparentid = 0 and k.conrelid = any($1::regclass[]) order by 1, 2`
 
 /**
- * Adds and validates the foreign keys that the live table lacks. Each gets its own short transaction, because adding one blocks writes to
- * the referenced table.
+ * Adds and validates the foreign keys that the live table lacks. Each key is added in its own short transaction, because adding a key
+ * blocks writes to the referenced table.
  *
  * @returns A warning for each failure, with the statement to retry.
  */

@@ -24,7 +24,9 @@ import {
 export interface CopyTablesOptions extends TableRestoreDatabases, NewTableNaming, SchemaDumpOptions, TransactionOptions {
   /** Table names as the user typed them. */
   tables: readonly string[]
-  /** Set if only these tables were restored. All other tables are empty in the restored instance. */
+  /**
+   * The tables whose rows were restored, if the restore was limited to some tables. All other tables are empty in the restored instance.
+   */
   restoredTables?: readonly string[] | undefined
 }
 
@@ -141,8 +143,8 @@ export interface TableRestoreDatabases {
 }
 
 /**
- * Describes what copying the tables would change, without writing to the live database. If `names` is empty, it only counts the rows of all
- * tables.
+ * Previews the changes that copying the tables would make, without writing to the live database. If `names` is empty, only counts the rows
+ * of all tables.
  *
  * @returns The previews, and in `unknown` the names that match no restored table.
  */
@@ -163,7 +165,10 @@ export async function previewTables(given: TableRestoreDatabases, names: readonl
   })
 }
 
-/** Returns errors as messages instead of throwing, because a restore must succeed while the live database is down. */
+/**
+ * Describes the changes that copying one table would make in the live database. Errors are returned as messages and not thrown, because a
+ * restore must succeed while the live database is down.
+ */
 async function previewChanges({ signal, suffix, ...connections }: TableRestoreDatabases, table: TableInfo): Promise<string[]> {
   const changes: string[] = []
   try {

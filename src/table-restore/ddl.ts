@@ -15,9 +15,9 @@ import type { TableRestoreSessions } from './sessions.ts'
 import { findTable, type TableInfo } from './table-info.ts'
 
 export interface TableDdl {
-  /** Tables and sequences that `beforeRows` creates. */
+  /** Names of the tables and sequences that are created before the rows are inserted. */
   relations: string[]
-  /** Creates the schema. Empty unless the schema is missing too. */
+  /** Statements that create the table's schema. Empty if the schema exists in the live database. */
   schema: string[]
   beforeRows: string[]
   afterRows: string[]
@@ -37,10 +37,13 @@ export interface SchemaDumpOptions {
 }
 
 const KINDS_BEFORE_ROWS = new Set(['TABLE', 'TABLE ATTACH', 'SEQUENCE', 'SEQUENCE OWNED BY', 'DEFAULT'])
-/** Dump entries for pg_restore's session settings and for the database itself. */
+/** Matches the kinds of dump entries that are unrelated to a table: pg_restore's session settings and the database itself. */
 const UNRELATED_KINDS = /^(?:ENCODING|STDSTRINGS|SEARCHPATH|DATABASE|DATABASE PROPERTIES)$/
 
-/** Returns the DDL for a plan, without foreign keys. `addForeignKeys` adds those after the commit. */
+/**
+ * Returns the statements that create the target table of a table restore. Foreign keys are not included, because they are added after the
+ * commit.
+ */
 export async function buildTableDdl(sessions: TableRestoreSessions, plan: TableRestorePlan, dumper: SchemaDumpOptions): Promise<TableDdl> {
   if (plan.way === 'merge') return EMPTY_DDL
   const { restored, live } = sessions

@@ -6,11 +6,14 @@ import { appendIdentifierSuffix } from '../postgres/sql.ts'
 import { buildRowTextSql, generateTempName, type TableRestoreSessions, transferRows } from './sessions.ts'
 import { findTable, type TableInfo } from './table-info.ts'
 
-/** `table` describes the restored table. `target` is the name of the live table that receives the rows. */
+/**
+ * The strategy for restoring one table: recreate the table, merge the missing rows, or write a new table. `table` describes the restored
+ * table, and `target` names the live table that receives the rows.
+ */
 export type TableRestorePlan = { table: TableInfo; target: string } & (
   | { way: 'recreate' }
   | { way: 'merge'; existing: TableInfo; key: string[] }
-  /** `reason` explains why the rows cannot be merged. It is absent if the user asked for a new table. */
+  /** The rows are written to a new table. `reason` explains why they cannot be merged, and is absent if the user asked for a new table. */
   | { way: 'new table'; reason?: string }
 )
 type MergePlan = Extract<TableRestorePlan, { way: 'merge' }>
@@ -44,7 +47,8 @@ function findMergeObstacle({ columns }: TableInfo, existing: TableInfo): string 
 }
 
 /**
- * Maps a type to a family in which a conversion either preserves the value or fails. Other conversions may round it or shift its time zone.
+ * Maps a column type to its family, such as `integer` for `bigint`. A conversion within a family either preserves the value or fails. Other
+ * conversions may round the value or shift its time zone.
  */
 const getTypeFamily = (type: string): string =>
   type.replace(/^(?:smallint|bigint)$/, 'integer').replace(/^character varying(?:\(\d+\))?/, 'text')
@@ -56,7 +60,8 @@ async function qualifyTableName(live: Client, { schema }: TableInfo, into: strin
 }
 
 /**
- * Compares the tables on the restored instance, so that the live table is read only once and never written.
+ * Compares the rows of a restored table with the live table. The comparison runs on the restored instance, so that the live table is read
+ * only once and never written.
  *
  * @returns FROM clauses, with the alias `t`, for the restored rows that are missing from the live table and for the changed rows. They are
  *   valid until the session ends.

@@ -9,7 +9,7 @@ import { NO_EVENT_TRIGGERS, USER_SEARCH_PATH } from '../postgres/session.ts'
 import { quoteIdentifier } from '../postgres/sql.ts'
 import { generateTempName } from './sessions.ts'
 
-/** Both options require a superuser. */
+/** Options for running statements as a table's owner. Both options require a superuser. */
 interface RunAsOwnerOptions {
   /** If true, enables triggers for these statements in a session that has them disabled. */
   wakeTriggers?: boolean
@@ -17,10 +17,16 @@ interface RunAsOwnerOptions {
   bypassPolicies?: boolean
 }
 
-/** Restores the settings that applications use, but puts `pg_catalog` first so that built-in names cannot be shadowed. */
+/**
+ * SQL that switches the session to the settings that applications use. `pg_catalog` comes first on the search path, so that built-in names
+ * cannot be shadowed.
+ */
 const ENTER_OWNER_SQL = `reset timezone; set row_security = on; select set_config('search_path', concat_ws(',', 'pg_catalog',
   (select string_agg(quote_ident(path.schema), ',' order by path.at) from ${USER_SEARCH_PATH}), 'pg_temp'), false)`
-/** Also closes cursors, because a WITH HOLD cursor would be evaluated at commit time. */
+/**
+ * SQL that restores the safe search path after statements have run as the table's owner. Also closes all cursors, because a WITH HOLD
+ * cursor would be evaluated at commit time.
+ */
 const LEAVE_OWNER_SQL = 'set search_path = pg_catalog, pg_temp; close all'
 
 /** Runs the statements as `owner` and returns the row count of the last one. */
@@ -45,8 +51,8 @@ export async function runAsOwner(
 }
 
 /**
- * Fires deferred triggers as the owner; at commit they would run as the session's role. Repeats until no rows change, because a trigger can
- * defer others.
+ * Fires the deferred triggers as the table's owner. At commit time, the triggers would run as the session's role instead. Repeats until no
+ * rows change, because a trigger can queue more deferred triggers.
  */
 export async function fireDeferredTriggers(live: Client, owner: string, options: RunAsOwnerOptions): Promise<void> {
   const written = async () => String(await queryColumn(live, 'select sum(n_tup_ins + n_tup_upd + n_tup_del) from pg_stat_xact_user_tables'))

@@ -1,4 +1,7 @@
-/** Handles live sequences that were restarted since the backup and would otherwise generate the keys of the restored rows again. */
+/**
+ * Detects and advances live sequences that were restarted since the backup. Such a sequence would generate the keys of the restored rows
+ * again.
+ */
 import { errors } from '../core/errors.ts'
 import { plural } from '../core/format.ts'
 import { queryColumn, queryRows } from '../postgres/client.ts'
@@ -6,7 +9,7 @@ import type { TableRestorePlan } from './plan.ts'
 import { countRows, type TableRestoreSessions } from './sessions.ts'
 import type { TableInfo } from './table-info.ts'
 
-/** Selects the sequence of each column of the given tables and of their partitioned ancestors. */
+/** Query for the sequences that supply column values to the tables in `$1` and to their partitioned ancestors. */
 const COLUMN_SEQUENCES_SQL = `with tables (oid) as (
     select to_regclass(name)::oid from unnest($1::text[]) name union select pg_partition_ancestors(to_regclass(name)) from unnest($1::text[]) name
   )
@@ -29,7 +32,10 @@ async function pairSequences({ restored, live }: TableRestoreSessions, { tree }:
   })
 }
 
-/** Returns the live sequences that are behind their restored counterparts, each with a statement that only moves it forward. */
+/**
+ * Returns the live sequences that are behind their values in the backup. Each result includes a statement that advances the sequence and
+ * never lowers it.
+ */
 async function findRestartedSequences(sessions: TableRestoreSessions, { table }: TableRestorePlan) {
   const { restored, live } = sessions
   const found: { name: string; advance: string }[] = []
@@ -46,7 +52,10 @@ async function findRestartedSequences(sessions: TableRestoreSessions, { table }:
   return found
 }
 
-/** Throws SOURCE_UNFIT if new rows appear to reuse the keys of old rows. References to an old row would then resolve to the new one. */
+/**
+ * Throws SOURCE_UNFIT if a sequence was restarted and new live rows appear to reuse the keys of backed-up rows. References to an old row
+ * would then resolve to the new row.
+ */
 export async function requireNoReusedKeys(sessions: TableRestoreSessions, plan: TableRestorePlan, changed: string): Promise<void> {
   const [sequence] = await findRestartedSequences(sessions, plan)
   const count = sequence ? await countRows(sessions.restored, changed) : 0
@@ -58,7 +67,10 @@ export async function requireNoReusedKeys(sessions: TableRestoreSessions, plan: 
   })
 }
 
-/** Advances restarted sequences to their restored values. For a merge, it locks the table against concurrent inserts. */
+/**
+ * Advances the live sequences that were restarted since the backup to their backed-up values. If rows are merged, locks the table against
+ * concurrent inserts meanwhile.
+ */
 export async function advanceSequences(sessions: TableRestoreSessions, plan: TableRestorePlan): Promise<void> {
   if (plan.way === 'new table') return
   const lock = plan.way === 'merge' ? `lock table ${plan.target} in share row exclusive mode;` : ''

@@ -11,19 +11,19 @@ export interface TableRestoreSessions {
 }
 
 /**
- * Makes both sessions format values identically. The connection check ends a query and releases its locks soon after the worker dies. JIT
- * is off because it would compile code for each of thousands of partitions.
+ * Settings that make the restored and the live session format values identically. The connection check ends a query and releases its locks
+ * soon after the worker dies. JIT is off, because it would compile code for each of thousands of partitions.
  */
 const SESSION_SETTINGS_SQL = `set timezone = 'UTC'; set intervalstyle = postgres; set extra_float_digits = 3; set bytea_output = hex; set xmloption = content;
   set lc_monetary = 'C'; set client_encoding = 'UTF8'; set jit = off;
   select set_config(name, '2000', false) from pg_settings where name = 'client_connection_check_interval'`
 
-/** Kept short because applications queue behind a session that waits for a lock. */
+/** Lock timeout in the live database. The timeout is short, because applications queue behind a session that waits for a lock. */
 export const LIVE_LOCK_TIMEOUT = '1s'
 
 /**
- * Returns the connection string with a superuser's name, because policies hide rows from other roles. A restored instance trusts its
- * private socket.
+ * Returns a superuser's connection string for a restored instance, because row-level security hides rows from other roles. No password is
+ * needed, because the instance trusts its private socket.
  */
 export async function toSuperuserConnection(connection: string): Promise<string> {
   const [user] = await queryColumn(connection, 'select rolname::text from pg_roles where rolsuper and rolcanlogin order by oid limit 1')
@@ -41,14 +41,20 @@ export async function withLiveSession<T>(connection: string, signal: AbortSignal
   return withClient(connection, options, (client) => client.query(settings).then(() => use(client)))
 }
 
-/** Streams a query result into a table of the other session and returns the row count. After a failure, both sessions are unusable. */
+/**
+ * Streams a query result from one session into a table of another session, and returns the row count. After a failure, both sessions are
+ * unusable.
+ */
 export async function transferRows(from: Client, query: string, to: Client, table: string): Promise<number> {
   const into = to.query(copyFrom(`copy ${table} from stdin`))
   await pipeline(from.query(copyTo(`copy (${query}) to stdout`)), into)
   return into.rowCount
 }
 
-/** Returns SQL that formats columns of the row `t` as one text value. It avoids a cast, because a table's owner can redefine casts. */
+/**
+ * Returns an SQL expression that formats the given columns of the table alias `t` as one text value. Avoids a cast, because a table's owner
+ * can redefine casts.
+ */
 export const buildRowTextSql = (columns: readonly string[]): string =>
   `textin(record_out(row(${columns.map((name) => `t.${name}`).join(', ')})))`
 

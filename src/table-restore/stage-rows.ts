@@ -1,4 +1,7 @@
-/** Selects the rows to copy and loads them into a temporary table in the live database, where they lock nothing until the final INSERT. */
+/**
+ * Selects the rows to copy, and loads them into a temporary table in the live database. The target table is not locked until the final
+ * INSERT.
+ */
 import { errors } from '../core/errors.ts'
 import { formatBytes } from '../core/format.ts'
 import { queryColumn } from '../postgres/client.ts'
@@ -16,7 +19,7 @@ export interface StagedRows {
 }
 
 export interface RowsToCopy {
-  /** A FROM clause for the restored instance, with the table alias `t`. */
+  /** A FROM clause that selects the rows in the restored instance, with the table alias `t`. */
   from: string
   to: TableInfo
   isMerged?: boolean
@@ -44,7 +47,10 @@ export async function selectRowsToCopy(sessions: TableRestoreSessions, plan: Tab
 
 const getWritableColumns = ({ columns }: TableInfo): TableColumn[] => columns.filter(({ isGenerated }) => !isGenerated)
 
-/** Stages the rows as text. Parsing them evaluates domain constraints, so it is deferred to the INSERT, which runs as the owner. */
+/**
+ * Copies rows as text into a temporary table of the live database. The text is parsed only by the final INSERT, which runs as the table's
+ * owner, because parsing evaluates domain constraints.
+ */
 export async function stageRows({ restored, live }: TableRestoreSessions, { from, to, isMerged }: RowsToCopy): Promise<StagedRows> {
   const { name, columns, bareOwner } = to
   const lines = `pg_temp.${generateTempName()}`

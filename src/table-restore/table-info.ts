@@ -2,9 +2,9 @@
 import { type Client, queryColumn } from '../postgres/client.ts'
 import { USER_SEARCH_PATH } from '../postgres/session.ts'
 
-/** Names are quoted for SQL, except in the fields that start with `bare`. */
+/** The description of a table from the system catalogs. Names are quoted for SQL, except in the fields that start with `bare`. */
 export interface TableInfo {
-  /** `schema.table`. */
+  /** The qualified name of the table, as `schema.table`. */
   name: string
   schema: string
   bareName: string
@@ -14,22 +14,22 @@ export interface TableInfo {
   forcesPolicies: boolean
   /** True if an INSERT trigger is ENABLE ALWAYS or ENABLE REPLICA, and so fires in a session that has triggers disabled. */
   hasReplicaTriggers: boolean
-  /** True if attaching it as a partition locks a default partition or tables related by a foreign key. */
+  /** True if attaching this table as a partition locks a default partition, or tables related by a foreign key. */
   attachBlocksOthers: boolean
-  /** Privileges and policies as one string, for detecting changes. */
+  /** The table's privileges and policies as one string, for detecting changes. */
   access: string
-  /** The table itself, followed by its partitions or inheritance children. */
+  /** The name of the table, followed by the names of its partitions or inheritance children. */
   tree: string[]
   columns: TableColumn[]
   /** The columns of each unique key that identifies a row, with the primary key first. */
   keys: string[][]
-  /** Sequences that its columns own. */
+  /** The sequences that the table's columns own. */
   sequences: string[]
   /** Triggers that fire on INSERT. */
   triggers: string[]
   /** Rules that make PostgreSQL reject INSERT … ON CONFLICT. */
   rules: string[]
-  /** Tables that its foreign keys refer to. */
+  /** The tables that this table's foreign keys refer to. */
   references: string[]
   /**
    * Objects that DROP … CASCADE also removes: views, publication memberships, and foreign keys, policies, defaults or functions that use
@@ -74,9 +74,9 @@ export async function findTable(client: Client, typed: string): Promise<TableInf
 }
 
 /**
- * Selects the unique keys that are usable for a merge. Partial keys, expression keys and keys with nullable columns are excluded because
- * they allow duplicates. No key qualifies if the table has a deferrable key, which ON CONFLICT rejects, or inheritance children other than
- * partitions, which keys do not cover.
+ * Query for the unique keys that can match restored rows with live rows. Partial keys, expression keys and keys with nullable columns are
+ * excluded because they allow duplicates. No key qualifies if the table has a deferrable key, which ON CONFLICT rejects. The same applies
+ * if the table has inheritance children other than partitions, because keys do not cover those children.
  */
 const MERGE_KEYS_SQL = `select array_agg(quote_ident(a.attname) order by a.attname::text) as columns
   from pg_index i join pg_attribute a on a.attrelid = c.oid and a.attnum = any ((i.indkey::int2[])[0:i.indnkeyatts - 1])
@@ -87,7 +87,9 @@ const MERGE_KEYS_SQL = `select array_agg(quote_ident(a.attname) order by a.attna
   having bool_and(a.attnotnull) or to_jsonb(i) ->> 'indnullsnotdistinct' = 'true'
   order by i.indisprimary desc, i.indexrelid`
 
-/** Selects external objects that depend on the table, its views, their row types or its sequences. The names are not localized. */
+/**
+ * Query for the other objects that depend on a table, its views, their row types or its sequences. The returned names are not localized.
+ */
 const OTHER_DEPENDENTS_SQL = `with dropped (classid, objid) as (
     select 'pg_class'::regclass, oid from views
     union select 'pg_type'::regclass, unnest(array[oid, typarray]) from pg_type where oid in (select reltype from pg_class where oid in (table views))

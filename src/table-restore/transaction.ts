@@ -1,4 +1,7 @@
-/** Writes the staged tables in one transaction, and keeps a receipt so that a retry can tell whether it committed. */
+/**
+ * Writes the restored tables to the live database in one transaction. Records the transaction ID in a receipt file, so that a retry can
+ * find out whether the transaction committed.
+ */
 import { rename, writeFile } from 'node:fs/promises'
 import type { CopyBackResult } from '../contract/results.ts'
 import { errors, messageOf } from '../core/errors.ts'
@@ -19,11 +22,11 @@ export interface PreparedTable extends TableDdl {
 }
 
 export interface TransactionOptions {
-  /** If false, triggers do not fire. That requires a superuser. */
+  /** If false, triggers do not fire for the inserted rows. Disabling triggers requires a superuser. */
   triggers: boolean
-  /** Path of the commit receipt file. It must be the same for all attempts of a run. */
+  /** Path of the file that records the transaction ID before the commit. All attempts of a run must use the same path. */
   receipt: string
-  /** Throwing from this hook prevents the commit. */
+  /** Hook that runs just before the commit. If the hook throws, the transaction is not committed. */
   beforeCommit(): Promise<void>
 }
 
@@ -31,7 +34,10 @@ type WriteTablesOptions = TransactionOptions & { isSuperuser: boolean }
 
 export const INTO_HINT = 'To get all rows in a new table, add --into NAME'
 
-/** Creates and fills all tables, then commits. It never waits for the restored instance, whose data was read beforehand. */
+/**
+ * Creates and fills all target tables in one transaction of the live database. The transaction never waits for the restored instance,
+ * because all rows were read beforehand.
+ */
 export async function writeTables(live: Client, all: readonly PreparedTable[], options: WriteTablesOptions): Promise<CopiedTables> {
   await live.query('begin')
   const revokes: string[] = []

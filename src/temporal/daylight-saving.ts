@@ -7,14 +7,18 @@ import type { Config } from '../config/schema.ts'
 import { DAYS, findClockChanges, findMovedRuns, type MovedRun } from '../core/calendar.ts'
 import { type DesiredSchedule, planSchedules, SCHEDULE_PREFIX } from './plan-schedules.ts'
 
-/** The calendar repeats every 28 years, so this range covers every date that a rule like "last Sunday of March" can produce. */
+/**
+ * The years for which clock changes are computed. The calendar repeats every 28 years, so this range covers every date that a rule like
+ * "last Sunday of March" can produce.
+ */
 const YEARS = Array.from({ length: 28 }, (_, index) => 2026 + index)
 const PERIOD = [Date.UTC(2026, 0), Date.UTC(2026 + YEARS.length, 0)] as const
 
 const changesByTimezone = new Map<string, ReturnType<typeof findClockChanges>>()
 
 /**
- * Returns the calendar entries to add (`replacements`) and to exclude (`skip`) on days with a clock change. Both are usually empty.
+ * Returns the calendar entries that a schedule must add (`replacements`) and exclude (`skip`) on days with a daylight saving change. Both
+ * lists are usually empty.
  */
 export function clockChangeSpec(schedule: Pick<DesiredSchedule, 'calendar' | 'timezone'>): Record<'replacements' | 'skip', CalendarSpec[]> {
   const { calendar, timezone } = schedule
@@ -28,7 +32,10 @@ export function clockChangeSpec(schedule: Pick<DesiredSchedule, 'calendar' | 'ti
   }
 }
 
-/** Converts local times to calendar specs: one per recurring weekday rule, or one per date if no rule fits. */
+/**
+ * Converts local times to Temporal calendar specs. Dates that follow a yearly rule like "last Sunday of March" share one spec, and every
+ * other date has its own.
+ */
 function toCalendarSpecs(locals: readonly number[]): CalendarSpec[] {
   const dates = locals.map((local) => new Date(local))
   const alike = Map.groupBy(dates, (date) => [date.getUTCMonth(), date.getUTCDay(), date.getUTCHours(), date.getUTCMinutes()].join())
@@ -43,7 +50,9 @@ function toCalendarSpecs(locals: readonly number[]): CalendarSpec[] {
   })
 }
 
-/** Counts how often the weekday of `like` falls between the days `start` and `end` of its month, over all `YEARS`. */
+/**
+ * Counts the dates in all `YEARS` that have the same month and weekday as the date `like`, and a day of the month from `start` to `end`.
+ */
 function countDays(like: Date, start: number, end: number): number {
   const days = Array.from({ length: end - start + 1 }, (_, index) => start + index)
   const dates = YEARS.flatMap((year) => days.map((day) => new Date(Date.UTC(year, like.getUTCMonth(), day))))
@@ -52,7 +61,10 @@ function countDays(like: Date, start: number, end: number): number {
 
 const DAY_MS = 86_400_000
 
-/** Lists the runs of the next 365 days that a clock change moves, by schedule name (`orders/full`). `now` is in epoch milliseconds. */
+/**
+ * Lists the scheduled runs in the next 365 days that a daylight saving change moves, each with its schedule name such as `orders/full`.
+ * `now` is in epoch milliseconds.
+ */
 export function listUpcomingClockChanges(config: Config, now: number): { schedule: string; description: string }[] {
   return planSchedules(config).flatMap(({ id, calendar, timezone }) =>
     findMovedRuns(calendar, findClockChanges(timezone, now, now + 365 * DAY_MS)).map((run) => ({

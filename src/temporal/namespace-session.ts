@@ -1,6 +1,6 @@
 /**
- * Provides API sessions and protobuf types for a Temporal namespace that is backed up or restored. It ignores the environment profile,
- * which belongs to the server that runs Holdfast.
+ * Provides API sessions and protobuf types for a Temporal namespace that is backed up or restored. The sessions ignore the TEMPORAL_*
+ * environment settings, which belong to the server that runs Holdfast.
  */
 import { Connection, isGrpcServiceError, type ConnectionOptions } from '@temporalio/client'
 import proto, { type temporal } from '@temporalio/proto'
@@ -136,7 +136,7 @@ function toSourceError({ address, namespace }: NamespaceEndpoint, cause: unknown
   })
 }
 
-/** The protobuf package is CommonJS and exports all message types in one object. */
+/** The protobuf message types of the Temporal API. The package is CommonJS and exports all types in one object. */
 const api = proto.temporal.api
 export const { History } = api.history.v1
 export const { Schedule } = api.schedule.v1

@@ -7,11 +7,11 @@ import { kindOfSchedule } from '../core/ids.ts'
 
 /** A Temporal schedule that the configuration requires. */
 export interface DesiredSchedule {
-  /** `holdfast/<source or group>/<name>`, or `holdfast/keys` or `holdfast/incidents` for the global schedules. */
+  /** The schedule ID: `holdfast/<source or group>/<name>`. The global schedules are `holdfast/keys` and `holdfast/incidents`. */
   id: string
   workflowType: keyof typeof POLICY
   input: Record<string, string>
-  /** Temporal appends the scheduled time to this ID for each run. */
+  /** The base of the workflow ID. Temporal appends the scheduled time for each run. */
   workflowId: string
   /** A one-line description for the Temporal UI. */
   summary: string
@@ -19,16 +19,16 @@ export interface DesiredSchedule {
   timezone: string
   /** How long after its due time a missed run still starts. */
   catchupWindow: Duration
-  /** The maximum random delay, which spreads out sources that share a calendar. */
+  /** The maximum random delay of a run, which keeps sources with the same calendar from starting at the same moment. */
   jitter: Duration
 }
 
-/** The prefix of all Holdfast schedule IDs. `holdfast apply` deletes its schedules with this prefix that are no longer configured. */
+/** The prefix of all Holdfast schedule IDs. `holdfast apply` deletes schedules with this prefix if they are no longer configured. */
 export const SCHEDULE_PREFIX = 'holdfast/'
 
 /**
- * Missed backups, verifications and retention runs are caught up. A missed readiness check or WAL switch is useless later, so its window is
- * short.
+ * The catch-up window and jitter of each scheduled workflow type. Missed backups, verifications and retention runs still start much later.
+ * A late readiness check or WAL switch is useless, so their windows are short.
  */
 const POLICY = {
   backup: { catchupWindow: '1 day', jitter: '1 minute' },
@@ -44,13 +44,13 @@ const POLICY = {
 } as const
 
 const READINESS_CALENDAR = 'every 30m'
-/** How often `backupWhenDue` checks whether a source has enough new entries. */
+/** How often to check whether a source has enough new log entries for its next backup. */
 const DUE_CHECK_CALENDAR = 'every 1m'
 /** How often incidents are evaluated and notifications are sent. */
 const NOTIFY_CALENDAR = 'every 1m'
 
 interface ScheduleDraft extends Pick<DesiredSchedule, 'workflowType' | 'input'> {
-  /** The source, set or failover group, or the name of a global schedule. */
+  /** The name of the source, set or failover group that the schedule belongs to, or the name of a global schedule. */
   subject: string
   name?: string
   calendar: string

@@ -12,8 +12,8 @@ import { type DesiredSchedule, ignoreMissingSchedule, planSchedules, SCHEDULE_PR
 type ScheduleChanges = Record<'create' | 'update' | 'delete' | 'unchanged', string[]>
 
 /**
- * The memo key for the hash that detects changed schedules. A hash is needed because the server normalizes the schedule that `describe`
- * returns. It is stored in the workflow's memo, because an update cannot change the schedule's own memo.
+ * The memo key that stores the hash of a schedule's definition. Changes are detected by hash, because the server returns schedules in a
+ * normalized form. The hash is in the workflow's memo, because an update cannot change the schedule's own memo.
  */
 const HASH_MEMO_KEY = 'holdfastSchedule'
 
@@ -60,7 +60,7 @@ async function findObsoleteSchedules(client: Client, desired: DesiredSchedule[])
   return found.sort()
 }
 
-/** Returns undefined if the schedule does not exist. */
+/** Returns the description of a Temporal schedule, or undefined if the schedule does not exist. */
 const describeSchedule = ({ schedule }: Client, id: string): Promise<ScheduleDescription | undefined> =>
   schedule.getHandle(id).describe().catch(ignoreMissingSchedule)
 

@@ -1,6 +1,6 @@
 /**
- * A child process that replays workflow histories and writes one JSON line per result. It writes to a file, because the SDK prints to
- * stdout and stderr.
+ * A child process that replays workflow histories and writes one JSON line per result. The results are written to a file, because the
+ * Temporal SDK prints to stdout and stderr.
  */
 import { appendFile } from 'node:fs/promises'
 import { text } from 'node:stream/consumers'
@@ -8,7 +8,10 @@ import proto from '@temporalio/proto'
 import { DefaultLogger, type ReplayHistoriesIterable, Runtime, Worker } from '@temporalio/worker'
 import { readBundle } from '../drivers/temporal/bundles.ts'
 
-/** The input of this program, as JSON on stdin. `at` is the index of a history in its bundle `file`. */
+/**
+ * The input of the replay process, passed as JSON on stdin. For each history, `file` is the file that contains it, and `at` is its index
+ * there.
+ */
 export interface ReplayRequest {
   workflowsPath: string
   /** The path of an existing, empty file for the results. */

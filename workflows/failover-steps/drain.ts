@@ -33,8 +33,8 @@ export async function awaitStreamedWal({ run, steps, plan, mode }: SwitchJob, fe
 }
 
 /**
- * Archives the remaining WAL of the old primary and waits for the standby to replay it. Must run after the point of no return: a partial
- * segment is archived, so the old primary cannot continue its timeline.
+ * Archives the remaining WAL of the old primary, and waits for the standby to replay that WAL. Call it only after the point of no return: a
+ * partly filled segment is archived, so the old primary can never continue its timeline.
  */
 export async function drainWal(job: SwitchJob, fence: FenceSummary): Promise<DrainSummary> {
   const { steps, plan, acceptLoss } = job
@@ -59,14 +59,18 @@ export async function drainWal(job: SwitchJob, fence: FenceSummary): Promise<Dra
 }
 
 /**
- * Archives the remaining WAL of the old primary after the promotion. The standby already has it, but point-in-time recovery needs it too.
+ * Archives the remaining WAL of the old primary after the promotion. The standby has already received that WAL, but point-in-time recovery
+ * needs it in the archive.
  */
 export async function archiveRemainingWal(job: SwitchJob, drain: DrainSummary): Promise<DrainSummary> {
   const pushed = await pushRemainingWal(job, 'the last writes of the old primary may be missing from the archive', { arrived: true })
   return { ...drain, segments: pushed?.segments ?? 0, detail: `${drain.detail}; ${pushed?.detail ?? 'its archive was left as it is'}` }
 }
 
-/** If the old primary could not be drained, has the new primary archive the received WAL that the archive lacks. */
+/**
+ * Makes the new primary archive the WAL that it received as a standby and that is missing from the archive. Does nothing if the old
+ * primary's remaining WAL was already archived and replayed.
+ */
 export async function archiveInheritedWal({ steps, plan: { group, to, toHost } }: SwitchJob, drain: DrainSummary): Promise<DrainSummary> {
   if (drain.reachable) return drain
   const archived = await steps.skippable(

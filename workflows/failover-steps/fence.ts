@@ -10,8 +10,8 @@ import type { SwitchJob } from './step-runner.ts'
 const STEP_NAME = 'fenceOldPrimary'
 
 /**
- * Fences the old primary, and retries until that succeeds or an operator aborts. A manual confirmation is never accepted for a site that is
- * known to run.
+ * Fences the old primary, and retries until the fence succeeds or an operator aborts. Operators may confirm the fence manually, unless the
+ * site is known to be running.
  */
 export async function fenceOldPrimarySite(job: SwitchJob): Promise<FenceSummary> {
   const { run, operator, plan, mode } = job
@@ -47,7 +47,7 @@ export async function fenceOldPrimarySite(job: SwitchJob): Promise<FenceSummary>
   }
 }
 
-/** Waits for two operators to confirm the fence. Accepts the confirmation only if the site shows no sign of life. */
+/** Waits for two operators to confirm that the old primary is down. Rejects the confirmation if probes show that the server still runs. */
 async function awaitManualConfirmation({ run, operator, plan }: SwitchJob, firstProblem: string): Promise<Attestation | 'retry'> {
   let problem = firstProblem
   while (true) {
@@ -77,15 +77,18 @@ async function probeOldPrimary({ group, from, fromHost, to, toHost }: FailoverPl
 }
 
 /**
- * Only the site's own worker can stop it cleanly. A planned switchover waits a minute for that worker, which may have crashed after it
- * stopped the database.
+ * Fences the old primary through the worker on its host, which is the only way to stop the server cleanly. A planned switchover waits up to
+ * a minute for that worker, because the worker may have crashed after stopping the database.
  */
 function fenceOnHost({ plan: { group, from, fromHost, epoch }, mode }: SwitchJob): Promise<FenceSummary> {
   const worker = siteWorker(fromHost, mode === 'planned' ? { scheduleToStartTimeout: '1m' } : {})
   return worker.fenceOldPrimary({ group, site: from, epoch, mode }, `${from}, epoch ${epoch}`)
 }
 
-/** Runs the fence command and then probes the site, because the command and its read-back may both target the wrong host. */
+/**
+ * Fences the old primary with the configured command, and then probes the site. The probe is needed because the command and its
+ * verification command may both target the wrong host.
+ */
 async function fenceByCommand({ group, from, to, toHost }: FailoverPlan): Promise<FenceSummary> {
   const fence = await control.fenceByCommand({ group, site: from }, from)
   const { signs } = await siteWorker(toHost).signsOfLife({ group, site: from, standby: to, brief: true }, from)
@@ -108,8 +111,8 @@ function toAttestedFence({ actor, secondPerson, reason }: Attestation): FenceSum
 }
 
 /**
- * Rolls back the fence before the point of no return. First raises the epoch on the standby, so that a stale attempt cannot promote it
- * afterwards.
+ * Lifts the fence of the old primary when a failover is rolled back. First raises the standby's fencing epoch, so that a stale attempt
+ * cannot promote the standby afterwards.
  *
  * @throws PAST_NO_RETURN if the standby is already promoted.
  */

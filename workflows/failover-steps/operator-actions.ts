@@ -17,7 +17,7 @@ interface OperatorState {
   waitingStep?: { name: string; actions: string[]; decision?: StepDecision; attestation?: Attestation }
 }
 
-/** The points at which a workflow waits for operators. */
+/** The methods with which a workflow waits for operators, for example for an approval or for the end of a pause. */
 export type OperatorControl = ReturnType<typeof createOperatorControl>
 
 /** Registers the update handlers for operator actions. Call it once per run. */
@@ -37,7 +37,10 @@ export function createOperatorControl(run: Run) {
     run.showOutcome('running')
     throwIfAborted()
   }
-  /** Each wait has its own answer, so a confirmation that Holdfast rejects is never used again. */
+  /**
+   * Waits for an operator's decision on a failed step. Each wait starts without a decision, so a rejected fence confirmation is never
+   * reused.
+   */
   const waitAtStep = async (name: string, problem: string, actions: string[]) => {
     const step: NonNullable<OperatorState['waitingStep']> = { name, actions }
     state.waitingStep = step
@@ -53,7 +56,9 @@ export function createOperatorControl(run: Run) {
       if (view.paused) await waitForOperator('pause', 'an operator paused the run', ['resume', 'abort'], () => !view.paused)
     },
 
-    /** Shows the plan and waits for enough approvals from people other than the requester. Throws REJECTED if it is rejected. */
+    /**
+     * Shows the plan and waits for enough approvals from people other than the requester. Throws REJECTED if an operator rejects the plan.
+     */
     async awaitApproval({ hash, text, approvals: { count, withinMs } }: FailoverPlan, requestedBy: string): Promise<void> {
       const approvers: string[] = []
       view.plan = { hash, text, approvals: approvers, needed: count }
@@ -138,12 +143,12 @@ function registerUpdates(run: Run, state: OperatorState): void {
 }
 
 type UpdateInput<Name extends keyof typeof UPDATES> = z.infer<(typeof UPDATES)[Name]['schema']>
-/** Logs a refusal, and returns the error to throw. */
+/** A function that logs why an operator's action was refused, and returns the error to throw. */
 type Refuse = (problem: string, code?: ErrorCode) => Error
 
 /**
  * Registers the handler of an operator action, and logs each call. `handle` returns the message for the operator. The validator checks only
- * the shape of the input, so that a refusal such as that of a self-approval appears in the workflow history.
+ * the shape of the input, so that other refusals, such as a refused self-approval, appear in the workflow history.
  */
 function handleUpdate<Name extends keyof typeof UPDATES>(
   run: Run,

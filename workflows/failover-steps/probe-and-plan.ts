@@ -1,4 +1,4 @@
-/** Inspects both sites of a failover group through their own workers, builds a plan, checks it and has it approved. */
+/** Prepares the plan of a failover: probes both sites, builds and checks the plan, and waits for operators to approve it. */
 import type { FailoverMode, FailoverPlan, SiteFacts } from '../../src/contract/failover.ts'
 import { checkLagLimit } from '../../src/core/lag-limit.ts'
 import { control, siteWorker } from '../lib/activities.ts'
@@ -6,7 +6,7 @@ import { tolerate, workflowFailure } from '../lib/failure.ts'
 import type { Run } from '../lib/run.ts'
 import type { OperatorControl } from './operator-actions.ts'
 
-/** Retries once if a worker dies during the probe, because its replacement may already be running. */
+/** Activity options for probing a site. A failed probe is retried once, because a crashed worker may already have been replaced. */
 const PROBE_OPTIONS = {
   scheduleToStartTimeout: '6s',
   startToCloseTimeout: '30s',
@@ -15,7 +15,7 @@ const PROBE_OPTIONS = {
 } as const
 /** Maximum number of probe rounds while a required site does not respond. A hanging worker is more likely than a lost host. */
 const MAX_PROBE_ROUNDS = 3
-/** A plan is rebuilt after its approval if it is older than this, or older than the approval timeout. */
+/** Maximum age of a failover plan at the time of its approval. An older plan is rebuilt. A shorter approval timeout lowers this limit. */
 const MAX_PLAN_AGE_MS = 60_000
 
 const UNREACHABLE_SITE: SiteFacts = {
@@ -48,7 +48,7 @@ export async function probeAllSites(group: string, sites: SiteHosts): Promise<Re
   return Object.fromEntries(await Promise.all(probes))
 }
 
-/** Probes the sites and returns the plan for `mode`. */
+/** Probes both sites of a failover group, and returns the plan for the operation that `mode` selects. */
 export async function probeAndPlan(group: string, sites: SiteHosts, mode: FailoverMode): Promise<FailoverPlan> {
   const hasRequiredSites = (all: SiteFacts[]) =>
     mode === 'unplanned' ? all.some(({ reachable, role }) => reachable && role === 'standby') : all.every(({ reachable }) => reachable)
@@ -59,7 +59,7 @@ export async function probeAndPlan(group: string, sites: SiteHosts, mode: Failov
 }
 
 /**
- * Returns a fresh plan that may be executed.
+ * Builds a new failover plan, and returns the plan only if it is safe to execute.
  *
  * @throws NOT_READY if a blocking check failed.
  * @throws LAG_TOO_LARGE if an unplanned failover exceeds the lag limit and `acceptLoss` is not set.
@@ -80,7 +80,7 @@ export async function buildReadyPlan({ group, sites, mode, acceptLoss }: SwitchR
   })
 }
 
-/** Returns an approved, current plan. If the plan has changed while it waited for approval, asks for approval again. */
+/** Waits for operators to approve a failover plan, and returns the plan. If the plan changes during the wait, asks for approval again. */
 export async function awaitApprovedPlan(run: Run, operator: OperatorControl, request: SwitchRequest, first: FailoverPlan) {
   let plan = first
   while (true) {
@@ -94,6 +94,6 @@ export async function awaitApprovedPlan(run: Run, operator: OperatorControl, req
   }
 }
 
-/** Leaves out the values that change constantly, such as the lag and the archive backlog. */
+/** Serializes a failover plan for comparison. Omits values that change constantly, such as the replication lag and the archive backlog. */
 const serializeStableParts = ({ lag, text, hash, checks, ...rest }: FailoverPlan): string =>
   JSON.stringify({ ...rest, lagKnown: lag.known, checks: checks.map(({ name, ok }) => `${name} ${ok}`) })

@@ -1,18 +1,21 @@
-/** Turns a fenced site into a streaming standby: exports its lost writes, and rewinds it or, if that fails, clones the primary. */
+/**
+ * Turns a fenced site into a streaming standby. Exports the writes that exist only on that site, and then rewinds the site. If the rewind
+ * fails, clones the primary instead.
+ */
 import type { LostWrites } from '../../src/contract/failover.ts'
 import { siteWorker } from '../lib/activities.ts'
 import { rootFailure, workflowFailure } from '../lib/failure.ts'
 import type { GroupJob } from './step-runner.ts'
 
-/** Uses a 12-hour timeout, because these activities may copy a whole data directory. */
+/** Returns the activities that rebuild a site on `host`. The timeout is 12 hours, because an activity may copy a whole data directory. */
 const rebuildWorker = (host: string) => siteWorker(host, { startToCloseTimeout: '12h' })
 
-/** The report for a site without lost writes. */
+/** The export report for a site that has no writes missing from the primary. */
 export const NO_LOST_WRITES: LostWrites = { known: true, transactions: 0, tables: [], exported: [], bytes: 0 }
 
 /**
- * Rebuilds the plan's `to` site as a standby of its `from` site. With `isDisposable`, all data of the site came from the primary, so
- * nothing is exported and the old data is not kept.
+ * Rebuilds the site `plan.to` as a standby of the site `plan.from`. Set `isDisposable` if all of the site's data came from the primary. No
+ * writes are then exported, and the old data is not kept.
  */
 export async function rebuildSite(job: GroupJob, { isDisposable = false } = {}) {
   const { run, steps, plan } = job
@@ -43,7 +46,10 @@ export async function rebuildSite(job: GroupJob, { isDisposable = false } = {}) 
   return { method: getMethod(), methodReason, lost, kept }
 }
 
-/** Exports the writes that exist only on this site. If the export is incomplete, an operator decides before the site changes. */
+/**
+ * Exports the writes that exist only on the site being rebuilt. If the export is incomplete, waits for an operator to retry or skip the
+ * step.
+ */
 async function exportLostWrites({ steps, plan: { group, epoch, from: primary, to: site, toHost } }: GroupJob) {
   const skipped = { ...NO_LOST_WRITES, known: false, why: 'skipped by an operator' }
   let lost: LostWrites = skipped
@@ -71,7 +77,9 @@ function requireCompleteExport(site: string, { known, why, transactions, warning
   throw workflowFailure('SOURCE_UNFIT', message, { object: site, next, details: { warnings } })
 }
 
-/** Deletes the old data of a rebuilt site. Returns its directory if it is kept because the export was incomplete. */
+/**
+ * Deletes the old data directory of a rebuilt site. If the export of lost writes was incomplete, keeps the directory and returns its path.
+ */
 export async function removeOldData({ steps, plan: { group, to: site, toHost } }: GroupJob): Promise<string | undefined> {
   const removal = await steps.skippable(
     'removeOldData',

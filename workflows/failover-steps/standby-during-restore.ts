@@ -9,12 +9,14 @@ import { rootFailure, tolerate, workflowFailure } from '../lib/failure.ts'
 import type { Run } from '../lib/run.ts'
 import { probeAllSites, probeAndPlan } from './probe-and-plan.ts'
 
-/** The state of the standby. From `fenced` on, the primary's data may have been replaced. */
+/**
+ * The state of the standby during a restore in place. In the states `fenced` and `committed`, the primary's data may have been replaced.
+ */
 type StandbyStage = 'serving' | 'fencing' | 'fenced' | 'committed'
 
 /**
- * Checks the standby before anything changes, and registers the rollback of its fence. Call it before registering the restore's own
- * rollback, which must run first.
+ * Checks that the standby can be fenced for a restore in place, and registers a rollback action that lifts the fence. Call this function
+ * before registering the rollback of the restore itself, because rollback actions run in reverse order.
  *
  * @param host - The host of the site that is restored.
  * @returns The actions on the standby site, in the order in which a restore calls them.
@@ -36,7 +38,7 @@ export async function prepareStandbyForRestore(run: Run, group: string, host: st
     await worker.unfence({ group, site, epoch: epoch + 1 })
   })
   return {
-    /** Fences the standby. Call it right before the commit. */
+    /** Fences the standby. Call this method right before the restore replaces the primary's data. */
     async fence(): Promise<void> {
       run.phase('fence')
       stage = 'fencing'
@@ -44,12 +46,12 @@ export async function prepareStandbyForRestore(run: Run, group: string, host: st
       stage = 'fenced'
     },
 
-    /** After this call, a rollback no longer restarts the standby with its old data. */
+    /** Records that the restore has replaced the primary's data. A later rollback does not restart the standby with its old data. */
     markCommitted(): void {
       stage = 'committed'
     },
 
-    /** Rebuilds the standby. A failure becomes a warning, because the restored primary works without it. */
+    /** Rebuilds the standby. A failure becomes a warning, because the restored primary works without a standby. */
     async rebuild(requestedBy: string): Promise<void> {
       run.phase('standby')
       const hint = `To try again: ${rebuildStandbyHint(group)}`
@@ -65,7 +67,7 @@ export async function prepareStandbyForRestore(run: Run, group: string, host: st
 
 const rebuildStandbyHint = (group: string): string => `holdfast standby rebuild ${group}`
 
-/** Warns about data that existed only on the standby, as on a former primary. */
+/** Adds warnings about writes that existed only on the rebuilt standby. Such writes can exist if the standby is a former primary. */
 function warnAboutLostWrites(run: Run, { standby, lost, kept }: StandbyReport): void {
   if (lost.transactions > 0) run.warn(`${lost.transactions} transactions existed only on ${standby}: ${lost.exported.join(', ')}`)
   if (!lost.known) run.warn(`Holdfast cannot tell what existed only on ${standby}: ${lost.why}`)

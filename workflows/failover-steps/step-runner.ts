@@ -19,20 +19,23 @@ export interface SwitchJob extends GroupJob {
   acceptLoss: boolean
 }
 
-/** Creates a runner that waits for `operator` when a step fails. Without an operator, a failed step fails the run. */
+/**
+ * Creates the functions that run failover steps. After a step fails, the run waits for an operator to retry or skip the step. If `operator`
+ * is undefined, the run fails instead.
+ */
 export function createStepRunner(run: Run, operator: OperatorControl | undefined) {
   const guaranteesLost: string[] = []
 
-  /** Records that a guarantee no longer holds, which makes the outcome degraded. */
+  /** Records that the failover no longer provides a guarantee, such as zero data loss. The run then ends as degraded. */
   function waive(step: string, guarantee: string): void {
     guaranteesLost.push(`${step}: ${guarantee}`)
     run.degradeIf(true)
   }
 
   /**
-   * Runs a step. Returns undefined if an operator skipped it.
+   * Runs a failover step and returns its result, or undefined if an operator skipped the step.
    *
-   * @param lostIfSkipped - The guarantee that is lost if an operator skips the step. Without it, the step cannot be skipped.
+   * @param lostIfSkipped - The guarantee that is lost if an operator skips the step. If undefined, the step cannot be skipped.
    * @param describe - Summarizes the result for the progress display.
    */
   async function skippable<T>(name: string, lostIfSkipped: string | undefined, action: () => Promise<T>, describe?: (result: T) => string) {

@@ -17,8 +17,8 @@ import type { GroupJob, SwitchJob } from './step-runner.ts'
 type PhaseTimer = ReturnType<typeof createPhaseTimer>
 
 /**
- * Creates a timer for the phases of a failover, in seconds. Each mark ends one phase and starts the next, so the phases add up to the
- * total.
+ * Creates a timer for the phases of a failover, in seconds. Each call to `mark` ends one phase and starts the next, so the phases add up to
+ * the total.
  *
  * @param start - The start time in epoch milliseconds.
  */
@@ -35,7 +35,10 @@ export function createPhaseTimer(start: number) {
   }
 }
 
-/** Executes an approved plan. Until the point of no return, the fence can be rolled back; after it, the run cannot be cancelled. */
+/**
+ * Executes an approved failover plan. A failure before the point of no return rolls back the fence. After that point, the run cannot be
+ * cancelled.
+ */
 export async function switchOver(job: SwitchJob, clock: PhaseTimer): Promise<SwitchReport> {
   const { run, operator, plan, mode } = job
   if (mode === 'planned') {
@@ -59,7 +62,7 @@ export async function switchOver(job: SwitchJob, clock: PhaseTimer): Promise<Swi
   return CancellationScope.nonCancellable(() => completeSwitchOver(job, clock, fence, streamed))
 }
 
-/** Shortens the downtime of a planned switchover. A failure is ignored, because it only makes the switchover slower. */
+/** Prepares the primary for a quick shutdown, to shorten a planned switchover. A failure is ignored, because it only costs time. */
 async function prepareStop({ run, plan: { group, from: site, fromHost } }: SwitchJob): Promise<void> {
   await run
     .step('prepareStop', () => siteWorker(fromHost).prepareStop({ group, site }, site), {
@@ -123,7 +126,7 @@ async function completeSwitchOver(job: SwitchJob, clock: PhaseTimer, fence: Fenc
   }
 }
 
-/** Makes the demoted site a standby after a clean switchover, which needs no rewind. Returns true once it streams. */
+/** Starts the old primary as a standby after a clean switchover. No rewind is needed. Returns true if the new standby is streaming. */
 export async function rejoinAsStandby({ run, steps, plan }: GroupJob): Promise<boolean> {
   const { group, from: site, fromHost, to: primary, toHost, epoch } = plan
   const input = { group, site, primary, epoch }

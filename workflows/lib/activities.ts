@@ -33,10 +33,12 @@ type DataActivities = ApplicationActivities &
   VerifyActivities
 type ControlActivities = DataActivities & AuditActivities & FailoverActivities & LockActivities & NotifyActivities
 
-/** Each method takes the input of the activity, and optionally a summary for the Temporal UI. */
+/**
+ * A set of activities as a workflow calls them. Each method takes the input of the activity, and optionally a summary for the Temporal UI.
+ */
 type ActivityProxy<A> = { [K in keyof A]: A[K] extends (...args: infer P) => infer R ? (...args: [...P, summary?: string]) => R : never }
 
-/** The activities of a data worker or a host. */
+/** The activities that a workflow can run on the shared data queue or on the task queue of a host. */
 export type DataWorker = ActivityProxy<DataActivities>
 
 function createProxy<A>(options: ActivityOptions): ActivityProxy<A> {
@@ -51,7 +53,7 @@ function createProxy<A>(options: ActivityOptions): ActivityProxy<A> {
 /** The retry policy of activities on the control queue. */
 export const CONTROL_RETRY = { initialInterval: '500ms', backoffCoefficient: 2, maximumInterval: '20s', maximumAttempts: 6 } as const
 
-/** Returns `control` with some options replaced. */
+/** Returns a proxy for the activities on the control queue. `overrides` replaces the default timeouts and retry policy. */
 export const controlWith = (overrides: ActivityOptions) =>
   createProxy<ControlActivities>({
     taskQueue: CONTROL_QUEUE,
@@ -61,12 +63,13 @@ export const controlWith = (overrides: ActivityOptions) =>
     ...overrides,
   })
 
-/** Runs short activities on the control queue, such as catalog reads, locks and DNS updates. */
+/** The proxy for short activities on the control queue, such as catalog reads, lock requests and DNS updates. */
 export const control = controlWith({})
 
 /**
- * Runs data transfers on `host`, or on any data worker. `work` sets the priority for the worker's concurrency limit. Workers accept every
- * task immediately, so a schedule-to-start timeout on a host means that no worker is running.
+ * Returns a proxy that runs data transfer activities on `host`, or on any data worker if `host` is undefined. `work` sets their priority
+ * under the worker's concurrency limit. Workers accept every task immediately, so a schedule-to-start timeout means that the host has no
+ * running worker.
  */
 export const dataWorker = (host: string | undefined, work?: OperationKind, overrides: ActivityOptions = {}) =>
   createProxy<DataActivities>({
@@ -80,13 +83,17 @@ export const dataWorker = (host: string | undefined, work?: OperationKind, overr
     ...overrides,
   })
 
-/** Returns the worker for activities that need only the repository of a source. It also works while a failover group has no primary. */
+/**
+ * Returns the host and the activity proxy for work that needs only a source's repository. Also works while a failover group has no primary.
+ */
 export async function findRepositoryWorker(source: string, work: OperationKind): Promise<{ host?: string; worker: DataWorker }> {
   const { host } = await control.resolveSource({ source, repositoryOnly: true })
   return { host, worker: dataWorker(host, work) }
 }
 
-/** Runs activities on the host of a site. The short schedule-to-start timeout detects a missing worker quickly. */
+/**
+ * Returns a proxy that runs activities on the host of a failover site. A short schedule-to-start timeout detects a missing worker quickly.
+ */
 export const siteWorker = (host: string, overrides: ActivityOptions = {}) =>
   createProxy<HostActivities & DataActivities>({
     taskQueue: hostQueue(host),
@@ -98,8 +105,8 @@ export const siteWorker = (host: string, overrides: ActivityOptions = {}) =>
   })
 
 /**
- * Runs rollback activities on `host`, or on any data worker, and retries them without limit. They fail after 15 seconds if the host has no
- * worker, because a failover may be waiting for this run's locks.
+ * Returns a proxy that runs rollback activities on `host`, or on any data worker, with unlimited retries. An activity fails after 15
+ * seconds if the host has no worker, because a failover may be waiting for this run's locks.
  */
 export const rollbackWorker = (host: string | undefined, overrides: ActivityOptions = {}) =>
   createProxy<DataActivities>({
@@ -111,9 +118,12 @@ export const rollbackWorker = (host: string | undefined, overrides: ActivityOpti
     ...overrides,
   })
 
-/** Limits a rollback to six minutes, so that an unreachable source or repository cannot keep a failed run and its locks open forever. */
+/**
+ * Returns a proxy for rollback activities that are retried for at most six minutes. Without this limit, an unreachable source or repository
+ * could keep a failed run and its locks open forever.
+ */
 export const cleanupWorker = (host: string | undefined, overrides: ActivityOptions = {}) =>
   rollbackWorker(host, { scheduleToCloseTimeout: '6m', ...overrides })
 
-/** Runs cleanup activities on the control queue. */
+/** The proxy for cleanup activities on the control queue. */
 export const controlCleanup = cleanupWorker(undefined, { taskQueue: CONTROL_QUEUE })

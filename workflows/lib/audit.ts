@@ -7,7 +7,10 @@ import { CONTROL_RETRY, controlWith } from './activities.ts'
 import { rootFailure } from './failure.ts'
 import { type Run, unlessEmpty } from './run.ts'
 
-/** These workflows need only read access. The store has retried an unreachable repository already, so they do not retry it again. */
+/**
+ * Workflows that do not retry their audit record if the repository is unreachable. They need only read access to the repository, and the
+ * store has already retried the request.
+ */
 const RECOVERY_WORKFLOWS: readonly WorkflowType[] = ['restore', 'verifyRestore', 'pointInTimeRecovery', 'copyBack', 'recoverSite']
 
 /** Identifies a run in its audit record. */

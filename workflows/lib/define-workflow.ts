@@ -1,6 +1,6 @@
 /**
- * Defines public workflows and runs them as children. They all share input validation, progress, locks, rollback, the outcome and the audit
- * record.
+ * Helpers that define public workflows and start child workflows. Every defined workflow gets input validation, progress reporting,
+ * locking, rollback and an audit record.
  */
 import { executeChild, isCancellation, workflowInfo } from '@temporalio/workflow'
 import { z } from 'zod'
@@ -17,7 +17,7 @@ type WithoutCompletion<R> = R extends RunCompletion ? Omit<R, keyof RunCompletio
 interface WorkflowDefinition<T extends WorkflowType> {
   /** The value of the search attribute `HoldfastKind`. */
   kind?: string | ((input: ParsedInput<T>) => string)
-  /** If false, no audit record is written, and the result does not get the fields of `RunCompletion`. */
+  /** If false, the workflow writes no audit record, and its result has no `outcome` or `recordMissing` field. */
   isAudited?: false
   /** The locks to hold during the whole of `execute`. A workflow that needs them only for some steps calls `withLocks` itself. */
   lock?(input: ParsedInput<T>): LockOptions
@@ -77,10 +77,12 @@ async function withAuditRecord(run: Run, subject: AuditSubject, body: () => Prom
   return { ...result, outcome: run.outcome, recordMissing }
 }
 
-/** Codes that count as aborted instead of failed: an operator stopped the run, or did not confirm it. */
+/** Error codes that end a run as aborted instead of failed: an operator stopped the run or did not confirm it. */
 const ABORT_CODES = ['ABORTED', 'CONFIRM_MISMATCH']
 
-/** The next backup or scheduled run repeats these workflows, so a lock conflict only postpones their work. */
+/**
+ * Workflows whose automatic runs end as skipped instead of failed if a lock is busy. The next backup or scheduled run repeats their work.
+ */
 const POSTPONABLE_WORKFLOWS = ['retention', 'replicate']
 
 function getFailureOutcome(error: unknown): 'aborted' | 'skipped' | 'failed' {

@@ -4,9 +4,10 @@ import { isCancellation } from '@temporalio/workflow'
 import { asFailure, ERRORS, type ErrorCode, type FailureParts, messageOf, readFailureParts } from '../../src/core/errors.ts'
 
 /**
- * Creates a non-retryable failure. Workflows must throw this instead of a plain `Error`, which would retry the workflow task forever.
+ * Creates a non-retryable failure. Workflows must throw such a failure, because Temporal retries the workflow task forever after a plain
+ * `Error`.
  *
- * `options.next` defaults to the registry's next step for the code.
+ * `options.next` tells the operator what to do next. It defaults to the standard advice for the error code.
  */
 export function workflowFailure(
   code: ErrorCode,
@@ -19,15 +20,15 @@ export function workflowFailure(
 /** The innermost cause of a failure. */
 export interface RootFailure {
   code: string
-  /** The message including the next step, as the Temporal UI shows it. */
+  /** The error message followed by the advice for the operator, as shown in the Temporal UI. */
   message: string
-  /** The message without the next step. */
+  /** The error message without the advice for the operator. */
   reason: string
   next?: string
   details: Omit<FailureParts, 'reason' | 'next'>
 }
 
-/** Removes Temporal's activity and child workflow wrappers from an error. */
+/** Returns the innermost cause of an error, without Temporal's activity and child workflow wrappers. */
 export function rootFailure(error: unknown): RootFailure {
   let cause: unknown = error
   let step = ''
@@ -49,7 +50,8 @@ export function rootFailure(error: unknown): RootFailure {
 }
 
 /**
- * Returns a rejection handler for a step whose failure does not end the run. It rethrows a cancellation.
+ * Creates a `catch` handler for a step whose failure must not end the run. The handler rethrows a cancellation, and passes the innermost
+ * cause of any other error to `handle`.
  *
  * @example await control.ping(input).catch(tolerate(({ message }) => run.warn(message)))
  */
@@ -60,10 +62,15 @@ export const tolerate =
     return handle(rootFailure(error))
   }
 
-/** Returns `code` if it is a Holdfast error code. Timeouts and other Temporal failures have none. */
+/**
+ * Returns `code` if it is a Holdfast error code, and otherwise `fallback`. Temporal's own failures, such as timeouts, have no Holdfast
+ * code.
+ */
 export const toErrorCode = (code: string, fallback: ErrorCode): ErrorCode => (code in ERRORS ? (code as ErrorCode) : fallback)
 
-/** Adds a subject, and the host if it is known, to a WORKER_UNREACHABLE error. Returns other errors unchanged. */
+/**
+ * Extends a WORKER_UNREACHABLE error with the name of the affected source or group, and the host if known. Returns other errors unchanged.
+ */
 export function explainMissingWorker(error: unknown, subject: string, host?: string): unknown {
   const { code, reason, details } = rootFailure(error)
   if (code !== 'WORKER_UNREACHABLE' || details.object !== undefined) return error

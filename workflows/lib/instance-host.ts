@@ -5,10 +5,10 @@ import { control, dataWorker, siteWorker } from './activities.ts'
 import { rootFailure, workflowFailure } from './failure.ts'
 
 /**
- * Returns the host that has the instance, or undefined if it is on a data worker.
+ * Returns the host of a restored instance, or undefined if the instance is on a worker of the shared data queue.
  *
- * @throws SOURCE_UNREACHABLE if it was not found and some hosts did not respond.
- * @throws NOT_FOUND if no host has it.
+ * @throws SOURCE_UNREACHABLE if the instance was not found and some hosts did not respond.
+ * @throws NOT_FOUND if no host has the instance.
  */
 export async function findInstanceHost({ source, instance, host: named }: ParsedInput<'discardInstance'>): Promise<string | undefined> {
   const { hosts } = named === undefined ? await control.listInstanceHosts({ source }) : { hosts: [named] }

@@ -8,22 +8,22 @@ import type { Run } from './run.ts'
 
 /** The locks that a run requests. */
 export interface LockOptions {
-  /** Such as `source/orders`. */
+  /** Names of the resources to lock, such as `source/orders`. */
   resources: string[]
   work: OperationKind
-  /** If true, waits for the holder instead of failing with BUSY. */
+  /** If true, the run waits for a held lock instead of failing with BUSY. */
   wait?: boolean
-  /** Describes this run to other runs that wait for the lock. */
+  /** A description of this run, such as `backup of orders`. Runs that wait for the lock display this text. */
   what: string
 }
 
-/** The lock answers by resource. Module-level, because a signal has only one handler, which nested `withLocks` calls share. */
+/** The replies to this run's lock requests, by resource. Nested `withLocks` calls share this map, because a signal has only one handler. */
 const answers = new Map<string, LockAnswer>()
 const preemptHandlers = new Map<string, (by: string) => void>()
 
 /**
- * Runs `body` while holding all resources, and always releases them. Acquires them in a fixed order to prevent deadlocks. If `body` fails,
- * it is rolled back before the release, so that no other run sees a partial rollback.
+ * Runs `body` while holding the locks of all resources, and always releases the locks. The acquisition order is fixed to prevent deadlocks.
+ * If `body` fails, its rollback actions run before the release, so that no other run sees a partial rollback.
  *
  * @throws BUSY if a resource is held and this run may not wait.
  * @throws PREEMPTED if a failover takes a resource. This cancels `body`.
@@ -68,7 +68,7 @@ export async function withLocks<T>(run: Run, options: LockOptions, body: () => P
   }
 }
 
-/** Resolves when this run holds the resource. Throws BUSY if the request is refused. */
+/** Requests the lock of one resource, and waits until the lock is granted. Throws BUSY if the request is refused. */
 async function acquireLock(run: Run, resource: string, { work, wait = false, what }: LockOptions): Promise<void> {
   const { workflowId, runId, parent } = workflowInfo()
   const requester = { workflowId, runId, parent: parent && { workflowId: parent.workflowId, runId: parent.runId } }

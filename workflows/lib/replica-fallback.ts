@@ -9,7 +9,7 @@ import type { Run } from './run.ts'
 export interface PointLocation {
   source: string
   id: string
-  /** A replica repository. Defaults to the source's own repository. */
+  /** The name of the replica repository to read from. Defaults to the source's own repository. */
   repository?: string
   /** True if the user named the repository, which disables the fallback. */
   isFixed: boolean
@@ -17,13 +17,13 @@ export interface PointLocation {
 
 interface RepositoryFault {
   problem: string
-  /** An archived recovery point also causes a fallback, because a replica may be readable without a retrieval. */
+  /** True if the recovery point is in an archive storage class. Replicas are then tried, because a replica may be readable immediately. */
   isArchived?: boolean
 }
 
 /**
- * Runs `action` on a recovery point. If the repository is at fault, repeats it on each replica in turn, and warns about each repository
- * that failed. If all fail, returns the result or throws the error of the first repository.
+ * Runs `action` on a recovery point, and falls back to each replica in turn if the repository causes a failure. Adds a warning for each
+ * repository that failed. If every repository fails, returns the result or throws the error from the first repository.
  *
  * @param findProblem - Returns a description if a result shows a fault of the repository.
  * @throws POINT_ARCHIVED if all fail and a replica is in an archive storage class.
@@ -59,7 +59,10 @@ export async function withReplicaFallback<T>(
   })
 }
 
-/** Awaits an attempt. Returns undefined if it succeeded, and rethrows an error that no replica would avoid. */
+/**
+ * Waits for an operation on one repository, and returns the repository fault that made the operation fail. Returns undefined on success.
+ * Rethrows errors that would also occur with a replica.
+ */
 async function findRepositoryFault<T>(
   attempt: Promise<T>,
   findProblem?: (result: T) => string | undefined,

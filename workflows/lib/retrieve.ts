@@ -13,11 +13,14 @@ export interface ArchivedPoint {
   source: string
   id: string
   repository?: string
-  /** The storage class. */
+  /** The archive storage class that holds the recovery point, such as `GLACIER`. */
   archived: string
 }
 
-/** Unwinds the code that holds the locks, so that `withLocksAndRetrieval` can wait and then run it again. */
+/**
+ * An internal error that reports an archived recovery point. `withLocksAndRetrieval` catches the error, releases its locks, retrieves the
+ * recovery point and repeats the operation.
+ */
 class RetrievalNeededError extends Error {
   readonly point: ArchivedPoint
   constructor(point: ArchivedPoint) {
@@ -26,14 +29,16 @@ class RetrievalNeededError extends Error {
   }
 }
 
-/** Twice the 48 hours that the slowest retrieval tier of the coldest storage class may take. */
+/**
+ * Timeout of a retrieval from an archive storage class. The slowest retrieval tier may take 48 hours, and the timeout allows twice that.
+ */
 const RETRIEVAL_TIMEOUT_MS = 96 * 3600 * 1000
 
 /**
- * Checks that a recovery point is readable. If it is not and `canRetrieve` is true, throws an internal error that `withLocksAndRetrieval`
- * handles.
+ * Checks that a recovery point can be read without a retrieval from an archive storage class. If a retrieval is needed and `canRetrieve` is
+ * true, throws an internal error that makes `withLocksAndRetrieval` start the retrieval.
  *
- * @throws POINT_ARCHIVED if it is not readable and `canRetrieve` is false.
+ * @throws POINT_ARCHIVED if a retrieval is needed and `canRetrieve` is false.
  */
 export async function requireReadable(
   { source, id, repository, archived }: Partial<ArchivedPoint> & { source: string; id: string },
@@ -51,8 +56,8 @@ export async function requireReadable(
 }
 
 /**
- * Runs `body` while holding the locks. If `requireReadable` finds an archived recovery point, releases the locks, retrieves the recovery
- * point, and runs `body` again with its id.
+ * Runs `body` while holding the locks, and retrieves an archived recovery point on demand. If `body` needs such a recovery point (see
+ * `requireReadable`), releases the locks, waits for the retrieval, and calls `body` again with the recovery point's id.
  */
 export async function withLocksAndRetrieval<T>(run: Run, lock: LockOptions, body: (retrievedId?: string) => Promise<T>): Promise<T> {
   let archived: ArchivedPoint | undefined
@@ -107,8 +112,8 @@ function describeRetrieval(point: ArchivedPoint, status: RetrievalStatus | undef
 }
 
 /**
- * Requests and polls one retrieval. Returns undefined if the store is unreachable, so that an outage does not end a long wait. A deleted
- * recovery point counts as done; the next step reports it.
+ * Requests the retrieval of one archived recovery point, and returns its progress. Returns undefined if the store is unreachable, so that
+ * an outage does not end a long wait. A deleted recovery point counts as retrieved, and the next step reports it as missing.
  */
 async function pollRetrieval({ source, id, repository }: ArchivedPoint): Promise<RetrievalStatus | undefined> {
   try {

@@ -7,9 +7,9 @@ import { asFailure, ERRORS, type ErrorCode } from '../../src/core/errors.ts'
 import { rootFailure } from './failure.ts'
 
 interface StepOptions<T> {
-  /** Shown while the step runs. */
+  /** Text that the progress display shows while the step runs. */
   detail?: string
-  /** Summarizes the result, which is shown when the step is done. */
+  /** Returns the text that the progress display shows after the step has succeeded. */
   describe?: (result: T) => string | undefined
 }
 
@@ -21,9 +21,9 @@ interface RollbackAction {
 
 /** One workflow run. Its progress is published through a query, the details pane of the Temporal UI, and search attributes. */
 export class Run {
-  /** The answer to the progress query. Call `refresh` after a direct change. */
+  /** The run's progress, as returned by the progress query. Call `refresh` after changing a field, to update the Temporal UI. */
   readonly view: RunView = { phase: 'starting', steps: [], paused: false, log: [], noReturn: false }
-  /** Any warning makes the outcome degraded. */
+  /** Warnings for the operator. A run with any warning ends as degraded. */
   readonly warnings: string[] = []
   /** Information for the operator that does not affect the outcome. */
   readonly notes: string[] = []
@@ -33,7 +33,7 @@ export class Run {
   readonly #rollbacks: RollbackAction[] = []
   #isDegraded = false
 
-  /** Registers the query handler, and sets `labels` as search attributes. */
+  /** Creates the state of a run. Registers the handler of the progress query, and sets `labels` as search attributes. */
   constructor(labels: { source?: string; group?: string; kind?: string }) {
     setHandler(viewQuery, () => this.view, { description: 'the phase, the steps, and what waits for an operator' })
     const names = (['source', 'group', 'kind'] as const).filter((name) => labels[name])
@@ -46,7 +46,7 @@ export class Run {
     return (Date.now() - this.#startedAt) / 1000
   }
 
-  /** True if the workflow itself was cancelled, as opposed to an inner scope such as that of a preempted lock. */
+  /** True if the whole workflow was cancelled. False if only an inner scope was cancelled, for example because a failover took a lock. */
   get isCancelled(): boolean {
     return this.#scope.consideredCancelled
   }
@@ -62,7 +62,7 @@ export class Run {
     this.refresh()
   }
 
-  /** Runs `action` as a named step, and shows it as running, and then as done or failed. Rethrows its error. */
+  /** Runs `action` as a named step, and shows the step's status in the progress display. Rethrows any error of `action`. */
   async step<T>(name: string, action: () => Promise<T>, { detail, describe }: StepOptions<T> = {}): Promise<T> {
     this.setStep(name, 'running', detail)
     try {
@@ -75,7 +75,7 @@ export class Run {
     }
   }
 
-  /** Shows the status of a step, for the cases that `step` does not cover. */
+  /** Sets the status of a step in the progress display. Use this method if the step is not run through the `step` method. */
   setStep(name: string, status: StepStatus, detail?: string): void {
     if (status === 'running' && !this.#stepStarts.has(name)) this.#stepStarts.set(name, Date.now())
     const start = this.#stepStarts.get(name)
@@ -96,18 +96,24 @@ export class Run {
     setCurrentDetails(renderDetails(this.view))
   }
 
-  /** Adds warnings. Ignores undefined values, and repetitions, which occur when steps run again after a retrieval. */
+  /**
+   * Adds warnings to the run. Ignores undefined values and duplicates. Duplicates occur when steps are repeated after a retrieval from an
+   * archive storage class.
+   */
   warn(...warnings: (string | undefined)[]): void {
     for (const warning of warnings) if (warning !== undefined && !this.warnings.includes(warning)) this.warnings.push(warning)
   }
 
-  /** Makes the outcome degraded for a reason that the result reports in a field of its own. */
+  /**
+   * Marks the run as degraded if `condition` is true, without adding a warning. Use this method if the result already reports the problem.
+   */
   degradeIf(condition: boolean | undefined): void {
     if (condition) this.#isDegraded = true
   }
 
   /**
-   * Registers a rollback action (the saga pattern). Call it before the step; the action must be harmless if the step never ran.
+   * Registers a rollback action (the saga pattern). Register the action before the step that it undoes. The action must be harmless if that
+   * step never ran.
    *
    * @param failureCode - Replaces the error code of the run if this action fails.
    */
@@ -115,14 +121,17 @@ export class Run {
     this.#rollbacks.push({ name, undo, failureCode })
   }
 
-  /** Discards all rollback actions, and makes the run refuse an abort. */
+  /** Marks the run as irreversible: discards all rollback actions, and refuses later abort requests. */
   passPointOfNoReturn(): void {
     this.#rollbacks.length = 0
     this.view.noReturn = true
     this.refresh()
   }
 
-  /** Runs `body`. If it fails, runs the rollback actions that it registered, and rethrows the error with any rollback failures added. */
+  /**
+   * Runs `body`, and on failure runs the rollback actions that `body` registered. Then rethrows the error, extended with any rollback
+   * failures.
+   */
   async withRollback<T>(body: () => Promise<T>): Promise<T> {
     const first = this.#rollbacks.length
     try {
@@ -135,7 +144,10 @@ export class Run {
     }
   }
 
-  /** Runs the rollback actions from index `first` on in reverse order, even if some fail or the run is cancelled. Returns the failures. */
+  /**
+   * Runs the registered rollback actions in reverse order, and returns their failures. Skips the actions before index `first`. Continues if
+   * an action fails or the run is cancelled.
+   */
   rollBack(first = 0): Promise<RollbackFailure[]> {
     return CancellationScope.nonCancellable(async () => {
       const failures: RollbackFailure[] = []
@@ -154,7 +166,7 @@ export class Run {
   }
 }
 
-/** Returns undefined for an empty list, for result fields that are absent unless they have entries. */
+/** Returns the list, or undefined if the list is empty. Used to omit empty lists from results. */
 export const unlessEmpty = <T>(list: T[]): T[] | undefined => (list.length > 0 ? list : undefined)
 
 type RollbackFailure = Omit<RollbackAction, 'undo'> & { message: string }
@@ -172,7 +184,7 @@ function addRollbackFailures(error: unknown, failures: RollbackFailure[]): Appli
 }
 
 const STATUS_SYMBOLS: Record<StepStatus, string> = { waiting: '·', running: '▶', done: '✔', failed: '✘', skipped: '↷', undone: '↶' }
-/** The details pane is about six lines high. */
+/** Approximate number of lines that fit in the details pane of the Temporal UI. */
 const PANE_LINES = 6
 
 function renderDetails({ awaiting, phase, paused, waitsFor, plan, steps }: RunView): string {

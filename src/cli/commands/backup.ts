@@ -104,7 +104,7 @@ function formatVerification(source: string, result: VerificationResult): string[
 interface BulkVerifyOptions {
   source: string
   depth: string
-  /** If set, verifies the replicas in this repository. */
+  /** The repository whose replicas are verified. Defaults to the source's own recovery points. */
   repository?: string | undefined
   /** If true, also retrieves and verifies recovery points in an archive storage class, waiting for each retrieval. */
   retrieve: boolean
@@ -112,8 +112,8 @@ interface BulkVerifyOptions {
 type VerifiedPoint = Pick<VerificationResult, 'id' | 'passed' | 'checks' | 'warnings'>
 
 /**
- * Verifies every unverified recovery point of a source, newest first, and returns the exit code. A failed verification does not stop the
- * others, but an unreachable Temporal server or Ctrl-C does.
+ * Verifies every unverified recovery point of a source, newest first, and returns the exit code. Continues after a failed verification.
+ * Stops if Temporal is unreachable or the user presses Ctrl-C.
  */
 export async function verifyUnverifiedPoints(
   context: CommandContext,
@@ -161,9 +161,6 @@ function listPointsToVerify(context: CommandContext, { source, repository }: Bul
   })
 }
 
-/**
- * Returns true if the recovery point passed a verification of at least this depth. The depths `restore` and `full` both require a verified
- * restore.
- */
+/** Returns true if the recovery point passed a verification of at least this depth. The depths `restore` and `full` count as equal. */
 const isVerifiedAtDepth = ({ verified, verification }: PointSummary, depth: VerificationDepth): boolean =>
   isRestoreDepth(depth) ? verified : verification?.ok === true && getDepthRank(verification) >= getDepthRank({ depth })

@@ -1,4 +1,7 @@
-/** Implements `point diff`, which previews a restore in place or compares two recovery points. It is read-only and does not need Temporal. */
+/**
+ * Implements `point diff`, which previews a restore in place or compares two recovery points. The command is read-only and does not need
+ * Temporal.
+ */
 import { hostname } from 'node:os'
 import { Option } from 'commander'
 import { getSourceConfig } from '../../config/lookup.ts'
@@ -95,7 +98,7 @@ async function comparePoints(context: CommandContext, points: [string, string], 
 /** Maximum number of lines per kind of change. `--json` prints all changes. */
 const MAX_CHANGES_SHOWN = 100
 
-/** Formats the files and facts that differ between two recovery points. */
+/** Formats the differences between two recovery points: files, and recorded values such as row counts. */
 export function formatPointDifference(difference: PointDifference & { warnings?: string[] }): string[] {
   const { source, from, to, files, unknown, facts, warnings } = difference
   const { added, changed, removed, same } = files

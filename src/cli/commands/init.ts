@@ -37,7 +37,7 @@ export function addInitCommands(program: CliCommand): void {
     .handle(runRepositoryAttach)
 }
 
-/** `connection` is false with --no-connection. */
+/** Runs `holdfast init`. `connection` is false if the user passed `--no-connection`. */
 async function runInit(context: CommandContext, { keys, connection }: { keys?: string; connection?: string | boolean }): Promise<void> {
   const files = await planInitPaths({ config: context.options.config, keys })
   const server =
@@ -129,7 +129,10 @@ interface IdChange {
   summary: string
 }
 
-/** Returns the exit code: degraded if the operator still has to edit the configuration. */
+/**
+ * Saves the repository ID in the configuration file and prints the result. Returns exit code 3 (degraded) if the operator has to edit the
+ * file by hand.
+ */
 async function saveAndReport({ options, output }: CommandContext, { name, id, configuredId, summary }: IdChange): Promise<number> {
   const file = options.config
   const report = (isConfigured: boolean, ...lines: string[]) => {

@@ -31,8 +31,8 @@ export function addKeyCommands(program: CliCommand): void {
 }
 
 /**
- * Valid IDs for new keys. An ID must be safe in YAML, in signed records and before the `=` of `--public-key`. Existing IDs are not
- * restricted.
+ * Matches a valid ID for a new signing key. An ID must be safe in YAML, in signed records and in `--public-key id=base64`. Existing IDs are
+ * not restricted.
  */
 const KEY_ID = /^[A-Za-z][A-Za-z0-9._-]{0,62}$/
 

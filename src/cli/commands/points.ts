@@ -143,7 +143,7 @@ async function loadPointListing(context: CommandContext, source?: string): Promi
   })
 }
 
-/** Rejects an unknown key ID. Otherwise a typo would produce an empty list and suggest that the key is unused. */
+/** Throws INPUT_INVALID if no signing key has this ID. Otherwise a typo would produce an empty list and suggest that the key is unused. */
 async function requireSigningKey(context: CommandContext, id: string): Promise<void> {
   const { publicKeys } = (await loadConfig(context.options.config)).signing
   if (Object.hasOwn(publicKeys, id)) return

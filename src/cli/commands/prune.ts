@@ -14,7 +14,7 @@ export function addPruneCommand(program: CliCommand): void {
     .startsWorkflow('retention', (reports, { dryRun }) => reports.flatMap((report) => formatRetentionReport(report, dryRun)))
 }
 
-/** Formats the decision for each recovery point of a source, and the pruning of its WAL. */
+/** Formats a retention report: which recovery points of a source are kept or deleted, and how much WAL is pruned. */
 export function formatRetentionReport(report: RetentionReport, dryRun: boolean): string[] {
   return [
     `${report.source}${report.repository ? ` in ${report.repository}` : ''}: ${report.keep.length} kept, ${report.delete.length} ${dryRun ? 'would be deleted' : 'deleted'}`,

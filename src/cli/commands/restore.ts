@@ -90,7 +90,7 @@ const MODES = ['empty', 'replace', 'upsert']
 const TARGET_FLAGS = ['--time', '--lsn', '--xid', '--restore-point', '--sequence', '--end-of-log']
 const DRIVER_FLAGS = ['--part', '--mode', '--to', '--to-sequence']
 
-/** Flags that apply only together with another flag. */
+/** Maps each dependent flag to the flag that it requires. */
 const REQUIRED_FLAGS = {
   '--confirm': '--in-place',
   '--no-safety-backup': '--in-place',
@@ -149,7 +149,10 @@ function selectRestoreWorkflow(options: RestoreCommandOptions) {
   return ['restore', { source, repository, recoveryPoint, requestedBy, target, confirm, safetyBackup, ...scope }] as const
 }
 
-/** With `--table` and `--into`, also copies the rows to that new table, which leaves existing data untouched, and discards the instance. */
+/**
+ * Runs the restore workflow and prints its result. With `--table` and `--into`, also copies the restored rows into a new table in the live
+ * database, and then discards the restored instance.
+ */
 async function runRestore(context: CommandContext, options: RestoreCommandOptions): Promise<void> {
   const { source, table: tables, into, requestedBy } = options
   if (source === undefined)

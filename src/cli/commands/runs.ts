@@ -49,7 +49,7 @@ function sendUpdate(context: CommandContext, update: keyof typeof UPDATES, value
   })
 }
 
-/** Result fields that several workflow types share. Only verifications have `ok`. */
+/** The result fields that several workflow types share. Only the result of a verification has `ok`. */
 type CommonRunResult = Partial<{ id: string; ok: boolean; warnings: string[]; failures: string[]; guaranteesLost: string[] }>
 
 async function followToEnd(context: CommandContext, { run }: OptionValues): Promise<number> {

@@ -115,7 +115,7 @@ export function addTokenCommands(program: CliCommand): void {
     })
 }
 
-/** The name appears in logs, records and notifications, so it must be one short line. */
+/** Returns the token name if it is one short line, and throws otherwise. The name appears in logs, records and notifications. */
 function validateTokenName(name: string): string {
   if (/^[\p{L}\p{N}][\p{L}\p{N} ._@-]{0,63}$/u.test(name)) return name
   throw errors.inputInvalid(`"${name}" cannot be the name of a token`, {

@@ -1,4 +1,4 @@
-/** Implements `status`, which shows the health verdict, the recoverable data and the current runs. */
+/** Implements `status`, which shows the overall health, the recoverable data and the runs in progress. */
 import type { Client } from '@temporalio/client'
 import type { Config } from '../../config/schema.ts'
 import { EXIT } from '../../core/errors.ts'
@@ -16,7 +16,10 @@ import {
   formatRecoveryWindows,
 } from '../format-status.ts'
 
-/** `slotWaits` has a text like `waiting for a free slot behind backup/orders` for each waiting run, by workflow ID. */
+/**
+ * The data that `holdfast status` prints. `slotWaits` maps the workflow ID of each waiting run to a text like `waiting for a free slot
+ * behind backup/orders`.
+ */
 type Status = Overview & { slotWaits?: ReadonlyMap<string, string> }
 
 /** Registers `status`. */
@@ -87,7 +90,7 @@ export function showStatus({ output }: Pick<CommandContext, 'output'>, overview:
   return getStatusExitCode(overview)
 }
 
-/** With --repo-only the verdict is at best `unknown`. The exit code then covers the checks that were asked for. */
+/** Returns the exit code of `holdfast status`. Checks that `--repo-only` skipped do not count, although they make the health `unknown`. */
 function getStatusExitCode({ reasons, sources, temporal }: Overview): number {
   if (reasons.every(({ code }) => code === 'temporalNotChecked')) return EXIT.ok
   return temporal !== undefined || sources.some(({ isUnknown }) => isUnknown) ? EXIT.unreachable : EXIT.degraded

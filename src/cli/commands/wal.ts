@@ -1,4 +1,4 @@
-/** Implements `wal`. Its subcommands do not need Temporal. A database calls them once per WAL segment, so keep the imports light. */
+/** Implements the `wal` commands, which do not need Temporal. A database runs them once per WAL segment, so keep the imports light. */
 import { constants } from 'node:os'
 import { InvalidArgumentError, type OptionValues } from 'commander'
 import { createVerifier } from '../../repository/catalog/signing.ts'
@@ -106,7 +106,8 @@ function parseDurationOption(text: string): number {
 }
 
 /**
- * Refuses to prune the archive of a source. Retention prunes it instead, because retention knows which segments the recovery points need.
+ * Throws POINT_PROTECTED if the WAL archive belongs to a source. Only retention may prune such an archive, because retention knows which
+ * segments the recovery points need.
  */
 function requireNoOwner(config: Config, archive: string): void {
   const [owner] = listArchiveOwners(config, archive)
@@ -149,8 +150,8 @@ function formatSeries({ form, counts, files, first, last, gaps }: WalArchiveSumm
 const STOP_SIGNALS = ['SIGINT', 'SIGTERM', 'SIGHUP'] as const
 
 /**
- * Returns a command handler that opens the repository of the archive, runs `use`, and closes the repository. After a termination signal,
- * the exit code is 128 plus the signal number, as in a shell, because PostgreSQL uses it to recognize its own shutdown.
+ * Returns a command handler that opens the repository of a WAL archive, runs `use`, and closes the repository. After a termination signal,
+ * the exit code is 128 plus the signal number, as in a shell. PostgreSQL recognizes its own shutdown by that code.
  *
  * @throws NOT_FOUND if the archive or its repository is not configured.
  */

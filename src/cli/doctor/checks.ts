@@ -19,7 +19,7 @@ export interface DoctorCheck {
 /** Collects the check results of one area. */
 export type DoctorRecorder = ReturnType<typeof createDoctorRecorder>
 
-/** Creates a recorder. `all` has the results in the order in which they were recorded. */
+/** Creates a recorder for the check results of one area. Its `all` property lists the results in the order of recording. */
 export function createDoctorRecorder(area: DoctorArea) {
   const all: DoctorCheck[] = []
   const pass = (object: string, name: string, detail: string) => void all.push({ area, object, name, ok: true, detail })
@@ -29,7 +29,7 @@ export function createDoctorRecorder(area: DoctorArea) {
     all,
     pass,
     fail,
-    /** Records a result. Without `ok`, the check has failed if the result has a `next` step. */
+    /** Records the result of a check. If `ok` is omitted, a result that suggests a fix (`next`) counts as failed. */
     record(object: string, name: string, { detail, next = '', ok = !next }: { ok?: boolean; detail: string; next?: string }): void {
       if (ok) pass(object, name, detail)
       else fail(object, name, detail, next)

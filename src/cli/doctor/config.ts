@@ -59,12 +59,12 @@ async function checkFileMode(file: string, object: string, recorder: DoctorRecor
   else recorder.fail(object, 'file mode', `every user can read ${file}`, `chmod 600 ${file}`)
 }
 
-/** Fields in which a literal value is a plaintext secret. */
+/** Configuration keys that hold secrets. A value that is not a secret reference is reported as a plaintext secret. */
 const SECRET_FIELDS = [
   ...['secret', 'secretAccessKey', 'password', 'replicationPassword', 'apiKey'],
   ...['token', 'restoredToken', 'unsealKeys', 'nkeySeed', 'credentials', 'routingKey'],
 ]
-/** Fields whose value may embed a password. */
+/** Configuration keys that hold an address, which may include a password. */
 const ADDRESS_FIELDS = ['connection', 'url']
 
 /** Checks that every secret reference resolves, and that no secret is written in plain text. Never reports the value of a secret. */

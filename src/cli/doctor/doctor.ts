@@ -1,4 +1,4 @@
-/** Runs the checks of `holdfast doctor` from this machine. They write nothing except temporary probe objects. */
+/** Runs the checks of `holdfast doctor` from this machine. The checks write only temporary test objects. */
 import type { Config } from '../../config/schema.ts'
 import { errors } from '../../core/errors.ts'
 import { type CommandContext, type OpenedServices, withServices } from '../context.ts'

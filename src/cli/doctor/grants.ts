@@ -29,8 +29,8 @@ export async function backupGrants(client: Client, { physical, barrier }: { phys
 }
 
 /**
- * Returns the missing grants for verifying a physical backup. The restored cluster has the roles of the source, and amcheck runs there as
- * the current role.
+ * Returns the grants that the current role lacks to verify a physical backup. Verification runs amcheck as this role in the restored
+ * cluster, which has the same roles as the source.
  */
 export async function verifyGrants(client: Client): Promise<string[]> {
   const role = await readCurrentRole(client)
@@ -47,7 +47,7 @@ export async function verifyGrants(client: Client): Promise<string[]> {
   return [...(await readGrants(client, role)), ...(await functionGrants(client, role, ['pg_wal_replay_resume()'])), ...amcheck]
 }
 
-/** Returns the grants that `database.user` of a failover group lacks to fence, promote and rejoin a site. */
+/** Returns the grants that a failover group's database user lacks to fence, promote and rejoin a site. */
 export async function fenceGrants(client: Client, { canary }: { canary: boolean }): Promise<string[]> {
   const role = await readCurrentRole(client)
   if (role.superuser) return []
@@ -61,7 +61,8 @@ export async function fenceGrants(client: Client, { canary }: { canary: boolean 
 }
 
 /**
- * Returns the grants that `database.replicationUser` lacks for streaming replication and `pg_rewind`. The session belongs to another role.
+ * Returns the grants that a failover group's replication user lacks for streaming replication and `pg_rewind`. `client` is connected as a
+ * different role.
  */
 export async function replicationGrants(client: Client, replicationUser: string): Promise<string[]> {
   const name = client.escapeIdentifier(replicationUser)
@@ -90,7 +91,10 @@ async function functionGrants(client: Client, role: DatabaseRole, names: string[
   return rows.map(({ name }) => grantExecute(name, role))
 }
 
-/** Returns a grant of a predefined role if it is missing. Servers older than `since` lack that role and require a superuser instead. */
+/**
+ * Returns the statement that grants a predefined role such as `pg_monitor`, if the current role is not a member. Returns no statement for
+ * servers older than version `since`, which do not have that role.
+ */
 async function memberGrants(client: Client, role: DatabaseRole, predefinedRole: string, since: number): Promise<string[]> {
   if (role.version < since) return []
   const isMember = await queryValue<boolean>(client, `select pg_has_role($1::name, 'usage') as member`, predefinedRole)
@@ -112,7 +116,10 @@ async function readGrants(client: Client, role: DatabaseRole): Promise<string[]>
   return hidden === '0' ? grants : [...grants, `alter role ${role.name} bypassrls;`]
 }
 
-/** The SHARE lock that briefly blocks writers requires a write privilege on each table. */
+/**
+ * Returns the missing grants for the SHARE lock that briefly blocks writers during a backup. The lock requires a write privilege on each
+ * table.
+ */
 async function lockGrants(client: Client, role: DatabaseRole): Promise<string[]> {
   const { rows } = await client.query<{ schema: string }>(
     `select distinct quote_ident(n.nspname) as schema ${USER_RELATIONS} and c.relkind in ('r', 'p') and c.relpersistence = 'p'

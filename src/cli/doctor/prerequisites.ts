@@ -12,15 +12,15 @@ import { listRequiredTools } from './tools.ts'
 export interface RecoveryPrerequisite {
   what: 'configuration' | 'key' | 'secret' | 'file' | 'repository' | 'program' | 'host' | 'service'
   name: string
-  /** The configuration key or the purpose that requires it. */
+  /** The configuration key or the purpose that requires this prerequisite. */
   where: string
-  /** Whether it is present on this machine. Undefined if that cannot be checked. */
+  /** True if the prerequisite is present on this machine. Undefined if its presence cannot be checked. */
   here?: boolean
 }
 
 /** Matches configuration keys whose value is the path of a file that a worker reads. */
 const FILE_KEYS = /(File|Config)$/
-/** The identity is listed separately with its recipients, and tokens can be recreated. */
+/** Configuration keys whose files are not listed as required files. The age identity has its own entry, and tokens can be recreated. */
 const EXCLUDED_FILE_KEYS = ['encryption.identityFile', 'access.tokensFile']
 const SECRET_REFERENCE = /\$\{(env|file):([^}]+)\}/g
 

@@ -11,7 +11,7 @@ import { connectClient, connectionSettings } from '../../temporal/connection.ts'
 import { reconcileSchedules } from '../../temporal/reconcile-schedules.ts'
 import { listMissingSearchAttributes } from '../../temporal/runs/control.ts'
 
-/** The user is waiting. Two attempts are enough to distinguish an outage from a transient error. */
+/** The retry policy for repository checks. The user is waiting, and two attempts are enough to tell an outage from a transient error. */
 const RETRY_POLICY = { attempts: 2, firstPauseMs: 500 }
 
 /** Checks that each repository is reachable, uses TLS, and provides the storage guarantees that Holdfast relies on. */

@@ -47,8 +47,8 @@ export async function checkSources(config: Config, recorder: DoctorRecorder, ser
 }
 
 /**
- * Reports archives with a `keep` setting that no source uses. Configuration validation allows them, because a host that only archives WAL
- * needs no sources.
+ * Reports WAL archives that have a retention period (`keep`) but belong to no source, and are therefore never pruned. Configuration
+ * validation allows such archives, because a host that only archives WAL needs no sources.
  */
 function checkArchiveOwners(config: Config, recorder: DoctorRecorder): void {
   for (const [name, { keep }] of Object.entries(config.archives)) {
@@ -114,7 +114,9 @@ interface ServerTarget {
   connection: string
   /** The configured directory of the PostgreSQL programs, if any. */
   binDir: string | undefined
-  /** If true, the programs must have the server's major version, because they run on its data files. `pg_dump` may be newer. */
+  /**
+   * If true, the client programs must have the server's major version, because they work on its data files. Otherwise they may be newer.
+   */
   sameVersion: boolean
   /** Checks the server's WAL archiving and replication slots. */
   state?(): Promise<HealthCheckResult[]>
@@ -122,7 +124,7 @@ interface ServerTarget {
   roles(client: Client, recorder: DoctorRecorder): Promise<void>
 }
 
-/** The largest accepted clock offset. A larger offset would shift point-in-time recovery targets. */
+/** The largest accepted offset between a server's clock and the local clock. A larger offset would shift point-in-time recovery targets. */
 const MAX_CLOCK_OFFSET_MS = 1_000
 
 /** Connects to the PostgreSQL server of each source and site, and checks its TLS, clock, version and privileges. */
@@ -182,7 +184,10 @@ async function resolveSiteServer(groupName: string, group: FailoverGroupConfig, 
   }
 }
 
-/** Function privileges are granted per database. `pg_rewind` can use the configured database or `postgres`, so either one is sufficient. */
+/**
+ * Returns the grants that the replication user lacks for `pg_rewind`. Function privileges are granted per database, and having them in
+ * either the configured database or `postgres` is sufficient.
+ */
 async function findMissingRewindGrants(client: Client, site: Site): Promise<string[]> {
   const { replicationUser } = site.database
   const missing = await replicationGrants(client, replicationUser)

@@ -5,13 +5,13 @@ function isLocalHost(host: string): boolean {
   return host.startsWith('/') || host === '' || host === 'localhost' || host === '::1' || /^127(\.\d{1,3}){3}$/.test(host)
 }
 
-/** The result of a TLS check. `next` is set only if the check failed. */
+/** The result of a TLS check. `next` describes the fix, and is set only if the check failed. */
 export interface TlsVerdict {
   detail: string
   next?: string
 }
 
-/** Checks a PostgreSQL connection. `encrypted` is the value that `pg_stat_ssl` reports for the session. */
+/** Checks that a remote PostgreSQL connection uses TLS and verifies the server. `encrypted` is the value from `pg_stat_ssl`. */
 export function checkPostgresTls({ host, sslmode, encrypted }: { host: string; sslmode: string; encrypted: boolean }): TlsVerdict {
   if (isLocalHost(host)) return { detail: `${host || 'a local socket'} stays on this machine` }
   if (!encrypted)
@@ -24,7 +24,7 @@ export function checkPostgresTls({ host, sslmode, encrypted }: { host: string; s
   return { detail: `encrypted now, but with sslmode=${sslmode} ${gap}`, next: 'set sslmode=verify-full with sslrootcert in the connection' }
 }
 
-/** Checks an HTTP or HTTPS endpoint. */
+/** Checks that a URL uses HTTPS or points to this machine. */
 export function checkUrlTls(url: string): TlsVerdict {
   const { protocol, hostname } = new URL(url)
   if (protocol === 'https:') return { detail: `${url} is encrypted` }

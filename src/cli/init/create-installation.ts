@@ -35,8 +35,8 @@ export async function planInitPaths(options: { config: string; keys?: string }) 
 }
 
 /**
- * Creates the keys, a folder repository and the configuration. If `server` is given, adds a source for each of its selected databases. A
- * repository that already has an ID keeps it.
+ * Creates the keys, a folder repository and the configuration file. If `server` is given, adds a source for each of its selected databases.
+ * An existing repository ID is not changed.
  *
  * @returns The paths and public keys, the sources, and the advice to print. `passwordFile` is set only if the connection has a password.
  */
@@ -143,7 +143,7 @@ function toSourceName(name: string): string {
 /** Escapes a password for use inside single quotes in a connection string. */
 const escapePassword = (password: string): string => password.replace(/[\\']/g, '\\$&')
 
-/** Renders the entries under `sources:`. The password is a reference to `passwordFile`. */
+/** Renders the YAML entries of the `sources` section. The password is written as a secret reference to `passwordFile`. */
 function renderSourcesYaml({ params, superuser }: DiscoveredServer, databases: readonly NamedDatabase[], passwordFile: string): string {
   const { password, ...publicParameters } = params
   return databases

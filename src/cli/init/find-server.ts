@@ -31,7 +31,8 @@ const LIBPQ_VARIABLES = {
 }
 
 /**
- * Inspects the server that `connection` or the libpq environment variables name, or else a server on this machine.
+ * Finds a PostgreSQL server and lists its databases. Uses the server named by `connection` or by the libpq environment variables, and
+ * otherwise searches this machine.
  *
  * @returns Undefined if no server was named and none runs locally.
  * @throws SOURCE_UNREACHABLE if the named server is unreachable, or if a server rejects the login and no other login succeeds.
@@ -67,7 +68,7 @@ export async function findServer(options: FindServerOptions): Promise<Discovered
   })
 }
 
-/** In a container, the user may have no name, and `userInfo` throws. */
+/** Returns the name of the operating system user, or `postgres` if the user has no name, which can happen in a container. */
 function systemUser(): string {
   try {
     return userInfo().username
@@ -80,7 +81,8 @@ function systemUser(): string {
 export const INIT_EXAMPLE = `holdfast init --connection 'postgres://USER:PASSWORD@HOST:5432/'`
 
 /**
- * Returns the local sockets sorted by port, so that the default 5432 usually comes first, followed by the loopback address if it is open.
+ * Returns the addresses of the PostgreSQL servers on this machine: Unix sockets sorted by port, then the loopback address if its port is
+ * open.
  */
 async function findLocalEndpoints(folders: readonly string[], port: string | undefined): Promise<ConnectionParams[]> {
   const sockets: { host: string; port: string }[] = []
@@ -94,7 +96,10 @@ async function findLocalEndpoints(folders: readonly string[], port: string | und
   return [...sockets.toSorted((a, b) => Number(a.port) - Number(b.port)), ...(isOpen ? [loopback] : [])]
 }
 
-/** For a socket, suggests a role named after the system user, because peer authentication needs no password. */
+/**
+ * Creates the error for a rejected login. For a Unix socket, the error suggests creating a role named after the operating system user,
+ * because peer authentication needs no password.
+ */
 function loginRefusedError(error: HoldfastError, params: ConnectionParams): HoldfastError {
   const address = describeConnection(formatConnection(params))
   const onSocket = params['host']?.startsWith('/')
@@ -114,7 +119,7 @@ function loginRefusedError(error: HoldfastError, params: ConnectionParams): Hold
 
 export interface DiscoveredDatabase {
   name: string
-  /** Absent if the role may not connect to the database. */
+  /** The size of the database in bytes. Absent if the role may not connect to the database. */
   bytes?: number
   /** The reason why the database is not backed up, if any. */
   leftOut?: string
@@ -122,13 +127,13 @@ export interface DiscoveredDatabase {
 
 /** A PostgreSQL server and its databases, as `init` inspected them. */
 export interface DiscoveredServer {
-  /** `user@host:port`, without a password. */
+  /** The server address as `user@host:port`, without a password. */
   address: string
   version: string
   databases: DiscoveredDatabase[]
-  /** Only a superuser can back up role passwords. */
+  /** True if the connected role is a superuser. Only a superuser can back up role passwords. */
   superuser: boolean
-  /** Data that backups will miss, with the remedy. */
+  /** Warnings about data that backups will not contain, with the remedy if one exists. */
   warnings: string[]
   /** The connection parameters, including the password and excluding the database name. */
   params: ConnectionParams
@@ -144,7 +149,7 @@ interface ServerFacts {
 interface DatabaseRow {
   name: string
   current: boolean
-  /** True if the role owns the database. It is then assumed to have read access. */
+  /** True if the role owns the database. An owner is assumed to have read access. */
   own: boolean
   mayConnect: boolean
   bytes: string | null
@@ -195,7 +200,7 @@ const DATABASES_QUERY = `
       case when has_database_privilege(oid, 'connect') then pg_database_size(oid)::text end as bytes
     from pg_database where datallowconn and not datistemplate and datconnlimit <> -2 order by 1`
 
-/** Inspects the tables and sequences of the session's database. */
+/** Reports whether the connected database is empty, and which of its tables and sequences the role cannot read. */
 async function inspectRelations(client: Client): Promise<{ empty: boolean; unreadable: string[] }> {
   const { rows } = await client.query<{ name: string; readable: boolean }>(`
     select format('%I.%I', nspname, relname) as name, has_schema_privilege(n.oid, 'usage') and has_table_privilege(c.oid, 'select') as readable

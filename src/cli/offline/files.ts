@@ -86,7 +86,10 @@ function listExtractCommands({ artifacts }: Manifest, into: string): string[] {
   return [`mkdir ${tree}`, open]
 }
 
-/** The restore program is defined in holdfast.yaml, which is not available offline, so the instruction has a placeholder. */
+/**
+ * Returns the manual restore instruction for the `command` driver. The instruction has a placeholder for the restore program, because that
+ * program is defined in holdfast.yaml, which is not available offline.
+ */
 const listCommandDriverSteps = (_: Manifest, into: string): string[] => [
   `# Pass the data to the restore command of the source: HOLDFAST_TARGET=scratch HOLDFAST_DIR=<a folder> <program> < ${quoteShellArg(join(into, 'data'))}`,
 ]

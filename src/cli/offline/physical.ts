@@ -24,7 +24,10 @@ export interface OfflineClusterOptions extends OfflineTarget {
   settings: Record<string, string>
 }
 
-/** Prepares a data directory without starting it. Once started, the cluster replays all archived WAL and then accepts writes. */
+/**
+ * Restores a pgBackRest backup into a data directory, without starting the server. Once started, the server replays all archived WAL and
+ * then accepts writes.
+ */
 export async function restoreCluster(manifest: Manifest, source: ArtifactSource, options: OfflineClusterOptions) {
   const reference = getBackupReference(manifest)
   const { into } = options
@@ -76,7 +79,9 @@ function readS3SettingsFromEnv(reference: EngineBackupReference): Record<string,
   }
 }
 
-/** The port cannot conflict with another server, because the socket has a private directory. */
+/**
+ * The port of the restored cluster. No conflict with another server is possible, because the cluster listens only on a private Unix socket.
+ */
 export const PORT = '5432'
 
 /** Returns the commands that start the cluster and connect to it, in order. */
@@ -106,7 +111,8 @@ const DEFAULT_CONFIG_FILES = {
 }
 
 /**
- * Creates missing configuration files. Debian keeps them outside the data directory, so a backup may lack them.
+ * Creates the PostgreSQL configuration files that a restored data directory lacks. Debian keeps these files outside the data directory, so
+ * a backup may not contain them.
  *
  * @returns The settings that must be at least as large as on the source. Empty if the backup includes postgresql.conf.
  */

@@ -68,8 +68,8 @@ export async function restoreOffline(request: OfflineRequest) {
 }
 
 /**
- * Parses `folder:/path`, `ssh://user@host:port/path` or `s3://bucket/prefix`. For S3, reads AWS_ENDPOINT_URL, AWS_REGION and AWS_CA_BUNDLE
- * from the environment.
+ * Parses a repository URL: `folder:/path`, `ssh://user@host:port/path` or `s3://bucket/prefix`. For S3, reads AWS_ENDPOINT_URL, AWS_REGION
+ * and AWS_CA_BUNDLE from the environment.
  */
 export function parseRepository(url: string): RepositoryConfig {
   if (url.startsWith('folder:')) return { type: 'folder', path: resolve(url.slice('folder:'.length)) }
@@ -87,8 +87,8 @@ export function parseRepository(url: string): RepositoryConfig {
 }
 
 /**
- * Parses `id=base64` arguments. Without an ID, base64 padding would be mistaken for the separator. The error omits the value, which could
- * be a private key.
+ * Parses the `--public-key id=base64` arguments. Rejects a key without an ID, whose base64 padding would be mistaken for the separator. The
+ * error message omits the value, which could be a private key.
  */
 function parsePublicKeys(pairs: string[]): Record<string, string> {
   if (!pairs.every((pair) => /^[^=]+=[^=]/.test(pair)))
@@ -114,7 +114,8 @@ const CHECK_ADDRESS_HINT = 'check the address: the repository must have a folder
 const MAX_SUGGESTED_IDS = 5
 
 /**
- * Reads the manifest of the requested recovery point. For `latest`, applies the default restore selection to the trusted recovery points.
+ * Reads the manifest of the requested recovery point. For `latest`, selects among the recovery points with a trusted signature, by the same
+ * rules as a normal restore.
  */
 async function selectManifest(catalog: Catalog, request: OfflineRequest): Promise<{ manifest: Manifest; warnings: string[] }> {
   const { source, point, repository } = request
@@ -132,7 +133,10 @@ async function selectManifest(catalog: Catalog, request: OfflineRequest): Promis
   throw errors.notFound(`${repository} has no recovery point of ${source}`, { object: source, next: CHECK_ADDRESS_HINT })
 }
 
-/** If the ID is unknown, the error suggests existing IDs, because `holdfast point list` does not work without a configuration. */
+/**
+ * Reads the manifest of the recovery point with the requested ID. If the ID is unknown, the error suggests existing IDs, because `holdfast
+ * point list` does not work without a configuration.
+ */
 async function readManifestById(catalog: Catalog, { source, point, repository }: OfflineRequest): Promise<Manifest> {
   try {
     return (await catalog.readManifest(source, point)).manifest

@@ -1,4 +1,4 @@
-/** Schemas of `applications`, which are stopped during a restore in place, and `projections`, which are rebuilt after it. */
+/** Schemas of two configuration sections: `applications` to stop during a restore in place, and `projections` to rebuild afterwards. */
 import { z } from 'zod'
 import { command, duration, secret, taskHost } from './values.ts'
 
@@ -34,7 +34,7 @@ export type KubernetesConfig = z.infer<typeof kubernetes>
 export type SystemdConfig = z.infer<typeof systemd>
 export type CommandApplicationConfig = z.infer<typeof commands>
 
-/** An entry of `projections`: the admin API that rebuilds one projection. */
+/** An entry of `projections`: the admin API that rebuilds one projection, which is a view that an application derives from its events. */
 export const projectionSchema = z.strictObject({
   host: taskHost.optional(),
   rebuild: z.url().describe('URL that starts the rebuild on a POST request, like http://shop:8000/admin/replay'),

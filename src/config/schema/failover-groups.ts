@@ -32,7 +32,7 @@ const fence = z.discriminatedUnion('type', [
   }),
 ])
 export type FenceConfig = z.infer<typeof fence>
-/** Fencing by user-defined commands, for a host that does not answer. */
+/** The user-defined commands that isolate (fence) the old primary's host if that host does not answer. */
 export type CommandFenceConfig = Extract<FenceConfig, { type: 'command' }>
 
 const ttl = z.number().int().default(30).describe('TTL of the record, in seconds')
@@ -86,7 +86,7 @@ const check = z.union([
 /** An HTTP or SQL check that runs after a failover. */
 export type CheckConfig = z.infer<typeof check>
 
-/** An entry of `failoverGroups`. */
+/** The schema of one failover group: a PostgreSQL primary and its standby at two sites. */
 export const failoverGroup = z.strictObject({
   ownedBy: z.string().optional().describe('owner shown in notifications'),
   service: z.string().optional().describe('name of the service in messages to customers, like "The shop"'),

@@ -30,9 +30,12 @@ const kinds = z
   .default({})
   .describe('rules per kind of backup, which replace the general rules for that kind')
 
-/** Default of `keepLast`. It is applied after parsing, so that reports can distinguish it from a configured value. */
+/**
+ * The default number of newest recovery points to keep (`keepLast`). The default is applied after parsing, so that reports can distinguish
+ * it from a configured value.
+ */
 export const DEFAULT_KEEP_LAST = 7
-/** Default `keepLast` by kind, for drivers that create many recovery points. */
+/** The default number of recovery points to keep, by driver and kind. Lists only drivers that create many recovery points. */
 const DEFAULT_KEEP_LAST_BY_KIND: Readonly<Record<string, Readonly<Partial<Record<PointKind, number>>>>> = {
   rocksdb: { scheduled: 7, incremental: 10 },
   bucket: { scheduled: 7, incremental: 30 },
@@ -47,7 +50,7 @@ const keepLast = z
   .describe('number of newest recovery points to keep, in addition to the other rules')
 const rules = { keepLast, keepWithin, ...spans, kinds }
 
-/** The `retention` setting of a source. It has no default: add one with `.prefault({})`. */
+/** The schema of a source's `retention` setting. The schema has no default value; callers add one with `.prefault({})`. */
 export const retention = z.strictObject({
   ...rules,
   repositories: z
@@ -56,7 +59,7 @@ export const retention = z.strictObject({
     .describe('rules per repository, which replace all other rules in that repository'),
 })
 
-/** Returns the `retention` setting of a source of this driver that configures none. */
+/** Returns the default `retention` setting for sources that use this driver. */
 export function getDefaultRetention(driver: string) {
   const usual = Object.entries(DEFAULT_KEEP_LAST_BY_KIND[driver] ?? {})
   return { kinds: Object.fromEntries(usual.map(([kind, count]) => [kind, { keepLast: count }])) }
@@ -65,7 +68,10 @@ export function getDefaultRetention(driver: string) {
 const optionalPeriodCount = (span: string) =>
   z.number().int().positive().optional().describe(`number of ${span} for which the newest recovery point is kept`)
 
-/** Retention rules on a schedule. If any is set, they replace the general rules for the kind that the schedule creates. */
+/**
+ * The retention rules that a schedule can have. If any is set, they replace the general rules for the kind of backup that the schedule
+ * creates.
+ */
 export const scheduleRules = {
   retention: duration
     .optional()

@@ -39,7 +39,7 @@ const schedule = z.strictObject({
   ...scheduleRules,
 })
 
-/** Builds the schema of `schedules`. The valid keys are the given names, `retention` and `verify`. */
+/** Builds the schema of a source's `schedules`. The valid schedule names are the given `kinds`, plus `retention` and `verify`. */
 export const buildSchedulesSchema = <const K extends string>(...kinds: K[]) =>
   z.partialRecord(z.enum([...kinds, 'retention', 'verify']), schedule).default({})
 
@@ -61,17 +61,17 @@ const migration = z.strictObject({
   check: command.optional().describe('command that checks the migration and exits with 0 on success'),
 })
 
-/** Default of `stallTimeout`, unless a driver sets its own. */
+/** The default time without progress after which a step fails (`stallTimeout`). A driver may set its own default. */
 export const DEFAULT_STALL_TIMEOUT = '15m'
 
-/** Builds the schema of `stallTimeout`, the timeout of the progress watchdog, with the given default. */
+/** Builds the schema of `stallTimeout`, the time without progress after which a step fails. `fallback` is the default value. */
 export const buildStallTimeoutSchema = (fallback: string) =>
   duration
     .regex(/^0*[1-9]/, 'write a duration above zero, like 15m')
     .default(fallback)
     .describe('a step of a backup, verification, replication or restore fails if it makes no progress for this long')
 
-/** The fields that every driver spreads into its source schema. */
+/** The settings that all sources share. Every driver includes them in its source schema. */
 export const commonSourceFields = {
   host: taskHost.optional(),
   repository: name.describe('repository that stores the backups'),

@@ -15,7 +15,7 @@ export type PostgresSourceConfig = Extract<SourceConfig, { driver: `postgres-${s
 export type ClusterSourceConfig = Extract<SourceConfig, { driver: 'postgres-physical' }>
 /** True if the source backs up a whole PostgreSQL cluster with its WAL. */
 export const isCluster = (source: SourceConfig): source is ClusterSourceConfig => source.driver === 'postgres-physical'
-/** True for all `postgres-*` drivers. */
+/** Returns true if the source uses one of the `postgres-*` drivers. */
 export const isPostgres = (source: SourceConfig): source is PostgresSourceConfig => source.driver.startsWith('postgres-')
 export { logicalSource, type LogicalSourceConfig } from '../../drivers/postgres-logical/config.ts'
 export { physicalSource, type PhysicalSourceConfig, usesPgbackrest } from '../../drivers/postgres-physical/config.ts'

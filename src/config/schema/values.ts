@@ -5,7 +5,7 @@ import { z } from 'zod'
 export const name = z.string().regex(/^[a-z0-9][a-z0-9_-]{0,62}$/, 'a name may have lower case letters, digits, "-" and "_"')
 /** A literal secret, or a reference (`${env:NAME}`, `${file:/path}`) that the worker resolves when it needs the value. */
 export const secret = z.string().min(1).describe('a secret reference: ${env:NAME} or ${file:/path}')
-/** An AWS access key ID. If it is omitted, the AWS SDK uses its default chain: environment, profile, instance role. */
+/** An AWS access key ID. If omitted, the AWS SDK looks for credentials in the environment, the profile and the instance role. */
 export const awsKey = secret.optional().describe('a secret reference; by default the AWS environment variables, profile or role')
 /** A duration such as `15m`. See `parseDurationSeconds`. */
 export const duration = z.string().regex(/^\d+(s|m|h|d)$/, 'write a duration as a number and s, m, h or d, like 15m')

@@ -1,6 +1,6 @@
 /**
- * Backs up a bucket: compares its listing with the base index, stores new and changed objects in packs, and writes an index entry for every
- * object.
+ * Backs up a bucket into the repository. The bucket's listing is compared with the index of the base recovery point. New and changed
+ * objects are concatenated into pack artifacts, and every object gets an index entry.
  */
 import { Blake3Hasher } from '@napi-rs/blake-hash'
 import { parseSizeBytes } from '../../core/format.ts'
@@ -29,10 +29,10 @@ import { recordingSelection, selectionSettings } from './selection.ts'
 
 type BucketBackupJob = BackupJob<BucketSourceConfig>
 
-/** The state of one key in the source, in the base recovery point, and in the packs of earlier attempts. */
+/** The state of one object key in the source bucket (`listed`), in the base recovery point (`base`) and in earlier attempts (`resumed`). */
 type KeyState = { listed: ListedObject; base: PackedEntry; resumed: PackedEntry }
 
-/** Backs up into packs in the repository. */
+/** Backs up a bucket into the repository, where its objects are concatenated into pack artifacts. */
 export function backUpToPacks(job: BucketBackupJob): Promise<BackupOutput> {
   const { config, request } = job
   return withBucket(job, { config }, async (bucket) => {
@@ -79,11 +79,17 @@ export function backUpToPacks(job: BucketBackupJob): Promise<BackupOutput> {
   })
 }
 
-/** Returns the entry of the base recovery point or of an earlier attempt that already stores the object in its current state. */
+/**
+ * Returns an existing index entry for an unchanged object, so that the object need not be stored again. The entry comes from the base
+ * recovery point or from an earlier attempt.
+ */
 const findStoredEntry = ({ listed, base, resumed }: JoinedRow<KeyState>): PackedEntry | undefined =>
   [base, resumed].find((entry) => entry && listed && isUnchanged(entry, listed))
 
-/** Returns the stored entry with the current tags, or else the opened object. Returns neither if the object was deleted. */
+/**
+ * Prepares one object for the backup. For an unchanged object, returns its existing index entry with the current tags. Otherwise opens the
+ * object for reading. The result has neither if the object was deleted.
+ */
 async function prefetch(bucket: BucketClient, row: JoinedRow<KeyState>) {
   const stored = findStoredEntry(row)
   if (stored && !bucket.config.tags) return { row, stored }
@@ -93,7 +99,10 @@ async function prefetch(bucket: BucketClient, row: JoinedRow<KeyState>) {
   return { row, object }
 }
 
-/** Uploads the index while `entries` stores the objects, and describes the recovery point. An undefined entry is a skipped key. */
+/**
+ * Uploads the index of a bucket backup, and returns the backup's result. Iterating over `entries` stores the objects. Undefined entries are
+ * skipped.
+ */
 export async function storeIndex(
   job: BucketBackupJob,
   entries: AsyncIterable<ObjectIndexEntry | undefined>,

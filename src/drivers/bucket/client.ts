@@ -21,10 +21,10 @@ import type { BucketSourceConfig } from './config.ts'
 
 export type BucketJob = Job<BucketSourceConfig>
 
-/** A bucket and the settings for accessing it. A job is the location of its source bucket. */
+/** A bucket and the settings for accessing it. A `BucketJob` also satisfies this type, and then denotes the source bucket. */
 export interface BucketLocation {
   config: BucketSourceConfig
-  /** Precedes every key in this bucket. The functions of this driver take and return keys without it. */
+  /** A prefix for every key in this bucket. The functions of this driver take and return keys without the prefix. */
   keyPrefix?: string
 }
 
@@ -33,25 +33,31 @@ export function overrideBucket(config: BucketSourceConfig, settings: Partial<Buc
   return { ...config, ...Object.fromEntries(Object.entries(settings).filter(([, value]) => value !== undefined)) }
 }
 
-/** The client of one job for one bucket. In its methods, `action` and `key` complete "Cannot …" in an error message. */
+/**
+ * An S3 client that one job uses for one bucket. The parameters `action` and `key` of its methods form the error message "Cannot <action>
+ * <key>".
+ */
 export interface BucketClient extends Required<BucketLocation>, DriverContext {
-  /** Describes the bucket in messages. */
+  /** The description of the bucket in messages, such as `the bucket shop`. */
   title: string
   name: string
   client: S3Client
   /** The `Server` header of the latest response. Empty before the first response. */
   server: string
-  /** Objects that were missing from a listing and were found by requesting their keys directly. */
+  /** Counts the objects that the store left out of a listing, but returned when their keys were requested directly. */
   unlisted: { count: number; firstKey?: string }
-  /** Sends a request, and retries it while the store is unreachable. The job's signal aborts it. */
+  /** Sends an S3 request, with retries while the store is unreachable. The job's signal aborts the request. */
   send<Input extends ServiceInputTypes, Output extends ServiceOutputTypes>(
     action: string,
     key: string,
     command: $Command<Input, Output, S3ClientResolvedConfig, ServiceInputTypes, ServiceOutputTypes>,
   ): Promise<Output>
-  /** Applies the same retries to a request that the caller sends. */
+  /** Calls `request`, with retries while the store is unreachable. Use this for requests that cannot go through `send`. */
   retry<T>(action: string, key: string, request: () => Promise<T>): Promise<T>
-  /** Starts the same retries for a stream. `failed` waits for the next attempt, or throws a source error. */
+  /**
+   * Creates the retry state for reading a stream. Its method `failed` waits until the next attempt is due, or throws if no retry is
+   * possible.
+   */
   startBackoff(action: string, key: string): { failed(error: unknown): Promise<void>; progressed(): void }
 }
 
@@ -116,7 +122,7 @@ function createBucketClient({ signal, onProgress }: BucketJob, { config, keyPref
   return bucket
 }
 
-/** False until the store has sent its first response. */
+/** Returns true if the `Server` response header identifies the store as SeaweedFS. False until the store has sent its first response. */
 export const isSeaweedFs = ({ server }: BucketClient): boolean => /seaweedfs/i.test(server)
 
 /**
@@ -146,7 +152,7 @@ const SOURCE_ERROR_CODES: Record<string, HoldfastError['code']> = {
   STORE_UNSUPPORTED: 'SOURCE_UNFIT',
 }
 
-/** Converts an error of the storage layer, which is worded for repositories, to the matching source error. */
+/** Converts a repository error such as STORE_UNREACHABLE to the matching source error, because the bucket is a source here. */
 function toSourceError(error: unknown, bucket: string): unknown {
   if (!(error instanceof HoldfastError)) return error
   const { code, message, cause, retryable } = error
@@ -159,7 +165,7 @@ function toSourceError(error: unknown, bucket: string): unknown {
   return new HoldfastError(sourceCode, message, { object: bucket, cause: error, retryable, next })
 }
 
-/** Returns `off` if versioning was never enabled. */
+/** Returns the versioning status of the bucket. The status is `off` if versioning was never enabled. */
 export async function getVersioningStatus({ name, send }: BucketClient): Promise<'Enabled' | 'Suspended' | 'off'> {
   return (await send('read the versioning of', name, new GetBucketVersioningCommand({ Bucket: name }))).Status ?? 'off'
 }

@@ -1,6 +1,6 @@
 /**
- * Backs up into a `copyTo` bucket: copies changed objects, adds delete markers for deleted ones, and records a version for every key in the
- * index.
+ * Backs up a bucket into a second, versioned bucket (the `copyTo` setting). Changed objects are copied, deleted objects get delete markers,
+ * and the index records a version for every key.
  */
 import { isDeepStrictEqual } from 'node:util'
 import { Blake3Hasher } from '@napi-rs/blake-hash'
@@ -20,7 +20,7 @@ import { getObjectTags, hashChunks, headObject, openObject } from './read-object
 import { createKeyFilter, recordingSelection } from './selection.ts'
 import { copyObject, deleteObject, putObject, type WrittenObject } from './write-object.ts'
 
-/** The state of one key in the source (`listed`), the base index (`base`) and the `copyTo` bucket (`copy`). */
+/** The state of one object key in the source bucket (`listed`), in the base recovery point (`base`) and in the `copyTo` bucket (`copy`). */
 type KeyState = { listed: ListedObject; base: VersionedEntry; copy: ListedVersion }
 
 interface BucketSync {
@@ -79,8 +79,8 @@ async function syncObject(sync: BucketSync, { key, listed, base, copy }: JoinedR
 }
 
 /**
- * True if `copy` already equals the source object. It may come from an interrupted attempt, or from a recovery point whose index is
- * unreadable.
+ * Returns true if the `copyTo` bucket already has an identical copy of the source object. Such a copy may come from an interrupted attempt,
+ * or from an earlier backup whose index is unreadable.
  */
 async function isAlreadyCopied(to: BucketClient, info: BucketObjectInfo, copy: ListedVersion): Promise<boolean> {
   if (copy.size !== info.size || copy.etag !== info.etag) return false
@@ -88,7 +88,7 @@ async function isAlreadyCopied(to: BucketClient, info: BucketObjectInfo, copy: L
   return isDeepStrictEqual([found?.headers, found?.metadata, found?.tags], [info.headers, info.metadata, info.tags])
 }
 
-/** Returns undefined if the object was deleted. */
+/** Copies an object to the `copyTo` bucket on the server side. Returns undefined if the object was deleted. */
 async function copyServerSide(sync: BucketSync, info: BucketObjectInfo, attemptsLeft = 3): Promise<VersionedEntry | undefined> {
   const { from, to } = sync
   try {

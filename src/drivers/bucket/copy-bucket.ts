@@ -19,8 +19,8 @@ export function getConfiguredCopyBucket(config: BucketSourceConfig): BucketLocat
 }
 
 /**
- * Returns the `copyTo` bucket of a recovery point, if any. The location comes from the manifest, and the credentials from the current
- * configuration. Tags are not read from it, because the index has them.
+ * Returns the `copyTo` bucket that holds the objects of a recovery point, if any. The location comes from the manifest, and the credentials
+ * from the current configuration. Reading tags is disabled, because the index already has the tags.
  */
 export function getRecordedCopyBucket({
   config,
@@ -37,7 +37,7 @@ export function getRecordedCopyBucket({
   return { config: { ...access, bucket, region, endpoint, tags: false }, keyPrefix: prefix }
 }
 
-/** Returns the inventory entry that `getRecordedCopyBucket` reads. */
+/** Returns the inventory entry that records the location of the `copyTo` bucket in a manifest. */
 export function describeCopyBucket({ config: { bucket, region, endpoint }, keyPrefix }: BucketLocation): Inventory[string] {
   return { bucket, region, ...(endpoint && { endpoint }), ...(keyPrefix && { prefix: keyPrefix }) }
 }
@@ -49,7 +49,7 @@ async function* requireVersionedEntries(manifest: Manifest, entries: AsyncIterab
   }
 }
 
-/** Pairs each index entry with the object version that it refers to, if the store still has that version. */
+/** Yields each index entry with its object version from the `copyTo` bucket. `found` is undefined if the version is missing. */
 export async function* matchStoredVersions(bucket: BucketClient, manifest: Manifest, entries: AsyncIterable<ObjectIndexEntry>) {
   const rows = joinByKey<{ entry: VersionedEntry; listed: { key: string; versions: Map<string, ListedVersion> } }>({
     entry: requireVersionedEntries(manifest, entries),
@@ -80,7 +80,7 @@ export async function requireStoredVersions(
   }
 }
 
-/** Returns the data of an entry. Throws INTEGRITY if the bucket no longer has its version. */
+/** Reads the object version that an index entry refers to. Throws INTEGRITY if the bucket no longer has that version. */
 export async function readVersion(bucket: BucketClient, { key, at }: VersionedEntry): Promise<AsyncIterable<Buffer>> {
   const object = await openObject(bucket, key, at.version)
   if (object) return object.body
@@ -90,7 +90,10 @@ export async function readVersion(bucket: BucketClient, { key, at }: VersionedEn
   })
 }
 
-/** Runs `work` on each entry, and reports progress. Objects up to `maxConcurrentBytes` run concurrently, and larger ones one at a time. */
+/**
+ * Calls `work` for each index entry, and reports progress. Objects up to `maxConcurrentBytes` are processed concurrently, and larger
+ * objects one at a time.
+ */
 export async function forEachVersion(
   { config, signal, onProgress }: BucketClient,
   { manifest, entries, maxConcurrentBytes }: { manifest: Manifest; entries: AsyncIterable<ObjectIndexEntry>; maxConcurrentBytes: number },

@@ -16,7 +16,7 @@ export interface BucketDestination extends Required<BucketLocation> {
   mode: NonNullable<DriverRestoreOptions['mode']>
 }
 
-/** Parses `into` as `bucket` or `bucket/prefix/`, and applies the default mode. Bucket names cannot contain a slash. */
+/** Resolves the destination and the mode of a bucket restore. The option `into` has the form `bucket` or `bucket/prefix/`. */
 export function resolveDestination(config: BucketSourceConfig, { into, mode, parts }: DriverRestoreOptions): BucketDestination {
   // A partial restore keeps the other objects, and a full restore deletes them.
   if (into === undefined) return { config, keyPrefix: '', mode: mode ?? (parts ? 'upsert' : 'replace') }
@@ -31,8 +31,8 @@ export function resolveDestination(config: BucketSourceConfig, { into, mode, par
 }
 
 /**
- * Identifies the bucket that the operator must confirm: the destination, except in mode `empty`, which replaces nothing and uses the source
- * bucket. The fingerprint has the host, name, prefix and owner, and does not depend on the contents or the creation time.
+ * Identifies the bucket that the operator must confirm. This is normally the destination bucket. Mode `empty` replaces nothing, so the
+ * source bucket is used instead. The fingerprint consists of the host, name, prefix and owner of the bucket.
  */
 export function identifyDestination(job: BucketJob, options: DriverRestoreOptions): Promise<LiveTarget> {
   const destination = resolveDestination(job.config, options)
@@ -51,7 +51,7 @@ export function identifyDestination(job: BucketJob, options: DriverRestoreOption
   })
 }
 
-/** The S3 limit. */
+/** The maximum length of an object key in S3. */
 const MAX_KEY_BYTES = 1024
 
 export function requireValidKeyLength({ keyPrefix }: BucketDestination, key: string): void {
@@ -66,7 +66,8 @@ export function requireValidKeyLength({ keyPrefix }: BucketDestination, key: str
 const REPOSITORY_KEY = /(^|\/)holdfast\/v1\//
 
 /**
- * Checks the destination before the restore starts, because an attempt leaves its own objects there. A confirmation cannot override this.
+ * Checks that the destination bucket is safe to restore into. The check runs only before the restore starts, because a retry would find the
+ * objects of an earlier attempt. The operator's confirmation cannot override a failure.
  *
  * @throws SOURCE_UNFIT in mode `empty`, if the destination has a selected key.
  * @throws INPUT_INVALID in other modes, if `into` is a Holdfast repository or the source's `copyTo` bucket.

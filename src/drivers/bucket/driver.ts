@@ -1,4 +1,7 @@
-/** The driver for S3-compatible buckets. A recovery point has an index of all keys, and stores only the objects that its base lacks. */
+/**
+ * The driver for S3-compatible buckets. Each recovery point has an index of all keys. An incremental backup stores only new and changed
+ * objects.
+ */
 import type { Driver } from '../driver.ts'
 import { backUpToPacks } from './backup.ts'
 import type { BucketSourceConfig } from './config.ts'

@@ -1,6 +1,6 @@
 /**
- * Restores a bucket in place, or previews the changes. The restore checks the selected objects first, then writes the changed objects, and
- * finally deletes surplus keys.
+ * Restores a bucket in place, or previews the changes. The restore first checks the backed-up objects, then writes the changed objects, and
+ * finally deletes keys that are not in the recovery point.
  */
 import { createReadStream } from 'node:fs'
 import { appendFile, writeFile } from 'node:fs/promises'
@@ -43,7 +43,10 @@ export const inPlace: InPlace<BucketSourceConfig, undefined> = {
   // A diff lists the whole bucket.
   isDiffExpensive: true,
 
-  /** A bucket cannot be staged and renamed, so this only reads the selected objects, to detect corruption before the first write. */
+  /**
+   * Checks the requested objects in the backup, to detect corruption before the first write. Nothing is staged, because a bucket cannot be
+   * renamed into place.
+   */
   async stage(job) {
     const { config, manifest, options } = job
     const destination = resolveDestination(config, options)
@@ -77,7 +80,7 @@ export const inPlace: InPlace<BucketSourceConfig, undefined> = {
   },
 }
 
-/** Compares the index with the current listing. Does not read any object. */
+/** Previews a restore by comparing the recovery point's index with a listing of the live bucket. No object data is read. */
 async function compareWithListing(job: BucketRestoreJob, bucket: BucketClient): Promise<RestoreDiff> {
   const { config, options } = job
   const { mode } = resolveDestination(config, options)
@@ -117,8 +120,8 @@ async function* listLiveObjects(bucket: BucketClient): AsyncGenerator<ListedObje
 }
 
 /**
- * Writes the objects that differ from the recovery point and, in mode `replace`, deletes surplus keys. Idempotent: a retry handles only the
- * remaining differences.
+ * Writes the objects that differ from the recovery point. In mode `replace`, also deletes keys that the recovery point lacks. Idempotent: a
+ * retry handles only the remaining differences.
  */
 async function applyRestore(job: InPlaceJob, bucket: BucketClient) {
   const { mode } = resolveDestination(job.config, job.options)
@@ -141,7 +144,10 @@ async function applyRestore(job: InPlaceJob, bucket: BucketClient) {
   return { database: bucket.name, notes: [`objects that were replaced or deleted ${fate}`] }
 }
 
-/** Joins the selected keys of the index and the destination. Live keys outside the selection at the time of the backup are skipped. */
+/**
+ * Pairs the index entries with the objects in the destination bucket, for the keys to restore. Live objects that the backup's selection
+ * excluded are skipped.
+ */
 function joinIndexWithListing({ config, dir, manifest, options }: InPlaceJob, bucket: BucketClient) {
   const isSelected = createRestoreFilter(config, options.parts)
   const wasSelected = recordedSelection(manifest)
@@ -149,7 +155,7 @@ function joinIndexWithListing({ config, dir, manifest, options }: InPlaceJob, bu
   return filterItems(rows, ({ key, entry }) => isSelected(key) && (entry !== undefined || wasSelected(key)))
 }
 
-/** Compares size, ETag, headers, metadata and, if the source backs them up, tags. */
+/** Returns true if a live object already matches its index entry in size, ETag, headers and metadata, and in tags if tags are backed up. */
 async function isAlreadyRestored(bucket: BucketClient, entry: ObjectIndexEntry, { size, etag }: ListedObject): Promise<boolean> {
   if (entry.size !== size || entry.etag !== etag) return false
   const { headers, metadata, tags } = entry
@@ -157,7 +163,10 @@ async function isAlreadyRestored(bucket: BucketClient, entry: ObjectIndexEntry, 
   return isDeepStrictEqual([headers, metadata, tags], [current?.headers, current?.metadata, bucket.config.tags ? current?.tags : tags])
 }
 
-/** Uses server-side copies if the objects are in a `copyTo` bucket in the same store as the destination. */
+/**
+ * Writes the listed objects to the destination bucket. Uses server-side copies if the objects are in a `copyTo` bucket in the same store as
+ * the destination.
+ */
 function writeObjects(job: InPlaceJob, to: BucketClient, entries: AsyncIterable<ObjectIndexEntry>): Promise<void> {
   const copyBucket = getRecordedCopyBucket(job)
   if (!copyBucket || !isSameStore(copyBucket, to)) return extractObjects(job, entries, (entry, body) => putObject(to, entry, body))

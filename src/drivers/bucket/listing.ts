@@ -21,7 +21,10 @@ export async function* listObjects(bucket: BucketClient): AsyncGenerator<ListedO
   }
 }
 
-/** Switches to the SeaweedFS workaround if the first response identifies the store as SeaweedFS. */
+/**
+ * Yields the pages of a bucket listing in key order. Switches to the SeaweedFS workaround if the first response identifies the store as
+ * SeaweedFS.
+ */
 async function* listSortedPages(bucket: BucketClient, prefix: string): AsyncGenerator<ListedObject[]> {
   for await (const page of listPages(bucket, prefix)) {
     if (isSeaweedFs(bucket)) return yield* listSeaweedFs(bucket, prefix, page)
@@ -31,7 +34,7 @@ async function* listSortedPages(bucket: BucketClient, prefix: string): AsyncGene
 
 interface ListingPage {
   objects: ListedObject[]
-  /** Common prefixes up to the next slash. Empty unless the request has a delimiter. */
+  /** The common key prefixes up to the next slash, which act as subdirectories. Empty unless the request has a delimiter. */
   folders: string[]
   isLast: boolean
 }
@@ -59,7 +62,7 @@ function toListedObject(
   return { key, size: Size, etag: unquoteEtag(ETag), modified: LastModified?.toISOString() ?? '' }
 }
 
-/** Decodes a key if the response is URL-encoded. */
+/** Decodes an object key from a listing if the listing is URL-encoded. */
 const decodeKey = ({ EncodingType }: { EncodingType?: string }, key = ''): string =>
   EncodingType === 'url' ? decodeURIComponent(key.replaceAll('+', ' ')) : key
 
@@ -78,7 +81,7 @@ function requireKeyOrder(bucket: BucketClient, previousKey: string | undefined, 
   )
 }
 
-/** SeaweedFS may have more keys after a page of this size, even if it marks the page as the last one. */
+/** Number of keys in a full listing page. SeaweedFS may have more keys after a full page, even if the page is marked as the last. */
 const FULL_PAGE_SIZE = 1000
 
 /**
@@ -136,7 +139,7 @@ function getKeyPrefixes(key: string, prefix: string, separator: RegExp): string[
 
 const PROBE_CONCURRENCY = 8
 
-/** Returns `objects`, plus the keys in `names` that exist but were not listed. */
+/** Completes a listing: requests each key in `names` that the listing lacks, and adds the objects that exist. */
 async function addUnlistedObjects(
   bucket: BucketClient,
   objects: readonly ListedObject[],
@@ -151,7 +154,10 @@ async function addUnlistedObjects(
   return [...objects, ...unlisted]
 }
 
-/** Uses GET, because some SeaweedFS versions answer HEAD with "not found" for these keys. A response without an ETag is a directory. */
+/**
+ * Looks up one object that SeaweedFS may have left out of a listing. Uses GET, because some SeaweedFS versions answer HEAD with "not found"
+ * for such keys. A response without an ETag denotes a directory, and counts as missing.
+ */
 async function probeObject({ name, send }: BucketClient, key: string): Promise<ListedObject | undefined> {
   const found = await ignoreMissingObject(send('check', key, new GetObjectCommand({ Bucket: name, Key: key })))
   ;(found?.Body as Readable | undefined)?.destroy()
@@ -207,7 +213,7 @@ function mergePageVersions(page: ListObjectVersionsCommandOutput): ListedVersion
   return all.sort((a, b) => compareKeys(a.key, b.key) || Number(b.isLatest) - Number(a.isLatest) || compareKeys(b.modified, a.modified))
 }
 
-/** Yields each key with its versions by their ID. */
+/** Groups a sorted listing of object versions by key. Each group maps version IDs to versions. */
 export async function* groupVersionsByKey(versions: AsyncIterable<ListedVersion>) {
   let group: { key: string; versions: Map<string, ListedVersion> } | undefined
   for await (const version of versions) {

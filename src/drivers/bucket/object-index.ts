@@ -38,7 +38,7 @@ export interface PackedEntry extends BucketObjectInfo {
 /** An object whose data is a version in the `copyTo` bucket. */
 export interface VersionedEntry extends BucketObjectInfo {
   at: { version: string; etag: string }
-  /** Set only if the data was copied through the worker. */
+  /** BLAKE3 hash of the object's data. Set only if the data was copied through the worker. */
   blake3?: string
 }
 
@@ -47,11 +47,14 @@ export type ObjectIndexEntry = PackedEntry | VersionedEntry
 /** Compares keys by their UTF-8 bytes, as S3 does. JavaScript's string comparison uses UTF-16 and sorts differently. */
 export const compareKeys = (a: string, b: string): number => (a === b ? 0 : Buffer.compare(Buffer.from(a), Buffer.from(b)))
 
-/** Full outer join of streams that are sorted by key. */
+/** Performs a full outer join of streams that are sorted by object key. */
 export const joinByKey = <T extends Record<string, { key: string }>>(streams: { [Name in keyof T]: AsyncIterable<T[Name]> | undefined }) =>
   mergeJoin<T>(streams, ({ key }) => key, compareKeys)
 
-/** Any write to an object or its metadata changes its modification time, so the listing is enough to detect it. */
+/**
+ * Returns true if a listed object still has the size, ETag and modification time of its index entry. This also detects metadata changes,
+ * because they update the modification time.
+ */
 export const isUnchanged = (entry: ListedObject, { size, etag, modified }: ListedObject): boolean =>
   entry.size === size && entry.etag === etag && entry.modified === modified
 
@@ -69,8 +72,9 @@ export function parseIndex<T extends BucketObjectInfo = ObjectIndexEntry>(stream
 }
 
 /**
- * Opens the index of the base recovery point. The result has no entries, so that all objects are stored again, if there is no base, if the
- * base used the other storage method, or if this worker has no age identity to decrypt it. The last case adds a warning.
+ * Opens the index of the base recovery point of an incremental backup. The result has no entries if the base is missing or used the other
+ * storage method, and all objects are then stored again. The same applies, with a warning, if this worker has no age identity to decrypt
+ * the index.
  */
 export async function readBaseIndex<T extends ObjectIndexEntry>(
   { base, baseSource }: BackupRequest,
@@ -112,8 +116,8 @@ export function corruptPointError({ source, id }: Manifest, problem: string): Ho
 }
 
 /**
- * Returns an object's input to the content digest of the manifest: its key and size, plus its BLAKE3 hash or, in a `copyTo` bucket, its version ID and
- * ETag.
+ * Formats the line that an object contributes to the manifest's content digest. The line has the key, the size and the BLAKE3 hash. For an
+ * object in a `copyTo` bucket, the version ID and ETag replace the hash.
  */
 export function formatDigestLine(
   entry: Pick<ObjectIndexEntry, 'key' | 'size'> & ({ blake3: string } | { at: { version: string; etag: string } }),

@@ -1,4 +1,7 @@
-/** Extracts objects from packs. Each pack is read once, sequentially, and each object is checked against its digest. */
+/**
+ * Extracts bucket objects from packs, which are artifacts that concatenate many objects. Each pack is read once, sequentially, and each
+ * object is checked against its digest.
+ */
 import { appendFile, mkdir, rm } from 'node:fs/promises'
 import { join } from 'node:path'
 import { Blake3Hasher } from '@napi-rs/blake-hash'
@@ -18,13 +21,16 @@ import {
 } from './object-index.ts'
 import { bufferBody, hashChunks, MAX_BUFFERED_BYTES } from './read-object.ts'
 
-/** Receives one object. It must consume the whole body before it resolves. */
+/** A callback that receives one restored object. The callback must read the whole body before it resolves. */
 export type ObjectConsumer = (info: BucketObjectInfo, body: AsyncIterable<Buffer>) => Promise<unknown>
 
 const CONCURRENCY = 8
 const LIST_FLUSH_BYTES = 4 * 1024 * 1024
 
-/** Passes each object to `consume`. `entries` must be in index order, and may refer to packs of earlier recovery points. */
+/**
+ * Extracts the objects that `entries` lists from their pack artifacts, and passes each object to `consume`. The entries must be in index
+ * order, and may refer to packs of earlier recovery points.
+ */
 export async function extractFromPacks(
   job: RestoreJob<unknown>,
   entries: AsyncIterable<ObjectIndexEntry>,
@@ -45,8 +51,8 @@ export async function extractFromPacks(
 }
 
 /**
- * Writes one list of entries per pack. The index of an incremental backup alternates between packs, but the entries of each pack are in
- * offset order.
+ * Groups index entries into one file per pack artifact, so that each pack can be read in one pass. The index of an incremental backup
+ * alternates between packs, but the entries of each pack are in offset order.
  */
 async function splitByPack(manifest: Manifest, entries: AsyncIterable<ObjectIndexEntry>, listsDir: string): Promise<void> {
   await rm(listsDir, { recursive: true, force: true })
@@ -68,7 +74,10 @@ async function splitByPack(manifest: Manifest, entries: AsyncIterable<ObjectInde
   await flush()
 }
 
-/** Small objects are buffered and consumed concurrently. Large objects are streamed one at a time. */
+/**
+ * Reads one pack artifact and passes the listed objects to `consume`. Small objects are buffered and consumed concurrently. Large objects
+ * are streamed one at a time.
+ */
 async function unpack(job: RestoreJob<unknown>, pack: Artifact, listFile: string, consume: ObjectConsumer): Promise<void> {
   const { part } = pack
   const stream = await job.artifacts.read(pack)

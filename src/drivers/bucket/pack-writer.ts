@@ -9,8 +9,8 @@ import { formatIndexLine, type PackedEntry, parseIndex } from './object-index.ts
 import { hashChunks, type OpenObject } from './read-object.ts'
 
 /**
- * Written after each completed pack, so that the next attempt of the same backup can reuse it. Packs are filled in key order, so the
- * concatenated `entries` of all checkpoints are in key order too.
+ * A record of one completed pack artifact, which lets the next attempt of the same backup reuse that pack. Packs are filled in key order,
+ * so the concatenated `entries` of all checkpoints are in key order too.
  */
 interface Checkpoint {
   pack: Artifact
@@ -19,7 +19,8 @@ interface Checkpoint {
 }
 
 /**
- * Creates a writer that starts a new pack after about `packBytes`. It writes checkpoints only if the request has a `keep` callback.
+ * Creates a writer that concatenates objects into pack artifacts of about `packBytes` each. Checkpoints for a retry are written only if the
+ * request has a `keep` callback.
  *
  * @param resumedPacks - Number of packs from earlier attempts. Numbering continues after it.
  */
@@ -47,7 +48,7 @@ export function createPackWriter({ request, sink }: BackupJob<unknown>, packByte
   }
 
   return {
-    /** The completed packs. After `end`, this includes the last one. */
+    /** The pack artifacts that are completely uploaded. The last pack is added when `end` is called. */
     artifacts,
     async add({ info, body }: OpenObject): Promise<PackedEntry> {
       // An object larger than `packBytes` gets its own pack, so it can be restored without reading other objects.
@@ -69,8 +70,8 @@ export function createPackWriter({ request, sink }: BackupJob<unknown>, packByte
 }
 
 /**
- * Returns the packs that earlier attempts completed. The result is empty if the checkpoints are missing or corrupt, or if the worker has no
- * age identity. In that case all objects are packed again.
+ * Returns the pack artifacts that earlier attempts of this backup completed. The result is empty if the checkpoints are missing or corrupt,
+ * or if the worker has no age identity to decrypt them. In that case all objects are stored again.
  */
 export async function loadResumedPacks({ kept }: BackupRequest): Promise<{ packs: Artifact[]; entries?: AsyncIterable<PackedEntry> }> {
   if (!kept) return { packs: [] }

@@ -20,7 +20,7 @@ import type { ListedObject } from './object-index.ts'
 import { headObject } from './read-object.ts'
 import { createKeyFilter } from './selection.ts'
 
-/** The size estimate stops after this many keys, so that a large bucket is not listed twice. */
+/** Maximum number of keys that the size estimate lists, so that a large bucket is not listed twice. */
 const MAX_SAMPLED_KEYS = 20_000
 
 export function preflight(job: BucketJob): Promise<PreflightResult> {
@@ -78,7 +78,10 @@ async function checkReplicationRules({ name, title, send }: BucketClient, replic
   }
 }
 
-/** Checks the newest objects that are old enough to have been replicated. ETags are not compared, because replication may change them. */
+/**
+ * Checks that the store's own replication keeps up. The newest objects that exceed the allowed lag must exist in the replica bucket with
+ * the same size. ETags are not compared, because replication may change them.
+ */
 async function checkReplicationLag(
   job: BucketJob,
   { within, ...replica }: NonNullable<BucketSourceConfig['replication']>,

@@ -14,16 +14,16 @@ import { errors } from '../../core/errors.ts'
 import { type BucketClient, ignoreMissingObject, unquoteEtag } from './client.ts'
 import type { BucketObjectInfo } from './object-index.ts'
 
-/** Objects up to this size may be held in memory, so that several are transferred at once. */
+/** Maximum size of an object that may be buffered in memory. Buffering allows several small objects to be transferred at once. */
 export const MAX_BUFFERED_BYTES = 1024 * 1024
 
 export interface OpenObject {
   info: BucketObjectInfo
-  /** Throws INTEGRITY after the last chunk if the ETag is an MD5 sum and does not match. */
+  /** The data of the object. Reading throws INTEGRITY after the last chunk if the ETag is an MD5 sum and does not match the data. */
   body: AsyncIterable<Buffer>
 }
 
-/** Opens the given version, or the current one by default. Returns undefined if it no longer exists. */
+/** Opens an object for reading, in the given version or by default the current version. Returns undefined if the version is missing. */
 export async function openObject(bucket: BucketClient, key: string, version?: string): Promise<OpenObject | undefined> {
   const answer = await getObject(bucket, key, { VersionId: version })
   if (!answer) return undefined
@@ -38,7 +38,7 @@ function getObject({ name, keyPrefix, send }: BucketClient, key: string, conditi
   return ignoreMissingObject(send('read', Key, new GetObjectCommand({ Bucket: name, Key, ...conditions })))
 }
 
-/** Returns the size, ETag and attributes of a version without reading its body, or undefined if it does not exist. */
+/** Returns the size, ETag and attributes of an object version without reading its data. Returns undefined if the version is missing. */
 export async function headObject(bucket: BucketClient, key: string, version?: string): Promise<BucketObjectInfo | undefined> {
   const Key = bucket.keyPrefix + key
   const command = new HeadObjectCommand({ Bucket: bucket.name, Key, VersionId: version })
@@ -46,7 +46,7 @@ export async function headObject(bucket: BucketClient, key: string, version?: st
   return answer && { ...toObjectInfo(key, answer), tags: bucket.config.tags ? await getObjectTags(bucket, key, version) : {} }
 }
 
-/** Returns no tags if the object does not exist. */
+/** Returns the tags of an object. The result is empty if the object is missing. */
 export async function getObjectTags(bucket: BucketClient, key: string, version?: string): Promise<Record<string, string>> {
   const Key = bucket.keyPrefix + key
   const command = new GetObjectTaggingCommand({ Bucket: bucket.name, Key, VersionId: version })
@@ -79,7 +79,7 @@ function toObjectInfo(key: string, answer: HeadObjectCommandOutput): BucketObjec
   }
 }
 
-/** An ETag is not an MD5 sum for SSE-KMS, SSE-C or multipart uploads. */
+/** Returns true if the object's ETag is an MD5 sum of its data. That is not the case for SSE-KMS, SSE-C or multipart uploads. */
 function isEtagMd5({ ETag, ServerSideEncryption = 'AES256', SSECustomerAlgorithm }: GetObjectCommandOutput): boolean {
   return SSECustomerAlgorithm === undefined && ServerSideEncryption === 'AES256' && /^[0-9a-f]{32}$/.test(unquoteEtag(ETag))
 }
@@ -124,7 +124,7 @@ async function* readResumableBody(
   }
 }
 
-/** Passes a body through, and adds it to `hash`. */
+/** Yields the chunks of a stream unchanged, and adds each chunk to `hash`. */
 export async function* hashChunks(body: AsyncIterable<Buffer>, hash: { update(chunk: Buffer): unknown }): AsyncGenerator<Buffer> {
   for await (const chunk of body) {
     hash.update(chunk)
@@ -132,7 +132,7 @@ export async function* hashChunks(body: AsyncIterable<Buffer>, hash: { update(ch
   }
 }
 
-/** Reads a whole body into memory, and returns it as a body again. */
+/** Reads a whole stream into memory, and returns an async iterable over the buffered data. */
 export async function bufferBody(body: AsyncIterable<Buffer>): Promise<AsyncIterable<Buffer>> {
   const bytes = await buffer(body)
   return {

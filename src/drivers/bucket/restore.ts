@@ -15,7 +15,10 @@ import { extractFromPacks, type ObjectConsumer } from './pack-reader.ts'
 import { MAX_BUFFERED_BYTES } from './read-object.ts'
 import { createRequestedKeys } from './selection.ts'
 
-/** For a verification of objects in a `copyTo` bucket, restores only the index, because they are checked without a download to disk. */
+/**
+ * Restores a bucket recovery point to a local directory. A verification of a backup in a `copyTo` bucket downloads only the index, because
+ * the objects are checked directly in that bucket.
+ */
 export async function restore(job: RestoreJob<BucketSourceConfig>): Promise<RestoreOutput> {
   const { dir } = job
   const instance = { kind: 'scratch', dir, database: job.manifest.source } as const
@@ -30,7 +33,7 @@ export async function restore(job: RestoreJob<BucketSourceConfig>): Promise<Rest
   return { target: { ...instance, connection: getObjectsDir(dir), connect: `ls -la ${quoteShellArg(getObjectsDir(dir))}` }, bytes }
 }
 
-/** Returns the total size of the requested objects in bytes. Throws SPACE_SHORT if they do not fit. */
+/** Writes each requested object to a local file, and returns the total size in bytes. Throws SPACE_SHORT if the objects do not fit. */
 async function writeObjectFiles(job: RestoreJob<BucketSourceConfig>): Promise<number> {
   const { dir } = job
   const fullIndex = `${getIndexPath(dir)}.whole`
@@ -60,7 +63,9 @@ async function writeObjectFiles(job: RestoreJob<BucketSourceConfig>): Promise<nu
   return bytes
 }
 
-/** Passes each object to `consume`, from the `copyTo` bucket or from the packs in the repository. `entries` must be in index order. */
+/**
+ * Reads the listed objects from the `copyTo` bucket or from the repository, and passes each to `consume`. `entries` must be in index order.
+ */
 export function extractObjects(
   job: RestoreJob<BucketSourceConfig>,
   entries: AsyncIterable<ObjectIndexEntry>,
@@ -77,7 +82,7 @@ export function extractObjects(
 export const getObjectsDir = (dir: string): string => join(dir, 'objects')
 export const getObjectPath = (dir: string, key: string): string => join(getObjectsDir(dir), keyToPath(key))
 
-/** Longer names are split into nested directories. File systems allow 255 bytes per name. */
+/** Maximum length of a restored file name. Longer names are split into nested directories, because file systems allow only 255 bytes. */
 const MAX_NAME_BYTES = 200
 
 /**

@@ -26,7 +26,7 @@ type SelectionSettings = Pick<BucketSourceConfig, 'prefix' | 'include' | 'exclud
 /** Returns the settings that select keys. A manifest stores them as `consistency.selection`. */
 export const selectionSettings = ({ prefix, include, exclude }: SelectionSettings): SelectionSettings => ({ prefix, include, exclude })
 
-/** Returns the selection as it was at the time of the backup. A restore must not delete keys outside it. */
+/** Returns a filter for the keys that the source selected when the backup was taken. A restore must not delete any other key. */
 export function recordedSelection({ consistency }: Manifest): KeyFilter {
   const settings = consistency['selection'] as SelectionSettings | undefined
   if (!settings) return () => true
@@ -34,7 +34,7 @@ export function recordedSelection({ consistency }: Manifest): KeyFilter {
   return (key) => key.startsWith(settings.prefix) && isSelected(key)
 }
 
-/** Returns the selection for a backup, which records each key that it rejects. */
+/** Returns a filter for the keys to back up. The filter records each rejected key in `omissions`. */
 export function recordingSelection(config: SelectionSettings, omissions: OmissionCollector): KeyFilter {
   if (config.prefix !== '') omissions.add(excludedBy('prefix'), [`all keys outside ${config.prefix}`])
   const isSelected = createKeyFilter(config)
@@ -52,7 +52,7 @@ export function createRestoreFilter(config: BucketSourceConfig, parts: readonly 
   return (key) => isSelected(key) && requested.matches(key)
 }
 
-/** Matches keys against the requested `parts`. Without them, every key matches. */
+/** Creates a matcher for the key patterns that a restore requests in `parts`. If `parts` is undefined, every key matches. */
 export function createRequestedKeys(parts: readonly string[] | undefined) {
   const patterns = (parts ?? []).map((text) => ({ text, matches: compilePattern(text), hasMatched: false }))
   return {

@@ -28,16 +28,16 @@ export async function verify(job: BucketVerifyJob): Promise<VerificationCheck[]>
   return copyBucket ? withBucket(job, copyBucket, checkObjects) : checkObjects()
 }
 
-/** The totals of the objects that were found. */
+/** The count, total size and combined digest of the objects that a verification found. */
 interface ObjectTotals {
   objects: number
   bytes: number
   contents: Blake3Hasher
-  /** The first key that differs from the index. */
+  /** The key of the first object that differs from its index entry. */
   differingKey?: string
 }
 
-/** Inspects the restored files in index order, in constant memory. Files are counted separately, to detect extra ones. */
+/** Compares the restored files with the index, in constant memory. The files on disk are also counted, to detect extra files. */
 async function checkRestoredFiles(job: BucketVerifyJob): Promise<VerificationCheck[]> {
   const { dir, depth, signal } = job
   const totals: ObjectTotals = { objects: 0, bytes: 0, contents: new Blake3Hasher() }
@@ -70,7 +70,7 @@ function compareWithManifest({ manifest }: BucketVerifyJob, { objects, bytes, co
   return [equalCheck('objects', String(recorded['count']), objects), equalCheck('bytes', String(recorded['bytes']), bytes), digest]
 }
 
-/** Approximate number of objects that are read at depth `restore`, spread evenly over the keys. */
+/** Approximate number of objects that a verification at depth `restore` reads. The sample is spread evenly over the keys. */
 const SAMPLE_SIZE = 20
 
 /** Checks that the `copyTo` bucket has every version in the index. Reads all objects at depth `full`, and a sample otherwise. */

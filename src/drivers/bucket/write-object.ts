@@ -15,7 +15,7 @@ import { type BucketClient, unquoteEtag } from './client.ts'
 import type { BucketObjectInfo } from './object-index.ts'
 import { getObjectTags } from './read-object.ts'
 
-/** The ETag and version ID that the store assigned. */
+/** The ETag and version ID that the store assigned to a written object. */
 export interface WrittenObject {
   etag: string
   version: string | undefined
@@ -76,10 +76,11 @@ async function* splitIntoParts(body: AsyncIterable<Buffer>, bytes: number): Asyn
 }
 
 /**
- * Copies an object version within one store. The data does not pass through this worker. The credentials of `to` must give access to both
- * buckets.
+ * Copies an object version on the server side, so the data does not pass through this worker. The credentials of the destination `to` must
+ * allow access to both buckets.
  *
- * @param original - If `etag` is set, the copy fails unless the object has this ETag. This pins the content if there is no version ID.
+ * @param original - The version to copy. If `etag` is set, the copy fails unless the object has this ETag, which detects an overwrite in a
+ *   bucket without versioning.
  */
 export async function copyObject(
   from: BucketClient,

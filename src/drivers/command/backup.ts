@@ -32,7 +32,7 @@ export async function preflight(job: CommandJob): Promise<PreflightResult> {
   }
 }
 
-/** Stores the output of the `backup` command, and records the counts from before and after it. */
+/** Stores the output of the source's `backup` command. Also records the output of the `counts` command before and after the backup. */
 export async function backup(job: BackupJob<CommandSourceConfig>): Promise<BackupOutput> {
   const before = await readCounts(job)
   const time = new Date().toISOString()

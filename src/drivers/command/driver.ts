@@ -5,7 +5,10 @@ import type { CommandSourceConfig } from './config.ts'
 import { cleanup, inPlace, restore } from './restore.ts'
 import { verifyStore } from './verify.ts'
 
-/** A restore in place needs the `fingerprint` command, which identifies the live store. */
+/**
+ * Creates the driver for a `command` source. A restore in place is available only if the source defines a `fingerprint` command, which
+ * identifies the live store.
+ */
 export const driver = ({ commands }: CommandSourceConfig): Driver<CommandSourceConfig> => ({
   preflight,
   backup,

@@ -27,7 +27,10 @@ export async function restore(job: CommandRestoreJob): Promise<RestoreOutput> {
   return { target: { kind: 'scratch', dir, connection: dir, database: job.source, connect }, bytes: job.manifest.sizeBytes }
 }
 
-/** Resolves when the command has exited with code 0 and the data has passed its integrity check. */
+/**
+ * Pipes the backup data to the source's `restore` command. Resolves when the command has exited with code 0 and the data has passed its
+ * integrity check.
+ */
 async function runRestoreCommand(job: CommandRestoreJob, variables: CommandVariables): Promise<void> {
   const { manifest } = job
   const artifact = requireArtifactByRole(manifest, 'data')
@@ -54,9 +57,15 @@ export async function cleanup(job: ScratchJob<CommandSourceConfig>): Promise<voi
   if (argv && (await pathExists(job.dir))) await runCommand(job, argv, { target: 'scratch', dir: job.dir })
 }
 
-/** Staging is a test restore with a full verification. The commit runs the `restore` command again, so that command must be idempotent. */
+/**
+ * The restore in place for a `command` source. Staging runs a test restore with a full verification. The commit runs the `restore` command
+ * on the live store and may be retried, so that command must be idempotent.
+ */
 export const inPlace: InPlace<CommandSourceConfig, undefined> = {
-  /** The fingerprint must not depend on the contents of the store, so that a restore does not change it. */
+  /**
+   * Identifies the live store with the source's `fingerprint` command. The output must not depend on the contents of the store, so that a
+   * restore does not change the fingerprint.
+   */
   async identify(job) {
     const { stdout } = await runCommand(job, job.config.commands.fingerprint ?? [], { target: 'live' })
     const [fingerprint] = stdout.trim().split('\n')
@@ -99,7 +108,7 @@ export const inPlace: InPlace<CommandSourceConfig, undefined> = {
 
 const getTestDir = (job: CommandRestoreJob) => join(job.dir, 'test')
 
-/** Also runs after a cancellation. If the `cleanup` command fails, the directory is kept for a retry. */
+/** Stops and removes the test restore, even after a cancellation. If the `cleanup` command fails, the directory is kept for a retry. */
 async function removeTestRestore(job: CommandRestoreJob): Promise<void> {
   const dir = getTestDir(job)
   await cleanup({ ...job, ...createSilentContext(), dir })

@@ -35,7 +35,10 @@ export async function runCommand(
   }
 }
 
-/** Lets `stream` run the command of a step, with a signal that also aborts after the source's `timeout`. Then throws PROCESS_TIMEOUT. */
+/**
+ * Prepares the source's `backup` or `restore` command, and passes it to the callback `stream` for execution. The callback's signal is
+ * aborted after the source's `timeout`, and this function then throws PROCESS_TIMEOUT.
+ */
 export async function withStreamingCommand<T>(
   job: CommandJob,
   step: 'backup' | 'restore',
@@ -73,7 +76,7 @@ async function prepareCommand(
   }
 }
 
-/** The result has no `cause`, because that contains the unredacted text. */
+/** Returns a copy of a `HoldfastError` with secrets redacted. The copy has no `cause`, because the cause contains the unredacted text. */
 function redactError(error: unknown, redact: (text: string) => string): unknown {
   if (!(error instanceof HoldfastError)) return error
   const details = JSON.parse(JSON.stringify(error.details), (_, value: unknown) => (typeof value === 'string' ? redact(value) : value))
@@ -91,8 +94,8 @@ export function parseCounts(text: string): Record<string, string> {
 }
 
 /**
- * Parses Test Anything Protocol lines: `ok 1 - name`, `not ok name: why` and `1..3`. Adds a failed check if the number of results differs
- * from the plan.
+ * Parses Test Anything Protocol (TAP) output into checks: `ok 1 - name`, `not ok name: why` and the plan `1..3`. Adds a failed check if the
+ * number of results differs from the plan.
  */
 export function parseTapOutput(text: string): VerificationCheck[] {
   const checks: VerificationCheck[] = []

@@ -8,7 +8,10 @@ import { ANY_EXIT_CODE, type CommandJob, type CommandVariables, parseCounts, par
 const SUCCESS = 'exits with 0'
 const MISSING = 'nothing of that name'
 
-/** Checks the store that `variables` select. The counts of a live store keep changing, so they are not compared. */
+/**
+ * Runs the verification commands on a scratch store or the live store. Recorded counts are compared only for a scratch store, because the
+ * counts of a live store keep changing.
+ */
 export async function verifyStore(
   job: CommandJob & { manifest: Manifest },
   variables: CommandVariables,
@@ -25,7 +28,7 @@ export async function verifyStore(
   return [...(check.ok ? compareCounts(inventory, parseCounts(stdout)) : [check]), ...checks]
 }
 
-/** Returns the output of a command, and a check of its exit code. Only a cancellation throws. */
+/** Runs a command, and returns its output and a check that passes on exit code 0. Throws only after a cancellation. */
 async function runCheckCommand(job: CommandJob, name: string, argv: readonly string[], variables: CommandVariables) {
   job.signal.throwIfAborted()
   job.onProgress({ phase: 'verify' })

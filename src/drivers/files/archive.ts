@@ -22,13 +22,16 @@ export interface TreeArchiveOptions {
   isScanned?(path: BytePath): boolean
   /** Called and awaited for each archived entry, in archive order. */
   onEntry(entry: TreeEntry): void | Promise<void>
-  /** `isStreamed` is true if the file was too large to buffer, so that its data is already in the output. Otherwise it is omitted. */
+  /**
+   * Called for each file that contains a secret. Such a file is normally left out of the archive. `isStreamed` is true if the file was too
+   * large to buffer, so that its data is already in the output.
+   */
   onSecret?(path: BytePath, rule: string, isStreamed: boolean): void
-  /** Called for a path that was deleted after the walk listed it and before tar read it. */
+  /** Called for a path that was deleted after the directory listing, before tar could read it. */
   onVanished?(path: BytePath): void
 }
 
-/** Yields the tar stream, and returns the files that changed while tar read them. */
+/** Archives the listed paths with tar and yields the archive. The return value lists the files that changed while tar read them. */
 export async function* archiveTree(options: TreeArchiveOptions): AsyncGenerator<Buffer, TarWarnings> {
   const { root, signal } = options
   /** The paths that were sent to tar and have not yet appeared in its output, in the order in which they were sent. */
@@ -71,7 +74,9 @@ async function* streamFileList({ list, skipped }: TreeArchiveOptions, pending: S
 
 function createArchiveVisitor({ isScanned, onEntry, onSecret, onVanished }: TreeArchiveOptions, pending: Set<BytePath>): TarVisitor {
   const queue = pending.values()
-  /** Maps each file that was omitted for a secret to the matching rule. Hard links to these files must be omitted too. */
+  /**
+   * The files that were left out because they contain a secret, each with the kind of secret. Hard links to these files are left out too.
+   */
   const omitted = new Map<BytePath, string>()
   let scanner: SecretScanner | undefined
   let action: TarMemberAction = 'pass'
@@ -160,13 +165,13 @@ export function tarExtractCommand(folder: string): Command {
 interface TarWarnings {
   /** Files that changed while tar read them, and whose archived content may be inconsistent. */
   changed: BytePath[]
-  /** True if tar's output was truncated, so that `changed` may be incomplete. */
+  /** True if tar's messages were truncated, so that the list of changed files may be incomplete. */
   isTruncated: boolean
 }
 
-/** Tar prefixes its messages with the name that it was started with, which may be a path. */
+/** Matches tar's warning about a file that changed during the read. The program name at the start of the message may be a full path. */
 const FILE_CHANGED_MESSAGE = /^\S*tar: (.*): (?:file changed as we read it|File shrank by \d+ bytes?; padding with zeros)$/s
-/** A listed file was deleted before tar read it. `onVanished` reports it. */
+/** Matches tar's message about a file that was deleted before tar could read it. The `onVanished` callback reports such files. */
 const FILE_MISSING_MESSAGE = /: No such file or directory$|: File removed before we read it$/s
 const EXIT_STATUS_MESSAGE = /^\S*tar: Exiting with failure status due to previous errors$/
 const READ_FAILED_MESSAGE = /^\S*tar: (.*): Cannot (?:open|read|stat|readlink|savedir): (.*)$/s

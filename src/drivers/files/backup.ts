@@ -18,7 +18,7 @@ import { countEntry, createTreeCounts, formatIndexLine } from './tree-index.ts'
 
 type FilesBackupJob = BackupJob<FilesSourceConfig>
 
-/** Commits the changes to git if the source asks for it, and stores the tree. */
+/** Backs up the directory tree. If the source sets `git.commit`, changed files are first committed to git. */
 export async function backup(job: FilesBackupJob): Promise<BackupOutput> {
   const { config } = job
   const repository = await findGitRepository(config.root, job.signal)
@@ -40,7 +40,7 @@ export async function backup(job: FilesBackupJob): Promise<BackupOutput> {
   }
 }
 
-/** Stores the tree. If a secret is found in a file whose data was already streamed, starts again without that file. */
+/** Stores the directory tree. If a large file turns out to contain a secret after its upload has begun, starts again without that file. */
 async function storeTreeWithoutSecrets(job: FilesBackupJob) {
   const skipped = new Map<BytePath, string>()
   for (;;) {
@@ -53,7 +53,12 @@ async function storeTreeWithoutSecrets(job: FilesBackupJob) {
   }
 }
 
-/** @param skipped - Large files with secrets, and the rule that matched. If another is found, it is added and the function throws. */
+/**
+ * Makes one pass over the directory tree, and stores its archive and index.
+ *
+ * @param skipped - Large files to leave out, each with the kind of secret that it contains. If the pass finds another such file, it adds
+ *   the file to this map and throws.
+ */
 async function storeTree(job: FilesBackupJob, skipped: Map<BytePath, string>) {
   const { root, include = [] } = job.config
   const selection = createFileSelection(job.config)
@@ -83,7 +88,7 @@ async function storeTree(job: FilesBackupJob, skipped: Map<BytePath, string>) {
   return { ...stored, warnings, omissions: omissions.list() }
 }
 
-/** Progress is reported after this many bytes or files. */
+/** Number of archived bytes between two progress reports. `PROGRESS_FILES` is the equivalent number of files. */
 const PROGRESS_BYTES = 8 * 1024 * 1024
 const PROGRESS_FILES = 2000
 

@@ -20,11 +20,13 @@ import {
 import { formatMode, joinTrees, type TreeEntry } from './tree-index.ts'
 
 export interface TreeChange {
-  /** `kept` means that the file is missing from the recovery point because backups omit it, so a restore does not delete it. */
+  /**
+   * The effect of the restore on this path. `kept` marks a live file that backups leave out, which the restore therefore does not delete.
+   */
   change: 'added' | 'changed' | 'same' | 'removed' | 'kept'
-  /** The entry of the index, or the live entry if the index has none. */
+  /** The index entry of the path, or the entry of the live file if the recovery point lacks the path. */
   entry: TreeEntry
-  /** For `changed`: the live entry, and how it differs. */
+  /** The entry of the live file. Set only for a changed path, together with `reason`, which describes the difference. */
   existing?: TreeEntry
   reason?: string
 }
@@ -32,8 +34,8 @@ export interface TreeChange {
 export type TreeComparison = Awaited<ReturnType<typeof createComparison>>
 
 /**
- * Prepares the comparison of the requested paths with the files in `root` that `selection` selects. Live files outside the selection at the
- * time of the backup are kept, even if the source selects them now.
+ * Prepares a comparison of the requested paths in a recovery point with the live files in `root`. Only live files that `selection` covers
+ * are compared. A live file that the backup's own selection excluded is never deleted, even if the source includes that file now.
  */
 export async function createComparison(
   job: TreeReadJob,
@@ -45,7 +47,7 @@ export async function createComparison(
   return { root, selection, recorded: recordedSelection(job.manifest), requested, readIndex }
 }
 
-/** Yields the changes in walk order, excluding the root directory. */
+/** Yields the effect of the restore on each path except the root, with each directory before its contents. */
 export async function* listChanges({ root, selection, recorded, requested, readIndex }: TreeComparison): AsyncGenerator<TreeChange> {
   const live = (await statIfExists(root, '.')) && filterItems(statTree(root, selection), ({ path }) => requested.isExtracted(path))
   for await (const { key, expected, actual } of joinTrees(filterRequestedEntries(readIndex(), requested), live)) {
@@ -92,7 +94,7 @@ async function isLinkedToTarget(root: string, { path, target = path }: TreeEntry
   return link !== undefined && link.ino === original?.ino && link.dev === original.dev
 }
 
-/** True if a backup with this selection leaves out the live entry. */
+/** Returns true if a backup with this file selection would leave out the given live file or directory. */
 async function wasOmitted(root: string, selection: FileSelection, entry: TreeEntry): Promise<boolean> {
   const { path, type } = entry
   if (!isSelectedByName(selection, path, type)) return true

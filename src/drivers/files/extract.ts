@@ -23,7 +23,9 @@ import { entryFromMember, readEntries, type TreeEntry } from './tree-index.ts'
 /** A job that reads a recovery point of files. */
 export type TreeReadJob = Omit<RestoreJob<FilesSourceConfig>, 'dir'>
 
-/** Returns the path of the restored tree. The tree keeps its original permissions, and the private parent `dir` keeps other users out. */
+/**
+ * Returns the path of the restored tree in `dir`. The tree keeps its original permissions; the private parent directory blocks other users.
+ */
 export const getTreePath = (dir: string): string => join(dir, 'tree')
 /** Returns the path of the downloaded index. */
 export const getIndexPath = (dir: string): string => join(dir, 'index.jsonl')
@@ -41,7 +43,10 @@ export function requireSpace(folder: string, { sizeBytes, inventory }: Manifest)
   return requireFreeSpace(folder, sizeBytes + 4096 * (Number(files) + Number(folders)), 'restore the files')
 }
 
-/** Downloads the index and extracts the requested paths into `dir`. Throws INTEGRITY if either differs from what was recorded. */
+/**
+ * Downloads the index and extracts the requested paths into `dir`. Throws INTEGRITY if the index differs from the manifest, or the archive
+ * differs from the index.
+ */
 export async function extractTree(job: TreeReadJob, dir: string): Promise<RequestedPaths> {
   const { manifest, signal } = job
   job.onProgress({ phase: 'index' })
@@ -72,7 +77,7 @@ async function removeLinkTarget(folder: string, path: BytePath, { isExtracted }:
   }
 }
 
-/** Progress is reported after this many bytes. */
+/** Number of extracted bytes between two progress reports. */
 const PROGRESS_BYTES = 8 * 1024 * 1024
 
 async function* readCheckedArchive(job: TreeReadJob, dir: string, { isExtracted }: RequestedPaths): AsyncGenerator<Buffer> {

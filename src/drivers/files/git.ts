@@ -17,11 +17,11 @@ interface GitRepository {
   root: string
   /** The top-level directory of the working tree. */
   top: string
-  /** Runs git in `root`. */
+  /** Runs git with the source's root as the working directory. */
   git(args: string[], options?: { accept?: number[]; stdin?: Buffer }): Promise<RunResult>
 }
 
-/** Returns undefined if `root` is not in a git repository, or if git is not installed. */
+/** Finds the git repository that contains `root`. Returns undefined if no such repository exists, or if git is not installed. */
 export async function findGitRepository(root: string, signal: AbortSignal): Promise<GitRepository | undefined> {
   // Git refuses users other than the owner, and the owner could not modify objects that root created.
   const user = process.getuid?.() === 0 ? await getOwnerName(root, signal) : undefined
@@ -95,7 +95,7 @@ export async function commitTree(config: FilesSourceConfig, repository: GitRepos
   return warnings
 }
 
-/** A file that is too large to scan in memory also counts as a secret, so it is not committed. */
+/** Returns true if a file contains a secret or is too large to scan in memory. Such a file is not committed. */
 async function mayContainSecret(file: string): Promise<boolean> {
   const found = await stat(file).catch(() => undefined)
   if (!found?.isFile()) return false

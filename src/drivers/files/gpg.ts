@@ -17,7 +17,7 @@ export const gpgCommand = (gpg: GpgConfig | undefined, args: string[]): Command 
   env: gpg?.home === undefined ? {} : { GNUPGHOME: gpg.home },
 })
 
-/** Returns the commands that compress and encrypt a stream. A configured recipient is trusted. */
+/** Returns the commands that compress a stream and encrypt it with GPG. The configured recipient keys are used without a trust check. */
 export function getEncryptCommands(gpg: GpgConfig): Command[] {
   const recipients = gpg.recipients.flatMap((recipient) => ['--recipient', recipient])
   return [

@@ -6,7 +6,7 @@
  */
 import picomatch from 'picomatch'
 
-/** A path relative to the root, with one character per byte. The root itself is `.`. */
+/** A file path relative to the source directory, as a Latin-1 string with one character per byte. The source directory itself is `.`. */
 export type BytePath = string
 
 export const toBytes = (path: BytePath): Buffer => Buffer.from(path, 'latin1')
@@ -24,7 +24,10 @@ export function formatPath(path: BytePath): string {
   return /[\x00-\x1f\x7f]/.test(text) ? JSON.stringify(text) : text
 }
 
-/** Returns the absolute path as a buffer. It is typed as a string, because some `fs` functions accept buffers but are not declared to. */
+/**
+ * Returns the absolute path as a buffer for `fs` calls. The result is typed as a string, because the type declarations of some `fs`
+ * functions omit their support for buffers.
+ */
 export const toFsPath = (root: string, path: BytePath): string =>
   (path === '.' ? root : Buffer.concat([Buffer.from(`${root}/`), toBytes(path)])) as string
 
@@ -47,7 +50,7 @@ export function compareWalkOrder(a: BytePath, b: BytePath): number {
   return a.replaceAll('/', '\0') < b.replaceAll('/', '\0') ? -1 : 1
 }
 
-/** A message lists at most this many paths. */
+/** Maximum number of paths to list in one message. */
 export const MAX_LISTED_PATHS = 20
 
 export function formatPathList(paths: readonly BytePath[], count = paths.length): string {
@@ -62,7 +65,7 @@ export function formatPathList(paths: readonly BytePath[], count = paths.length)
 export interface PathPatterns {
   /** Returns the first pattern that matches the path itself, ignoring its ancestors. */
   match(path: BytePath): string | undefined
-  /** True if a pattern could match a path inside the directory, so that a walk must enter it. */
+  /** Returns true if a pattern could match a path inside the directory, so that the directory must be searched. */
   reaches(folder: BytePath): boolean
 }
 

@@ -13,7 +13,7 @@ import { createFileSelection, SELECT_ALL } from './selection.ts'
 import { identifyDestination, inspectDestination, removeEmptyKeptDir, removeStagingDir, stageTree } from './staging.ts'
 import { commitStagedTree, requireEmpty, resolveMode } from './swap.ts'
 
-/** Restores to `job.dir`, or to the directory given by the option `into`. It never touches the live tree. */
+/** Restores the files to the scratch directory, or to the directory given by the option `into`. The live tree is never changed. */
 export async function restore(job: RestoreJob<FilesSourceConfig>): Promise<RestoreOutput> {
   const { config, dir, manifest } = job
   const { into, mode = 'empty' } = job.options
@@ -65,7 +65,10 @@ async function restoreInto(job: RestoreJob<FilesSourceConfig>, into: string): Pr
   return root
 }
 
-/** The staged value is the token of the staging directory, which is on the file system of the live tree and not in `job.dir`. */
+/**
+ * The restore in place for files. The tree is staged on the file system of the live tree, outside `job.dir`. Staging returns a random token
+ * that identifies the staging directory.
+ */
 export const inPlace: InPlace<FilesSourceConfig, string> = {
   restoreOptions: ['parts', 'mode'],
   identify: async ({ config }) => identifyDestination(await inspectDestination(config.root)),

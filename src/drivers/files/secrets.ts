@@ -5,7 +5,7 @@
 import { excludedBy, type OmissionReason } from '../../core/omissions.ts'
 import { type FilesSourceConfig, SECRET_NAMES } from './config.ts'
 
-/** A file up to this size is buffered until its secret scan is complete. A larger file is streamed while it is scanned. */
+/** Maximum size of a file that is buffered until its secret scan is complete. A larger file is streamed during the scan. */
 export const MAX_BUFFERED_SCAN_BYTES = 8 * 1024 * 1024
 
 const SECRET_RULES = [
@@ -27,22 +27,22 @@ const SECRET_RULES = [
   { name: 'SendGrid key', pattern: /(?<![A-Za-z0-9])SG\.[A-Za-z0-9_-]{22}\.[A-Za-z0-9_-]{43}(?![A-Za-z0-9_-])/ },
 ]
 
-/** A prefilter that is about four times as fast as the full rules. Most files do not match it. */
+/** A quick test for text that may contain a secret. It is about four times as fast as the full rules, and most files do not match it. */
 const PREFILTER =
   /-----BEGIN |AGE-SECRET-KEY-1|A[KS]IA|[Ss][Ee][Cc][Rr][Ee][Tt]|gh[pousr]_|github_pat_|glpat-|xox[abeprs]-|[sr]k_live_|AIza|hv[sb]\.|npm_|pypi-AgEI|SG\./
 
-/** Returns the name of the first rule that matches the text. */
+/** Returns the kind of secret that the text contains, such as `private key`, or undefined if no secret is detected. */
 export function detectSecret(text: string): string | undefined {
   return PREFILTER.test(text) ? SECRET_RULES.find(({ pattern }) => pattern.test(text))?.name : undefined
 }
 
-/** This many bytes of the previous chunk are scanned again, because a secret may span two chunks. */
+/** Number of bytes from the end of the previous chunk that are scanned again, because a secret may span two chunks. */
 const OVERLAP_BYTES = 256
 
 /** Scans a file for secrets, chunk by chunk. */
 export class SecretScanner {
   #tail = ''
-  /** The name of the first rule that matched. */
+  /** The kind of secret that was detected first, such as `private key`. Undefined if no secret was found. */
   found: string | undefined
 
   add(bytes: Buffer): void {
@@ -61,7 +61,10 @@ export const secretContentReason = (rule: string): OmissionReason => ({
   next: INCLUDE_SECRETS_HINT,
 })
 
-/** The default list of names is a guess that the user has not confirmed. A list of the user's own is a configured exclusion. */
+/**
+ * Returns the reason to report for a file that was left out because of its name. With the default `secrets.exclude` list, the file is
+ * reported as a suspected secret. With a custom list, the file is reported as a configured exclusion.
+ */
 export function secretNameReason({ secrets }: Pick<FilesSourceConfig, 'secrets'>): OmissionReason {
   return secrets.exclude.join('\0') === SECRET_NAMES.join('\0')
     ? { cause: 'secret', reason: 'the name suggests a secret', next: INCLUDE_SECRETS_HINT }

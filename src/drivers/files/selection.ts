@@ -23,9 +23,9 @@ import { secretNameReason } from './secrets.ts'
 import type { TarMemberType } from '../kit/tar-reader.ts'
 
 export interface FileSelection {
-  /** Undefined if all paths are included. */
+  /** The patterns of the paths to back up. Undefined if all paths are included. */
   include?: PathPatterns
-  /** Returns why the path and its descendants are omitted, or undefined if they are not. */
+  /** Returns the reason for excluding a path and its descendants from the backup, or undefined if the path is not excluded. */
   findExclusion(path: BytePath, type: TarMemberType | undefined): OmissionReason | undefined
   /** True if the file's content must be scanned for secrets. */
   isScanned(path: BytePath): boolean
@@ -33,7 +33,7 @@ export interface FileSelection {
   age?: { from?: bigint; to?: bigint }
 }
 
-/** Matches the directories that a restore creates inside a root. They are never backed up. */
+/** Matches the working directories that a restore creates inside the source directory. These directories are never backed up. */
 const INTERNAL_DIR = /^\.holdfast_(restore|pre_restore)_[^/]*(\/|$)/
 
 /** Selects all files. Used to compare a restored tree with its index. */
@@ -73,13 +73,13 @@ export function selectionSettings({ include, exclude, secrets, maxAge, minAge }:
   return { exclude, secrets, ...(include && { include }), ...(maxAge && { maxAge }), ...(minAge && { minAge }) }
 }
 
-/** Returns the selection as it was at the time of the backup. */
+/** Returns the file selection (patterns, age limits and secret rules) that was in effect when the backup was taken. */
 export function recordedSelection({ consistency }: Manifest): FileSelection {
   const settings = consistency['selection'] as SelectionConfig | undefined
   return settings ? createFileSelection(settings, Date.parse(consistency.time)) : SELECT_ALL
 }
 
-/** The paths that a walk skipped, and the patterns that it used. */
+/** The result of walking a directory tree: the skipped paths, and the `include` patterns that matched. */
 export interface WalkReport {
   omissions: OmissionCollector
   /** The `include` patterns that matched at least one path. */
@@ -144,7 +144,7 @@ function* takeUnyieldedFolders(frames: WalkFrame[]): Generator<BytePath> {
 
 const TYPE_BY_LETTER: Record<string, TarMemberType> = { d: 'folder', f: 'file', l: 'link', p: 'fifo' }
 
-/** Returns `?` for a socket or a device. */
+/** Returns the letter for a file type: `d` (directory), `f` (file), `l` (symlink), `p` (FIFO), or `?` (socket or device). */
 function getTypeLetter(entry: Dirent | BigIntStats): string {
   if (entry.isDirectory()) return 'd'
   if (entry.isFile()) return 'f'

@@ -18,13 +18,13 @@ import { extractTree, filterRequestedEntries, getTreePath, readIndexFile, type R
 import { compareTrees, hashTree } from './verify.ts'
 
 export interface TreeDestination {
-  /** The path with symbolic links resolved. It need not exist. */
+  /** The destination directory, with symbolic links resolved. The directory may be missing. */
   root: string
-  /** Undefined if the directory does not exist. */
+  /** The file status of the destination directory, or undefined if the directory is missing. */
   stat: BigIntStats | undefined
   /**
-   * The directory for staged and replaced files. It is the parent of the root, or the root itself if that is a mount point or its parent is
-   * not writable.
+   * The directory that holds staged and replaced files. This is normally the parent of the destination. The destination itself is used if
+   * it is a mount point or if its parent is not writable.
    */
   workDir: string
 }
@@ -44,7 +44,7 @@ export async function inspectDestination(given: string): Promise<TreeDestination
   return { root, stat: found, workDir: found && (found.dev !== parent.dev || !writable) ? root : dirname(root) }
 }
 
-/** Resolves symbolic links even if the final target is missing, as it is in the middle of a swap. */
+/** Resolves the symbolic links in a path, even if the final target is missing, as happens between the two renames of a directory swap. */
 async function resolveSymlinks(path: string): Promise<string> {
   const target = await readlink(path).catch(() => undefined)
   if (target !== undefined) return realpath(path).catch(() => resolveSymlinks(resolve(dirname(path), target)))
@@ -60,7 +60,10 @@ export const identifyDestination = ({ root, stat: found }: TreeDestination): Liv
   meaning: 'this is the folder to replace',
 })
 
-/** Directories inside the root must match `INTERNAL_DIR` in selection.ts, so that backups skip them. */
+/**
+ * Returns the path of a working directory for the restore, next to the destination or inside it. A name inside the destination must match
+ * `INTERNAL_DIR` in selection.ts, so that backups skip the directory.
+ */
 const getWorkPath = ({ root, workDir }: TreeDestination, suffix: string): string =>
   workDir === root ? join(root, `.holdfast_${suffix}`) : `${root}_${suffix}`
 
@@ -76,7 +79,7 @@ export async function chooseKeptDir(destination: TreeDestination): Promise<strin
   }
 }
 
-/** Written to the staging directory before the swap starts, so that a retry continues with the same plan. */
+/** The plan for moving a staged tree into place. It is saved in the staging directory first, so that a retry follows the same plan. */
 export interface TreeSwapJournal {
   how: 'rename' | 'files'
   kept: string
@@ -88,7 +91,7 @@ export const openSwapJournal = (stagingDir: string) => openJournal<TreeSwapJourn
 
 const RUN_MARKER_FILE = '.holdfast-kept'
 
-/** Writes the run ID into the `kept` directory, so that a retry can tell that this run has already done the swap. */
+/** Writes a marker file with the run ID into the directory of replaced files. The marker tells a retry that the swap is already done. */
 export async function writeRunMarker(kept: string, run: string): Promise<void> {
   await mkdir(kept, { recursive: true, mode: 0o700 })
   await writeSynced(join(kept, RUN_MARKER_FILE), run, 0o644)
@@ -97,8 +100,8 @@ export async function writeRunMarker(kept: string, run: string): Promise<void> {
 }
 
 /**
- * Returns the `kept` directory of a swap that has already happened: either the confirmed directory itself after its rename, or a directory
- * with this run's marker.
+ * Detects whether an earlier attempt has completed the swap, and if so returns the directory with the replaced files. That directory either
+ * has the inode that the operator confirmed, or contains the marker file of this run.
  */
 export async function findCompletedSwap(destination: TreeDestination, run: string, confirm: string): Promise<string | undefined> {
   for (const name of await readdir(destination.workDir)) {
@@ -113,21 +116,21 @@ export async function findCompletedSwap(destination: TreeDestination, run: strin
 
 export const isConfirmed = ({ dev, ino }: BigIntStats, confirm: string): boolean => confirm.endsWith(`:${dev}-${ino}`)
 
-/** True if the `kept` directory is missing or has only the run marker, which means that no file was replaced. */
+/** Returns true if the restore replaced no files: the directory for replaced files is missing or contains only the marker file. */
 export async function isKeptDirEmpty(kept: string): Promise<boolean> {
   const names = await readdir(kept).catch(ifMissing<string[]>([]))
   return names.every((name) => name === RUN_MARKER_FILE)
 }
 
-/** Removes this run's `kept` directory if it contains only the marker. */
+/** Removes this run's directory for replaced files if that directory contains only the marker file. */
 export async function removeEmptyKeptDir(destination: TreeDestination, run: string): Promise<void> {
   const kept = await findCompletedSwap(destination, run, '')
   if (kept !== undefined && (await isKeptDirEmpty(kept))) await rm(kept, { recursive: true })
 }
 
-/** The file with a random token that identifies the attempt that created a staging directory. */
+/** Name of the file in a staging directory that holds a random token. The token identifies the attempt that created the directory. */
 const TOKEN_FILE = 'token'
-/** Returns undefined if the staging directory or its token is missing. */
+/** Reads the token that identifies the creator of a staging directory. Returns undefined if the directory or the token file is missing. */
 export const readToken = (stagingDir: string) => readFile(join(stagingDir, TOKEN_FILE), 'utf8').catch(ifMissing(undefined))
 
 /** Throws NOT_FOUND if the staging directory is missing, and STORE_CONFLICT if another attempt has recreated it. */
@@ -138,7 +141,10 @@ export async function requireToken(dir: string, token: string): Promise<void> {
   if (found !== token) throw errors.storeConflict(`Cannot continue with ${dir}: another attempt of this restore replaced it`, options)
 }
 
-/** Extracts the recovery point into a staging directory on the destination's file system, checks it, and returns its token. */
+/**
+ * Extracts the recovery point into a staging directory on the destination's file system, and checks the files against the index. Returns a
+ * random token that identifies this attempt's staging directory.
+ */
 export async function stageTree(job: TreeReadJob, destination: TreeDestination): Promise<string> {
   const dir = getStagingDir(destination, job.manifest.id)
   const token = randomUUID()

@@ -33,13 +33,13 @@ import {
 } from './staging.ts'
 import type { TreeEntry } from './tree-index.ts'
 
-/** The name of `dir` identifies the run. */
+/** A restore job with the operator's confirmation. The base name of its scratch directory serves as the run ID. */
 type SwapJob = RestoreJob<FilesSourceConfig> & { confirm: string }
 
-/** The directories of one swap. */
+/** The directories that are involved in moving a staged tree into its destination. */
 interface SwapPaths {
   root: string
-  /** The staged tree. Files are moved from here to `root`. */
+  /** The staged directory tree, whose files are moved to the destination `root`. */
   tree: string
   /** The directory that receives replaced and removed files. */
   kept: string
@@ -50,7 +50,7 @@ interface SwapPaths {
  */
 export const resolveMode = ({ mode, parts }: DriverRestoreOptions): 'empty' | 'replace' | 'upsert' => mode ?? (parts ? 'upsert' : 'replace')
 
-/** Replaces the files in `folder` that `selection` selects with the staged tree that `token` identifies. */
+/** Moves a staged tree into `folder`, replacing the files that `selection` covers. `token` identifies the attempt that staged the tree. */
 export async function commitStagedTree(
   job: SwapJob,
   folder: string,
@@ -86,7 +86,10 @@ export async function commitStagedTree(
   return describeSwap(root, journal.kept)
 }
 
-/** Chooses `rename` if the root directory can be replaced as a whole, and otherwise `files`, which keeps files outside the selection. */
+/**
+ * Chooses how to move the staged tree into place. `rename` replaces the whole root directory, and is used if possible. `files` moves each
+ * file separately, and keeps files outside the selection.
+ */
 async function chooseSwapMethod(job: SwapJob, destination: TreeDestination, comparison: TreeComparison): Promise<TreeSwapJournal['how']> {
   const mode = resolveMode(job.options)
   if (mode === 'empty') await requireEmpty(destination, comparison)
@@ -143,7 +146,7 @@ async function swapFileByFile(job: SwapJob, paths: SwapPaths, comparison: TreeCo
   await writeRunMarker(kept, basename(job.dir))
 }
 
-/** Applies the mode and owner of the first index entry, which is the root directory. */
+/** Restores the mode and owner of the root directory from the first index entry. */
 async function applyRootModeAndOwner({ root, readIndex }: TreeComparison): Promise<void> {
   for await (const entry of readIndex()) return applyModeAndOwner(root, entry)
 }
@@ -201,8 +204,8 @@ async function moveIntoPlace(paths: SwapPaths, staged: TreeEntry, existing: Tree
 }
 
 /**
- * Saves the entry that is about to be replaced. A file is hard-linked, so that its path never disappears. If either side is a directory,
- * the old entry must be moved away instead.
+ * Keeps the old version of a path that the restore is about to replace. A file is hard-linked, so that its path never disappears. If the
+ * old or the new entry is a directory, the old entry is moved instead.
  */
 async function saveReplacedEntry(paths: SwapPaths, staged: TreeEntry, existing: TreeEntry): Promise<void> {
   if (existing.type === 'folder' || staged.type === 'folder') return moveToKeptDir(paths, existing.path)
@@ -224,13 +227,16 @@ async function moveToKeptDir(paths: SwapPaths, path: BytePath): Promise<void> {
   await rename(toFsPath(paths.root, path), to).catch(ifMissing(undefined))
 }
 
-/** Returns the location for `path` in the `kept` directory, and creates its parents. */
+/** Returns the location at which the old version of `path` is kept, and creates the parent directories. */
 async function prepareKeptPath(paths: SwapPaths, path: BytePath): Promise<string> {
   await createKeptDir(paths, getParent(path))
   return toFsPath(paths.kept, path)
 }
 
-/** Creates a directory under `kept` with the original permissions, so that the old files are not exposed to other users. */
+/**
+ * Creates a subdirectory for replaced files. It gets the permissions of the original directory, so that other users gain no access to the
+ * old files.
+ */
 async function createKeptDir({ kept, root }: SwapPaths, folder: BytePath): Promise<void> {
   if (folder === '.' || (await mkdir(toFsPath(kept, folder), { recursive: true })) === undefined) return
   for (let at = folder; at !== '.'; at = getParent(at)) {

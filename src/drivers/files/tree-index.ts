@@ -1,10 +1,13 @@
-/** Formats, parses, counts and joins the index of a directory tree, which has one JSON line per file or directory in walk order. */
+/**
+ * Formats, parses, counts and joins the index of a directory tree. The index has one JSON line per file or directory, with each directory
+ * before its contents.
+ */
 import { isUtf8 } from 'node:buffer'
 import { mergeJoin, parseLines } from '../kit/sorted-index.ts'
 import type { TarMember } from '../kit/tar-reader.ts'
 import { type BytePath, compareWalkOrder, fromText, toBytes } from './paths.ts'
 
-/** One line of the index. */
+/** The metadata of one file, directory or link, as stored in one line of the index. */
 export interface TreeEntry extends Omit<TarMember, 'storedSize' | 'sparse'> {
   /** BLAKE3 hash of the file's content. Absent if the content was not read. */
   blake3?: string
@@ -14,7 +17,7 @@ export function entryFromMember({ path, type, mode, uid, gid, size, mtime, targe
   return { path, type, mode, uid, gid, size, mtime: normalizeTime(mtime), target, attributes, blake3 }
 }
 
-/** Removes trailing zeros from the fraction, giving for example `1795293095.5`. */
+/** Removes trailing zeros from a timestamp in decimal seconds. For example, `1795293095.500` becomes `1795293095.5`. */
 function normalizeTime(mtime: string): string {
   return mtime.includes('.') ? mtime.replace(/\.?0+$/, '') : mtime
 }
@@ -54,13 +57,13 @@ function parseIndexLine(line: string): TreeEntry {
 /** Parses an index stream in constant memory. */
 export const readEntries = (stream: AsyncIterable<Buffer>): AsyncGenerator<TreeEntry> => parseLines(stream, parseIndexLine)
 
-/** Full outer join of the entries of an index with the entries on disk, by path. Both must be in walk order. */
+/** Pairs index entries with the entries on disk by path, as a full outer join. Both streams must be sorted by `compareWalkOrder`. */
 export const joinTrees = (expected: AsyncIterable<TreeEntry>, actual: AsyncIterable<TreeEntry> | undefined) =>
   mergeJoin<{ expected: TreeEntry; actual: TreeEntry }>({ expected, actual }, ({ path }) => path, compareWalkOrder)
 
 /**
- * Creates the totals of a tree, which the manifest records and a verification compares. `others` counts FIFOs. In `bytes`, a file with
- * several hard links counts once.
+ * Creates zeroed counters for the entries of a tree. The manifest records the totals, and a verification compares them. `others` counts
+ * FIFOs. In `bytes`, a file with several hard links counts once.
  */
 export const createTreeCounts = () => ({ files: 0, folders: 0, links: 0, others: 0, bytes: 0 })
 

@@ -46,7 +46,7 @@ async function checkTree(job: FilesVerifyJob): Promise<VerificationCheck[]> {
 
 const PROGRESS_ENTRIES = 2000
 
-/** Yields the complete entries of a tree on disk. It runs the tree through tar, as a backup does. */
+/** Yields an index entry with a content hash for each path of a tree on disk. The tree is read through tar, as in a backup. */
 export async function* hashTree({ signal, onProgress }: DriverContext, root: string): AsyncGenerator<TreeEntry> {
   const ready: TreeEntry[] = []
   let count = 0
@@ -105,7 +105,10 @@ export async function compareTrees(
 
 const USER_CHECK_TIMEOUT_MS = 300_000
 
-/** A command that cannot be started counts as a failed check. */
+/**
+ * Runs a user-defined check, which tests a path or runs a command in the restored tree. A command that cannot be started counts as a failed
+ * check.
+ */
 async function runUserCheck(job: FilesVerifyJob, { name, path, exists, run: argv }: UserDefinedCheck): Promise<VerificationCheck> {
   const { signal } = job
   const tree = job.instance.connection

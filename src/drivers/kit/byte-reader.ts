@@ -1,11 +1,14 @@
 /** Reads a stream in pieces of a requested length, for parsers of archive formats. */
 
-/** A cursor in a stream. Its methods throw the result of `createTruncatedError` if the stream ends too early. */
+/**
+ * Reads a byte stream sequentially and tracks the position. If the stream ends too early, the methods throw the error that the
+ * constructor's `createTruncatedError` callback returns.
+ */
 export class ByteReader {
   readonly #chunks: AsyncIterator<Buffer>
   readonly #createTruncatedError: () => Error
   #buffer: Buffer = Buffer.alloc(0)
-  /** The number of bytes that were taken so far. */
+  /** The number of bytes that were consumed from the stream so far. */
   position = 0
 
   constructor(stream: AsyncIterable<Buffer>, createTruncatedError: () => Error) {

@@ -19,7 +19,10 @@ export function equalCheck(name: string, expected: string | number, actual: stri
   return { name, ok: String(expected) === String(actual), expected: String(expected), actual: String(actual) }
 }
 
-/** Like `equalCheck`, but reads the actual value. An error fails the check with its message, unless the job was cancelled. */
+/**
+ * Creates a verification check that compares the result of `read` with the expected value, as text. If `read` throws, the check fails with
+ * the error message, unless the job was cancelled.
+ */
 export async function runCheck(
   { signal }: { signal: AbortSignal },
   name: string,
@@ -41,7 +44,7 @@ export function describeCorruption(error: unknown): string {
 }
 
 /**
- * Checks the verification of staged data.
+ * Throws if any verification check of the staged data has failed.
  *
  * @param next - Replaces the default advice.
  * @throws VERIFY_FAILED with the first five failures if any check failed.
@@ -57,7 +60,8 @@ export function requireChecksPassed({ source, id }: Manifest, checks: readonly V
 export type Facts = Inventory[string]
 
 /**
- * Compares two versions of an inventory entry, regardless of the order of their facts. An undefined entry is reported as `missing`.
+ * Creates a verification check that compares the expected and actual values of one inventory entry, in any order. An undefined entry is
+ * reported as `missing`.
  *
  * @param ignored - Names of the facts to leave out, such as `digest` if the verification did not read the contents.
  */
@@ -69,7 +73,7 @@ export function compareFacts(name: string, expected?: Facts, actual?: Facts, ign
   return { name, ok, expected: format(recorded), actual: format(observed) }
 }
 
-/** Returns one check for each entry of either inventory, sorted by name. See `compareFacts` for `ignored`. */
+/** Compares two inventories, and returns one check per entry, sorted by name. `ignored` names the fields to leave out of the comparison. */
 export function compareInventories(expected: Inventory, actual: Inventory, ignored: readonly string[] = []): VerificationCheck[] {
   const names = Object.keys({ ...expected, ...actual }).sort()
   return names.map((name) => compareFacts(name, expected[name], actual[name], ignored))

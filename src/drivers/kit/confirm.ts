@@ -1,4 +1,6 @@
-/** The confirmation of a restore in place: the operator must repeat the fingerprint of the live target before it is replaced. */
+/**
+ * Checks the confirmation of a restore in place. The operator must repeat the fingerprint of the live target before the target is replaced.
+ */
 import { formatDuration } from '../../core/format.ts'
 import { amendError, errors, hasErrorCode, type HoldfastError, messageOf } from '../../core/errors.ts'
 import { omissionLines } from '../../core/omissions.ts'
@@ -32,7 +34,7 @@ export function requireConfirmed(manifest: Manifest, confirm: string, target: Li
   if (confirm !== target.fingerprint) throw confirmMismatch(manifest, confirm, target)
 }
 
-/** Appends the omissions of the recovery point to a request for confirmation, one per line. Returns any other error unchanged. */
+/** Adds the data that the backup left out to the message of a CONFIRM_MISMATCH error, one item per line. Returns other errors unchanged. */
 export function withOmissions(error: unknown, { omissions = [] }: Pick<Manifest, 'omissions'>): unknown {
   if (!hasErrorCode(error, 'CONFIRM_MISMATCH') || omissions.length === 0) return error
   const lines = omissionLines(omissions.map(({ next: _, ...omission }) => omission))
@@ -40,7 +42,7 @@ export function withOmissions(error: unknown, { omissions = [] }: Pick<Manifest,
   return amendError(error, { message, cause: undefined })
 }
 
-/** Appends the changes that the restore would make to a request for confirmation. Returns any other error unchanged. */
+/** Adds the changes that the restore would make to the message of a CONFIRM_MISMATCH error. Returns other errors unchanged. */
 export async function withDiff(error: unknown, getDiff: () => Promise<RestoreDiff>): Promise<unknown> {
   if (!hasErrorCode(error, 'CONFIRM_MISMATCH')) return error
   const append = (text: string, details = error.details) =>
@@ -54,7 +56,7 @@ export async function withDiff(error: unknown, getDiff: () => Promise<RestoreDif
 
 const MAX_LISTED_CHANGES = 20
 
-/** Counts one compared item in `diff`. The first changes are also listed by name. */
+/** Adds one compared item to the totals of a restore preview. The first 20 changed items are also listed by name. */
 export function recordChange(diff: RestoreDiff, change: 'added' | 'changed' | 'removed' | 'same', name: string, why?: string): void {
   diff[change] += 1
   if (change !== 'same' && diff.changes.length < MAX_LISTED_CHANGES) diff.changes.push({ change, name, why })

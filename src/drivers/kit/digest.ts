@@ -22,7 +22,7 @@ export async function digestOfFile(path: string, signal?: AbortSignal): Promise<
 
 export interface UnorderedDigest {
   add(entry: string | Buffer): void
-  /** Adds an entry by its BLAKE3 in hex. */
+  /** Adds an entry whose BLAKE3 hash is already known, given in hex. */
   addDigest(blake3: string): void
   /** Returns the digest as 64 hex digits. */
   hex(): string

@@ -1,8 +1,8 @@
 /**
  * Replaces a live directory with a staged one in two renames, and keeps the old directory.
  *
- * The path is missing between the renames. A journal next to it lets a retry resume after a crash, and lets a rollback move the old
- * directory back and start its service. An empty directory counts as missing, because a rename replaces it without loss.
+ * The live path is missing between the two renames. A journal file next to that path lets a retry resume after a crash, and lets a rollback
+ * move the old directory back and start its service. An empty directory counts as missing, because a rename replaces it without loss.
  */
 import { lstat, mkdir, readdir } from 'node:fs/promises'
 import { basename, dirname, join } from 'node:path'
@@ -18,12 +18,15 @@ import { syncFileSystem } from './scratch-dir.ts'
 /** The live directory that a restore in place replaces, and the rules of the engine that uses it. */
 export interface SwapTarget {
   path: string
-  /** Idempotent commands that stop and start the program that uses the directory. Without them, it must already be stopped. */
+  /** Idempotent commands that stop and start the service that uses the directory. If absent, the service must already be stopped. */
   service?: { stop: readonly string[]; start: readonly string[]; cwd?: string }
-  /** The staging directories of this restore have paths with this prefix, in the same parent directory as `path`. */
+  /** The path prefix of this restore's staging directories. They must have the same parent directory as the live directory. */
   stagingPrefix: string
   removeStagingDir(dir: string): Promise<void>
-  /** The old directory is renamed to `<keptPrefix><keptSuffix>`, followed by a number if that path exists. */
+  /**
+   * The start of the path under which the old directory is kept. The full path is `<keptPrefix><keptSuffix>`, followed by a number if that
+   * path already exists.
+   */
   keptPrefix: string
   keptSuffix: string
   /** Lists the processes that use a directory of this engine. */
@@ -32,27 +35,40 @@ export interface SwapTarget {
   stopHint: string
   /** How long the processes may take to exit after the stop command has returned. */
   stopTimeoutMs: number
-  /** Called before the stop command. Returns a file whose removal marks the exit of a server that `findUsers` cannot see. */
+  /**
+   * Returns the PID file of a server that `findUsers` cannot detect. Called before the stop command. The server counts as stopped once this
+   * file is gone.
+   */
   findHiddenPidFile?(): Promise<string | undefined>
-  /** True once the new directory may have accepted writes. If this method is absent, a rollback never removes the new directory. */
+  /**
+   * Returns true if the restored directory may already have accepted writes, so that a rollback must keep it. If this method is absent, a
+   * rollback always keeps a restored directory that is already in place.
+   */
   mayHaveWrites?(): Promise<boolean>
   /** If true, a failed swap is undone at once. Otherwise the service stays stopped until a retry succeeds or the restore is rolled back. */
   undoesFailedSwap?: boolean
 }
 
-/** Identifies staged data by its inode, which a rename does not change. A swap accepts no other directory. */
+/** Identifies a staged directory by its inode, which a rename does not change. The swap rejects a directory with any other inode. */
 export interface StagedDirectory {
   path: string
   inode: string
-  /** The inode of the live directory, by which a repeated commit finds the old directory after the journal is gone. */
+  /**
+   * The inode of the live directory before the swap. A repeated commit uses this inode to find the old directory after the journal was
+   * removed.
+   */
   replacedInode?: string
 }
 
-/** Opens the journal of the live directory `path`. It exists while a swap is in progress. All attempts use the same `kept` path. */
+/**
+ * Opens the journal file that exists while the live directory `path` is being swapped. The journal records the new path of the old
+ * directory (`kept`), so that all attempts use the same path.
+ */
 export const openSwapJournal = (path: string) => openJournal<{ staged: StagedDirectory; kept: string }>(`${path}.restore-under-way`)
 
 /**
- * Undoes the work of earlier attempts, lets `fill` create a new staging directory, and flushes it to disk. A failure leaves nothing behind.
+ * Creates a new staging directory with the callback `fill`, and flushes the directory to disk. The work of earlier attempts is undone
+ * first. After a failure, the staging directory is removed.
  *
  * @param fill - Returns the `path` that will replace the live directory, which is `dir` or inside it, and any other facts for the commit.
  */
@@ -80,8 +96,8 @@ export async function stageDirectory<T extends { path: string }>(
 }
 
 /**
- * Stops the service and swaps the directories, unless an earlier attempt has done so. The caller then starts the service, and finally
- * removes the journal.
+ * Stops the service and replaces the live directory with the staged directory, unless an earlier attempt has done so. The caller must then
+ * start the service and remove the journal.
  *
  * @returns The path of the old directory, or undefined if there was none.
  * @throws STORE_CONFLICT if another program has recreated the path between the renames.
@@ -134,7 +150,10 @@ async function beginSwap(target: SwapTarget, staged: StagedDirectory, job: Pick<
   return kept
 }
 
-/** A process that opened the old directory after the stop would keep serving the old data, so the directory is moved back in that case. */
+/**
+ * Renames the live directory to `kept`, and the staged directory to the live path. If a process has opened the old directory since the
+ * stop, moves that directory back and throws SOURCE_LOCKED, because the process would keep serving old data.
+ */
 async function renameIntoPlace({ path, findUsers }: SwapTarget, staged: StagedDirectory, kept: string): Promise<void> {
   if (await hasContents(path)) await renameDurably(path, kept)
   const [user] = await findUsers(kept)
@@ -157,7 +176,7 @@ async function findOldDirectory(target: SwapTarget, { replacedInode }: StagedDir
 }
 
 /**
- * Undoes an unfinished swap, starts the service again and removes the staging directories. It cannot be cancelled.
+ * Undoes an unfinished directory swap, restarts the service and removes the staging directories. The rollback cannot be cancelled.
  *
  * @throws PROCESS_FAILED if the start command fails. A retry runs that command again.
  */
@@ -168,7 +187,7 @@ export async function rollBackSwap(target: SwapTarget): Promise<void> {
     throw errors.processFailed(`Cannot start the program that uses ${target.path} again: ${problem}`, { object: target.path })
 }
 
-/** Moves the old directory back and starts the service. If that start fails, it keeps the journal and returns the error message. */
+/** Moves the old directory back and starts the service. If the start fails, keeps the journal and returns the error message. */
 async function undoSwap(target: SwapTarget, signal?: AbortSignal): Promise<string | undefined> {
   const { path, mayHaveWrites } = target
   const journal = openSwapJournal(path)
@@ -206,7 +225,9 @@ export async function requireUnused({ path, findUsers, stopHint }: SwapTarget): 
   })
 }
 
-/** Stops the service and waits until no process uses the directory. Without a service, it only checks that. */
+/**
+ * Stops the service and waits until no process uses the directory. If no service is configured, only checks that the directory is unused.
+ */
 async function stopService(target: SwapTarget, signal: AbortSignal | undefined): Promise<void> {
   const { path, service } = target
   if (!service) return requireUnused(target)
@@ -221,7 +242,7 @@ async function stopService(target: SwapTarget, signal: AbortSignal | undefined):
   }
 }
 
-/** Runs the start command, if there is one. Returns its error message if it fails, and throws only after an abort. */
+/** Runs the service's start command, if configured. Returns the error message if the command fails. Throws only after an abort. */
 export async function tryStartService({ service }: Pick<SwapTarget, 'service'>, signal?: AbortSignal): Promise<string | undefined> {
   try {
     if (service) await runServiceCommand(service.start, service.cwd, signal)
@@ -242,7 +263,7 @@ const readInode = (path: string): Promise<string | undefined> => lstat(path).the
 
 const isSwapped = async ({ path }: SwapTarget, { inode }: StagedDirectory): Promise<boolean> => (await readInode(path)) === inode
 
-/** False if the path is missing or an empty directory. */
+/** Returns true if the path exists and is not an empty directory. */
 async function hasContents(path: string): Promise<boolean> {
   const found = await lstat(path).catch(ifMissing(undefined))
   return found !== undefined && (!found.isDirectory() || (await readdir(path)).length > 0)

@@ -5,18 +5,20 @@ import { errors } from '../../core/errors.ts'
 import { formatBytes } from '../../core/format.ts'
 import { ifMissing } from '../../repository/stores/missing-files.ts'
 
-/** Returns the bytes that an unprivileged user can write below `path`. If it does not exist yet, uses its nearest existing ancestor. */
+/**
+ * Returns the free space at `path` that an unprivileged user can use, in bytes. If the path is missing, uses its nearest existing ancestor.
+ */
 export async function readFreeBytes(path: string): Promise<number> {
   const found = await statfs(path).catch(ifMissing(undefined))
   return found ? found.bavail * found.bsize : readFreeBytes(dirname(path))
 }
 
 /**
- * Checks that `bytes` fit below `path`.
+ * Checks that the file system of `path` has at least `bytes` of free space.
  *
  * @param action - Completes "Cannot …" in the message, such as `restore the store`.
  * @param next - Replaces the default advice.
- * @throws SPACE_SHORT if they do not fit.
+ * @throws SPACE_SHORT if the free space is insufficient.
  */
 export async function requireFreeSpace(path: string, bytes: number, action: string, next?: string): Promise<void> {
   const free = await readFreeBytes(path)

@@ -24,7 +24,7 @@ export async function listImportFiles(paths: readonly string[]): Promise<string[
 }
 
 /**
- * Returns `paths` unchanged.
+ * Checks that all paths are absolute, and returns them unchanged.
  *
  * @throws INPUT_INVALID if the list is empty or has a relative path.
  */
@@ -38,7 +38,7 @@ export function requireAbsolutePaths(paths: readonly string[]): readonly string[
 }
 
 /**
- * Like `fs.stat`.
+ * Returns the `fs.stat` result for a file or directory to import.
  *
  * @throws NOT_FOUND with the host name if the path cannot be read.
  */
@@ -68,7 +68,7 @@ export interface BackupTimeHints {
 
 export interface InferredBackupTime {
   at: Date
-  /** Set if the time is uncertain, with the reason. */
+  /** A warning that explains why the inferred time is uncertain. Absent if the time is reliable. */
   warning?: string
 }
 
@@ -80,8 +80,8 @@ const DATE_TIME_PATTERN = /(?<!\d)(\d{4})-?(\d{2})-?(\d{2})[T_. -]?(\d{2})[:-]?(
 const DATE_PATTERN = /(?<!\d)(\d{4})-?(\d{2})-?(\d{2})(?!\d)/
 
 /**
- * Infers when a backup was taken. In order of preference, it uses a time in the name, the recorded time, a date in the name, and the
- * modification time. Returns undefined if all of them are in the future.
+ * Infers when a backup was taken. The sources, in order of preference, are a timestamp in the file name, the time recorded in the backup, a
+ * date in the file name, and the modification time. Returns undefined if all of these times are in the future.
  */
 export function inferBackupTime({ name, recorded, modified }: BackupTimeHints, now = new Date()): InferredBackupTime | undefined {
   const found = [
@@ -113,7 +113,7 @@ function inferFromModificationTime(modified: Date): InferredBackupTime {
   return { at: modified, warning: 'its time is that of the last change to the file' }
 }
 
-/** Returns undefined for an invalid date such as 31 February, and for years before 1990. */
+/** Parses a date and a time as UTC. Returns undefined for an invalid date such as 31 February, and for years before 1990. */
 function parseUtcDate(day: string, time: string): Date | undefined {
   const at = new Date(`${day}T${time}Z`)
   return !Number.isNaN(at.getTime()) && at.toISOString().startsWith(day) && at.getUTCFullYear() >= 1990 ? at : undefined

@@ -37,7 +37,10 @@ export async function readPart(manifest: Manifest, source: ArtifactSource, part:
   return (await buffer(await source.read(requireManifestPart(manifest, part)))).toString('utf8')
 }
 
-/** Sums a numeric fact over the entries whose name starts with `prefix`. Each entry contributes the first of `facts` that it has. */
+/**
+ * Sums a numeric field over the inventory entries whose name starts with `prefix`. `facts` lists candidate field names; for each entry, the
+ * first field that exists is used.
+ */
 export function sumFacts(inventory: Inventory, prefix: string, ...facts: string[]): number {
   return Object.entries(inventory)
     .filter(([name]) => name.startsWith(prefix))

@@ -12,7 +12,7 @@ export interface PartWriter {
   abort(reason: unknown): Promise<void>
 }
 
-/** Small pieces are combined into writes of this size. */
+/** Minimum size of a write to the upload stream. Smaller pieces are buffered and combined. */
 const WRITE_BUFFER_BYTES = 256 * 1024
 
 /** Starts `upload`, which must read the stream to its end, and returns the writer for that stream. */

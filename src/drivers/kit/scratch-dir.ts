@@ -14,8 +14,8 @@ import { ifMissing, pathExists } from '../../repository/stores/missing-files.ts'
 const MARKER_FILE = '.holdfast-scratch'
 
 /**
- * Creates a marked scratch directory with mode 0700, and removes the contents from an earlier attempt. If the worker is root, `osUser`
- * becomes the owner.
+ * Creates an empty scratch directory with mode 0700 and a marker file. Any contents from an earlier attempt are removed. If the worker runs
+ * as root, `osUser` becomes the owner.
  *
  * @throws SOURCE_UNFIT if the path exists and is neither an empty nor a marked directory.
  */
@@ -29,13 +29,13 @@ export async function createMarkedDir(dir: string, osUser?: string): Promise<voi
   if (user) await chown(dir, user.uid, user.gid)
 }
 
-/** Creates a marked scratch directory if it is missing, and keeps the contents of an existing one. */
+/** Creates a scratch directory with a marker file if the directory is missing. An existing scratch directory keeps its contents. */
 export async function ensureMarkedDir(dir: string): Promise<void> {
   if (!(await pathExists(join(dir, MARKER_FILE)))) await createMarkedDir(dir)
 }
 
 /**
- * Removes a scratch directory and its short-path link. Does nothing if it is missing.
+ * Removes a scratch directory, and the symlink in /tmp that shortens its socket paths. Does nothing if the directory is missing.
  *
  * @throws SOURCE_UNFIT if the path exists and is neither an empty nor a marked directory.
  */
@@ -95,8 +95,9 @@ export function keepDirAlive(folder: string, everyMs = HOUR_MS): () => void {
 const MAX_SOCKET_DIR_BYTES = 107 - '/socket/.s.PGSQL.5432'.length
 
 /**
- * Returns `dir` if a Unix socket path (at most 107 bytes) fits below it, otherwise the path of a symlink to it in /tmp.
- * The result does not depend on TMPDIR, so all processes agree on it. The socket stays in `dir`, whose mode controls access.
+ * Returns a path to `dir` that is short enough for a Unix socket, whose path is limited to 107 bytes. The result is `dir` itself, or else a
+ * symlink in /tmp. It does not depend on TMPDIR, so all processes compute the same path. The socket file is still in `dir`, whose mode
+ * controls access.
  */
 export function shortPath(dir: string): string {
   if (Buffer.byteLength(dir) <= MAX_SOCKET_DIR_BYTES) return dir
@@ -104,7 +105,8 @@ export function shortPath(dir: string): string {
 }
 
 /**
- * Creates the symlink for `shortPath`, if one is needed. Call it before each server start, because a reboot empties /tmp.
+ * Creates the symlink in /tmp that shortens the socket paths in `dir`, if needed. Call this before each server start, because a reboot
+ * empties /tmp.
  *
  * @throws CONFIG_INVALID if the link cannot be created.
  */
@@ -120,13 +122,16 @@ export async function linkShortPath(dir: string): Promise<void> {
   })
 }
 
-/** Removes the symlink for `shortPath`. Does nothing if it is missing. */
+/** Removes the symlink in /tmp that shortens the socket paths in `dir`. Does nothing if the symlink is missing. */
 export async function unlinkShortPath(dir: string): Promise<void> {
   const link = shortPath(dir)
   if (link !== dir && (await isOwnLink(link, dir))) await rm(link, { force: true })
 }
 
-/** True if this user owns the link and it points to `dir`. Another user could redirect their link to their own server. */
+/**
+ * Returns true if the symlink belongs to this user and points to `dir`. A link of another user is unsafe, because that user could redirect
+ * it to another server.
+ */
 async function isOwnLink(link: string, dir: string): Promise<boolean> {
   const found = await lstat(link).catch(() => undefined)
   return found?.isSymbolicLink() === true && found.uid === process.getuid?.() && (await readlink(link)) === resolve(dir)

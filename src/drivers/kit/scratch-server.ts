@@ -1,4 +1,6 @@
-/** Starts the server of a scratch instance and waits until it is ready. The core stops it; see `Driver.startsServers`. */
+/**
+ * Starts the server of a scratch instance and waits until it is ready. Holdfast later stops the server if the driver sets `startsServers`.
+ */
 import { once } from 'node:events'
 import { readFile } from 'node:fs/promises'
 import { type AddressInfo, createServer } from 'node:net'
@@ -9,7 +11,7 @@ import { run } from '../../process/run.ts'
 import { until } from '../../process/wait.ts'
 import { createMarkedDir, removeMarkedDir, requireMarkedDir } from './scratch-dir.ts'
 
-/** A scratch directory, and the signal that cancels the work in it. Every job with a `dir` has this shape. */
+/** A scratch directory, and the signal that cancels the work in that directory. Any job with a `dir` field satisfies this type. */
 export interface ServerJob {
   dir: string
   signal?: AbortSignal
@@ -23,9 +25,9 @@ export interface ScratchServer {
   start(): Promise<unknown>
   /** Returns true if the server is ready, false if it is still loading, and undefined if it does not respond. */
   probe(): Promise<boolean | undefined>
-  /** Defaults to two minutes. */
+  /** How long to wait for the server to become ready. Defaults to two minutes. */
   timeoutMs?: number
-  /** How often to start a server that exits before it is ready. Defaults to 1. Use more if another process can take its port. */
+  /** Maximum number of starts if the server exits before it is ready. Defaults to 1. Allow more if another process could take the port. */
   attempts?: number
 }
 

@@ -1,4 +1,4 @@
-/** Reads and joins the index of a recovery point, which has one line per file or object in a fixed order. All in constant memory. */
+/** Reads and joins the indexes of recovery points in constant memory. An index is a sorted list with one line per file or object. */
 
 /** Yields each line of a UTF-8 stream, converted by `parse`. Unlike `node:readline`, it forwards the errors of the stream. */
 export async function* parseLines<T>(stream: AsyncIterable<Buffer>, parse: (line: string) => T): AsyncGenerator<T> {
@@ -24,7 +24,7 @@ export async function* filterItems<T>(items: AsyncIterable<T>, isSelected: (item
 export type JoinedRow<T> = { key: string } & Partial<T>
 
 /**
- * Full outer join of named streams. An undefined stream counts as empty.
+ * Performs a full outer join of named streams that are sorted by key. An undefined stream counts as empty.
  *
  * @param compare - The order of the keys in all streams. Negative if the first key comes first.
  */

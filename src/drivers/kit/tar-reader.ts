@@ -63,7 +63,10 @@ async function readMemberHeader(reader: ByteReader, firstBlock: Buffer): Promise
   return { member: parseMember(block, pax), bytes: Buffer.concat(blocks) }
 }
 
-/** A sparse member starts with a map: the number of segments, then the offset and length of each, with one number per line. */
+/**
+ * Reads the map at the start of a sparse file's data. The map has one number per line: the number of segments, followed by the offset and
+ * length of each segment.
+ */
 async function readSparseMap(reader: ByteReader) {
   let text = ''
   let numbers: number[] = []
@@ -78,19 +81,22 @@ async function readSparseMap(reader: ByteReader) {
   return { segments, bytes: Buffer.from(text, 'latin1') }
 }
 
-/** How to handle a member: forward it, omit it, or buffer it until `end` decides. */
+/** The action for a tar member: forward it (`pass`), omit it (`drop`), or buffer it until `TarVisitor.end` decides (`hold`). */
 export type TarMemberAction = 'pass' | 'drop' | 'hold'
 
-/** Decides which members `filterTar` keeps. */
+/** Callbacks that decide which members of a tar archive `filterTar` keeps. */
 export interface TarVisitor {
   begin(member: TarMember): TarMemberAction | Promise<TarMemberAction>
   /** Receives a file's data in chunks, without the holes of a sparse file. */
   content?(bytes: Buffer): void
-  /** Called after the member's content, with its BLAKE3 hash if it is a regular file. For a buffered member, return true to forward it. */
+  /**
+   * Called after the content of a tar member was read. `digest` is the BLAKE3 hash of a regular file. Return true to forward a member that
+   * was buffered.
+   */
   end(member: TarMember, digest: string | undefined): boolean | undefined | Promise<boolean | undefined>
 }
 
-/** Small pieces are combined into chunks of this size. Otherwise each small file would cause several writes. */
+/** Minimum size of an output chunk of the tar filter. Without this batching, each small file would cause several writes. */
 const OUTPUT_CHUNK_BYTES = 256 * 1024
 
 /**
@@ -134,7 +140,7 @@ export async function* filterTar(stream: AsyncIterable<Buffer>, visitor: TarVisi
 }
 
 const ZEROS = Buffer.alloc(1024 * 1024)
-/** Hashing a hole yields to the event loop after this many bytes. */
+/** Number of zero bytes to hash between yields to the event loop, so that a large hole in a sparse file does not block the worker. */
 const YIELD_AFTER_BYTES = 64 * 1024 * 1024
 
 async function hashZeros(hasher: Blake3Hasher | undefined, count: number): Promise<void> {
@@ -161,10 +167,10 @@ export interface TarMember {
   size: number
   /** Number of data bytes in the archive. */
   storedSize: number
-  /** Seconds since the Unix epoch, as a decimal string. */
+  /** The modification time in seconds since the Unix epoch, as a decimal string. */
   mtime: string
   sparse: boolean
-  /** For a symbolic link, its unmodified target. For a hard link, the path of the member that has the data. */
+  /** The link target: the unmodified target of a symbolic link, or for a hard link the path of the member that has the data. */
   target?: string
   /** Digest of the extended attributes and ACLs, if any. */
   attributes?: string
@@ -238,7 +244,7 @@ function parseMember(block: Buffer, pax: ReadonlyMap<string, Buffer> = new Map()
   }
 }
 
-/** Converts `./a/b/` to `a/b`, and the root to `.`. */
+/** Normalizes the path of a tar member. Converts `./a/b/` to `a/b`, and the root to `.`. */
 function normalizeMemberPath(path: string): string {
   const clean = path.replace(/^(\.\/+)+/, '').replace(/\/+$/, '')
   return clean === '' ? '.' : clean
@@ -261,7 +267,8 @@ function requireValidChecksum(block: Buffer): void {
 }
 
 /**
- * Reads a numeric field. It is octal text, or a base-256 number if the highest bit is set, which GNU tar uses for values that do not fit.
+ * Reads a numeric field of a tar header. The field is octal text, or a base-256 number if its highest bit is set. GNU tar uses base 256 for
+ * values that are too large for octal.
  */
 function readNumberField(block: Buffer, offset: number, length: number): number {
   const field = block.subarray(offset, offset + length)

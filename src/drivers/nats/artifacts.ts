@@ -11,7 +11,7 @@ import type { SequenceRange } from './inventory.ts'
 
 export type NatsRestoreJob = RestoreJob<NatsSourceConfig>
 
-/** The artifacts in the folder of each stream. `nats stream restore` expects `backup.json` next to a snapshot. */
+/** The file name and role of each artifact that a backup stores per stream. The name `backup.json` is required by `nats stream restore`. */
 export const STREAM_PARTS = {
   snapshot: { file: 'snapshot', role: 'stream' },
   response: { file: 'backup.json', role: 'stream-config' },
@@ -22,14 +22,14 @@ export interface ConsumersRecord {
   stream: string
   /** Creation time of the stream. The snapshot does not include it. */
   created: string
-  /** The stream's position in each of its sources. */
+  /** How far the stream has copied from each of its source streams. */
   sources: NonNullable<StreamInfo['sources']>
   consumers: ConsumerInfo[]
   /** True if the snapshot was taken without consumers. */
   withoutConsumers?: boolean
   /**
-   * Sequences that the content digest covers. Set only if it covers fewer messages than the snapshot, for example after deletions during
-   * the backup.
+   * The ranges of message sequence numbers that the stream's content digest covers. Set only if the digest covers fewer messages than the
+   * snapshot, for example after deletions during the backup.
    */
   compared?: SequenceRange[]
 }

@@ -33,7 +33,7 @@ interface StreamBackup {
   warning?: string
 }
 
-/** Maximum number of deleted sequences to request. The server returns the whole list in one response. */
+/** Maximum number of sequence numbers of deleted messages to request. The server returns the whole list in one response. */
 const MAX_LISTED_DELETES = 100_000
 const MAX_LISTED_SUBJECTS = 1_000_000
 

@@ -27,7 +27,7 @@ export interface JetStream {
   request<T>(subject: string, body?: object): Promise<T>
 }
 
-/** Runs `use` on a connection to the source's servers. */
+/** Connects to the source's NATS servers, passes the connection to the callback `use`, and closes it afterwards. */
 export async function withLiveServer<T>(job: NatsJob, use: (js: JetStream) => Promise<T>): Promise<T> {
   const { servers, jsDomain } = job.config
   const options = { servers, ...(await resolveCredentials(job)), ...(await resolveTlsOptions(job.config)) }
@@ -157,7 +157,10 @@ export const listConsumers = (js: JetStream, stream: string): Promise<ConsumerIn
 /** How long to wait for a cluster to elect leaders, for example immediately after a restore. */
 const LEADERLESS_MS = 15_000
 
-/** Reads all pages of a list. Retries while the cluster reports `missing` entries, which would otherwise appear to be deleted. */
+/**
+ * Reads all pages of a stream or consumer list. Retries while the cluster reports entries as `missing`, because those entries would
+ * otherwise look deleted.
+ */
 async function listAllPages<T>(js: JetStream, subject: string, field: 'streams' | 'consumers'): Promise<T[]> {
   type Page = { total: number; missing?: string[] | null } & Record<typeof field, T[] | null>
   let missing: string[] = []
@@ -179,7 +182,10 @@ async function listAllPages<T>(js: JetStream, subject: string, field: 'streams' 
   })
 }
 
-/** A `mirror` or `sources` entry. The API types here declare only the fields that the driver reads; other fields pass through. */
+/**
+ * The `mirror` setting of a stream, or one entry of its `sources`. Like the other API types in this file, it declares only the fields that
+ * the driver reads. Other fields are preserved.
+ */
 export interface StreamSource {
   name: string
   opt_start_seq?: number
@@ -223,7 +229,7 @@ export interface StreamInfo {
   state: StreamState
   created: string
   cluster?: { name?: string; replicas?: unknown[] | null }
-  /** `seq` is the last sequence that the stream has fetched from the source. */
+  /** The state of each source stream. `seq` is the sequence number of the last message copied from that source. */
   sources?: (StreamSource & { seq?: number })[] | null
 }
 
@@ -289,8 +295,8 @@ export async function programVersion(program: string, signal?: AbortSignal): Pro
 }
 
 /**
- * Compares major and minor versions only. Snapshot formats and configuration fields change between those, and older servers cannot read
- * newer snapshots.
+ * Returns true if the NATS version `version` is older than `than`, ignoring the patch number. Snapshot formats and configuration fields
+ * change between minor versions, and older servers cannot read newer snapshots.
  */
 export function isOlder(version: string, than: string): boolean {
   const series = (text: string) => text.split('.', 2).join('.')

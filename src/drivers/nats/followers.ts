@@ -1,7 +1,7 @@
 /**
- * Handles followers: streams that mirror or source a stream that is being restored.
+ * Protects followers during a restore in place. A follower is a stream that mirrors or sources another stream, called its origin.
  *
- * A restored stream has a new creation time, so a sourcing stream would fetch all its messages again. Setting `opt_start_seq` beforehand
+ * A restored origin has a new creation time, so a sourcing stream would fetch all its messages again. Setting `opt_start_seq` beforehand
  * prevents the duplicates. A mirror does not detect the restore and would silently skip all messages up to its own last sequence.
  */
 import { errors } from '../../core/errors.ts'
@@ -9,7 +9,7 @@ import type { Manifest } from '../../core/records.ts'
 import { isOlder, type JetStream, listStreams, type StreamConfig, type StreamInfo, streamInfo, type StreamSource } from './client.ts'
 import type { NatsSourceConfig } from './config.ts'
 
-/** First version in which a sourcing stream detects that its origin was recreated. */
+/** First NATS version in which a stream detects that one of its source streams was recreated. */
 const ORIGIN_DETECTION_VERSION = '2.15'
 
 /** Returns a stream's last sequence after the restore, or undefined if the stream is not restored. */
@@ -20,11 +20,14 @@ export const createLastSequenceLookup =
   (stream) =>
     names.includes(stream) ? Number(inventory[`stream ${stream}`]?.['lastSeq']) : undefined
 
-/** Returns the restored last sequence of a source's origin, or undefined if the origin is external or is not restored. */
+/**
+ * Returns the last sequence number that a mirrored or sourced stream will have after the restore. Returns undefined if that stream is in
+ * another account or domain, or is not restored.
+ */
 const getOriginEnd = (source: StreamSource, restored: LastSequenceLookup) => (source.external ? undefined : restored(source.name))
 
 /**
- * Checks that no follower would miss or duplicate messages after the restore.
+ * Checks that no stream that copies from a restored stream would miss or duplicate messages after the restore.
  * @throws SOURCE_UNFIT otherwise.
  */
 export async function requireSafeFollowers(js: JetStream, config: NatsSourceConfig, restored: LastSequenceLookup): Promise<void> {
@@ -63,7 +66,10 @@ function findResumeObstacle(
   return known ? undefined : 'it does not report how far it has copied'
 }
 
-/** Sets the resume sequence on the streams that source `origin`. Call it before `origin` is deleted. Returns notes for the operator. */
+/**
+ * Updates each stream that copies from the stream `origin`, so that copying resumes at the right message after the restore. Call this
+ * function before `origin` is deleted. Returns notes for the operator.
+ */
 export async function repositionFollowers(js: JetStream, origin: string, restored: LastSequenceLookup): Promise<string[]> {
   const notes: string[] = []
   const onlyOrigin: LastSequenceLookup = (stream) => (stream === origin ? restored(origin) : undefined)
@@ -79,8 +85,9 @@ export async function repositionFollowers(js: JetStream, origin: string, restore
 }
 
 /**
- * Returns the stream's sources with `opt_start_seq` set for each restored origin. If the stream is restored too (`isRestored`), this applies to
- * every source with a recorded position, because the other origins may have been recreated.
+ * Returns a stream's `sources` configuration with `opt_start_seq` set, so that copying from each restored source resumes at the right
+ * message. If the stream itself is restored (`isRestored`), every source with a recorded position is updated, because any source may have
+ * been recreated since the backup.
  */
 export function withResumeSequences(
   config: StreamConfig,

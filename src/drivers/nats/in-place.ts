@@ -37,8 +37,9 @@ export const inPlace: InPlace<NatsSourceConfig, null> = {
 }
 
 /**
- * The fingerprint is `<cluster or server>/<domain>/<account>/<digest of stream names and creation times>`. Creation times are included
- * because stream names are the same in every environment and after a stream is recreated.
+ * Identifies the live streams, so that the operator can confirm a restore in place. The fingerprint is
+ * `<cluster or server>/<domain>/<account>/<digest of stream names and creation times>`. Creation times are included because stream names
+ * are the same in every environment and after a stream is recreated.
  */
 async function identifyStreams({ config }: NatsJob, js: JetStream): Promise<LiveTarget> {
   const { server_name: name, server_id: id } = js.nc.info ?? {}
@@ -78,7 +79,10 @@ function requireMode(mode: string | undefined, replaced: readonly StreamInfo[]):
   })
 }
 
-/** Rejects overlapping subjects early. The server would reject them only after the live stream is deleted. */
+/**
+ * Throws if a subject of the stream to restore overlaps with a subject of another stream. The server would report the overlap only after
+ * the live stream is deleted.
+ */
 function requireNoOverlap({ name, subjects }: StreamArtifacts, others: readonly StreamInfo[]): void {
   for (const { config } of others) {
     for (const subject of subjects) {
@@ -99,7 +103,10 @@ interface AccountInfo {
   tiers?: object
 }
 
-/** Checks the account's storage limits. Accounts with tiers are left to the server, which gets the restore request before any deletion. */
+/**
+ * Checks that the restored streams fit within the account's storage limits. Accounts with tiered limits are skipped: the server checks
+ * those limits when it receives the restore request, before any stream is deleted.
+ */
 async function requireAccountQuota(js: JetStream, streams: readonly StreamArtifacts[], replaced: readonly StreamInfo[]): Promise<void> {
   const { storage, memory, limits, tiers } = await js.request<AccountInfo>('INFO')
   if (tiers) return

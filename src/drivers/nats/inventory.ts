@@ -27,16 +27,22 @@ interface StreamObservation {
   before: StreamState
   /** Stream state after the backup has read everything, including the deleted sequences. */
   after: StreamState
-  /** False for older servers, whose snapshots may include messages published after the snapshot began. */
+  /** True if the snapshot contains no messages published after it began. Older servers do not guarantee this. */
   isExact: boolean
   content?: { messages: number; digest: string }
   subjects?: { count: number; digest: string }
 }
 
-/** Returns the first sequence, at least 1. A stream that never had a message reports 0, but reports 1 after a restore. */
+/**
+ * Returns the sequence number of a stream's first message, or 1 if the server reports 0. A stream that never had a message reports 0, but
+ * reports 1 after a restore.
+ */
 export const getFirstSequence = ({ first_seq }: StreamState): number => Math.max(1, first_seq)
 
-/** Returns an upper bound for the number of snapshot messages deleted since the snapshot began. It also counts deleted newer messages. */
+/**
+ * Returns an upper bound for the number of messages in a snapshot that were deleted from the stream since the snapshot began. The number
+ * can be too high, because deletions of newer messages count too.
+ */
 export const countRemovedMessages = (before: StreamState, after: StreamState): number =>
   Math.max(0, before.messages + after.last_seq - before.last_seq - after.messages)
 
@@ -71,8 +77,8 @@ export function buildStreamFacts({ config, before, after, isExact, content, subj
 }
 
 /**
- * Returns a consumer's positions, given its states before and after the snapshot. They are stream sequences, because consumer sequences
- * restart if the consumer is recreated.
+ * Builds the inventory entry of a consumer from its states before and after the snapshot. The delivered and acknowledged positions are
+ * stream sequence numbers, because consumer sequence numbers restart if the consumer is recreated.
  */
 export function buildConsumerFacts(before: ConsumerInfo, after: ConsumerInfo, snapshot: StreamState, isClustered: boolean): Facts {
   const clamp = ({ stream_seq }: ConsumerInfo['delivered']) => Math.min(stream_seq, snapshot.last_seq)
@@ -89,12 +95,15 @@ export function buildConsumerFacts(before: ConsumerInfo, after: ConsumerInfo, sn
   }
 }
 
-/** Stream fields excluded from the digest, because a restore may change them or the server sets them. */
+/** Stream settings that the configuration digest ignores, because a restore may change them or the server sets them. */
 const IGNORED_STREAM_FIELDS = [
   ...['metadata', 'num_replicas', 'placement', 'republish', 'storage', 'max_bytes', 'subjects', 'sources', 'mirror', 'mirror_direct'],
   ...['max_age', 'duplicate_window', 'allow_msg_ttl', 'subject_delete_marker_ttl', 'allow_msg_schedules'],
 ]
-/** Consumer fields excluded from the digest. They include the start position, which changes if the consumer is recreated. */
+/**
+ * Consumer settings that the configuration digest ignores. The start position is among them, because it changes if the consumer is
+ * recreated.
+ */
 const IGNORED_CONSUMER_FIELDS = ['metadata', 'num_replicas', 'pause_until', 'deliver_policy', 'opt_start_seq', 'opt_start_time']
 
 export const configDigest = (config: StreamConfig): string => digestJson(omitUnsetFields(omitFields(config, IGNORED_STREAM_FIELDS)))

@@ -1,4 +1,4 @@
-/** Loads a snapshot into a server under an isolated stream configuration and recreates missing consumers. */
+/** Loads a snapshot into a NATS server as a stream that clients cannot publish to yet, and recreates missing consumers. */
 import { createReadStream } from 'node:fs'
 import { errors, HoldfastError } from '../../core/errors.ts'
 import { becomesTrue } from '../../process/wait.ts'
@@ -19,10 +19,16 @@ import {
 import type { ConsumersRecord } from './artifacts.ts'
 
 interface LoadStreamOptions {
-  /** Its metadata must carry this attempt's marker, which identifies a partial stream as safe to delete. */
+  /**
+   * Configuration of the stream to create. Its metadata must contain a marker that is unique to this attempt, so that a partly restored
+   * stream can be recognized and deleted.
+   */
   config: StreamConfig
   state: StreamState
-  /** Path of the complete snapshot. It is downloaded first, because the server aborts a restore after a pause of five seconds. */
+  /**
+   * Path of the downloaded snapshot file. The snapshot is not streamed from the repository, because the server aborts a restore after a
+   * pause of five seconds.
+   */
   file: string
   signal: AbortSignal
   /** Called with the total number of bytes that the server has acknowledged. */
@@ -34,8 +40,8 @@ const IN_FLIGHT = 8
 const CHUNK_TIMEOUT_MS = 60_000
 
 /**
- * Restores a stream from a snapshot file. A failed restore leaves a partial stream that accepts messages, so that stream is deleted if it
- * carries this attempt's marker.
+ * Restores a stream from a snapshot file. A failed restore leaves a partial stream that accepts messages, so the partial stream is deleted
+ * if its metadata shows that this attempt created it.
  * @throws INTEGRITY if the server reports the snapshot as damaged.
  */
 export async function loadStream(js: JetStream, load: LoadStreamOptions): Promise<StreamInfo> {
@@ -79,7 +85,10 @@ async function sendFile(js: JetStream, subject: string, { config, file, signal, 
   }
 }
 
-/** Deletes this attempt's partial stream. If the connection is closed, the next attempt finds the stream by its marker. */
+/**
+ * Deletes the partly restored stream that this attempt created. Does nothing if the connection is closed: the next attempt recognizes the
+ * stream by the marker in its metadata.
+ */
 async function removePartial(js: JetStream, { name, metadata }: StreamConfig): Promise<void> {
   if (js.nc.isClosed()) return
   const found = await findStream(js, name).catch(() => undefined)
@@ -97,7 +106,10 @@ function restoreError(stream: string, error: unknown): unknown {
 /** How long to wait for restored consumers. A cluster lists them some time after it reports the restore as complete. */
 const CONSUMERS_VISIBLE_MS = 5_000
 
-/** Recreates permanent consumers that the snapshot lacked and returns their names. Unacknowledged messages are delivered again. */
+/**
+ * Recreates the durable, non-expiring consumers that are missing from the snapshot, and returns their names. Unacknowledged messages are
+ * delivered again.
+ */
 export async function recreateMissingConsumers(
   js: JetStream,
   config: StreamConfig,
@@ -132,7 +144,7 @@ function getStartPosition({ retention }: StreamConfig, { ack_floor: { stream_seq
   return { deliver_policy: 'by_start_sequence', opt_start_seq: stream_seq + 1 }
 }
 
-/** Stream metadata key that holds the restore marker. */
+/** Key in a stream's metadata under which a restore marks the streams that it creates. */
 export const RESTORE_MARKER_KEY = 'holdfast-restore'
 
 /**
@@ -150,7 +162,10 @@ export function isolateStreamConfig(config: StreamConfig, marker: string): Strea
   }
 }
 
-/** Returns the isolated configuration for a standalone scratch server: file storage, one replica, no mirror and no reserved space. */
+/**
+ * Adapts a stream's configuration to a standalone scratch server: file storage, one replica, and no mirror or reserved space. Public
+ * subjects, sources and expiry are disabled too.
+ */
 export function toScratchStreamConfig(config: StreamConfig): StreamConfig {
   const standalone = omitFields(config, ['mirror', 'mirror_direct', 'placement'])
   return { ...isolateStreamConfig(standalone, 'scratch'), storage: 'file', num_replicas: 1, max_bytes: -1 }

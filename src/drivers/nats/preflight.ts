@@ -6,7 +6,7 @@ import { isOlder, listStreams, type NatsJob, programVersion, type StreamInfo, wi
 import { canSnapshot, MEMORY_STREAMS_ADVICE } from './snapshot.ts'
 import { filterByPattern, selectStreams } from './stream-selection.ts'
 
-/** This version introduced stream metadata, which holds the restore marker. */
+/** The oldest supported NATS version. It introduced stream metadata, which a restore needs to mark the streams that it creates. */
 const MIN_SERVER_VERSION = '2.10'
 
 export async function preflight(job: NatsJob): Promise<PreflightResult> {
@@ -35,7 +35,7 @@ export async function preflight(job: NatsJob): Promise<PreflightResult> {
   })
 }
 
-/** Fails if a pattern matches no stream. A misspelled name would otherwise omit the stream from every backup. */
+/** Checks that each include and exclude pattern matches a stream. A misspelled name would otherwise omit the stream from every backup. */
 function checkSelection({ config: { streams } }: NatsJob, all: StreamInfo[], selected: StreamInfo[]): SourcePreflightCheck {
   const names = all.map((info) => info.config.name)
   const unmatched = [...streams.include, ...streams.exclude].filter((glob) => glob !== '*' && filterByPattern(glob, names).length === 0)
@@ -44,7 +44,10 @@ function checkSelection({ config: { streams } }: NatsJob, all: StreamInfo[], sel
   return requiredCheck('streams', ok, ok ? `${selected.length} streams` : problem, 'correct streams of the source, or jsDomain')
 }
 
-/** Checks the worker's `nats-server`. The check is optional, because backups run without it; verification needs it. */
+/**
+ * Checks that the worker has a recent enough `nats-server` program. A failure does not block backups, because only verification needs the
+ * program.
+ */
 async function checkServerProgram({ config: { programs }, signal }: NatsJob, version: string): Promise<SourcePreflightCheck> {
   const next = `install nats-server ${version} or later on the worker, or set programs.server of the source`
   try {

@@ -38,18 +38,27 @@ type CommitJob = ConfirmedJob<NatsSourceConfig>
  */
 interface RestoreJournal {
   confirm: string
-  /** Streams that may be deleted, mapped to their creation times. A stream recreated since then does not match and is kept. */
+  /**
+   * The names and creation times of the live streams that the restore may delete. A stream that is recreated later has another creation
+   * time and is kept.
+   */
   replaced: Record<string, string>
 }
 
-/** Returns a marker for stream metadata. It includes the recovery point and the confirmation, so other restores do not match. */
+/**
+ * Returns the text that marks a stream, in its metadata, as begun or finished by this restore. The text includes the recovery point and a
+ * digest of the operator's confirmation, so that it differs between restores.
+ */
 const formatMarker = ({ manifest, confirm }: CommitJob, state: 'begun' | 'done'): string =>
   `${manifest.source}/${manifest.id} ${digestJson(confirm).slice(0, 16)} ${state}`
 
 const hasMarker = (job: CommitJob, info: StreamInfo | undefined, state: 'begun' | 'done'): boolean =>
   info?.config.metadata?.[RESTORE_MARKER_KEY]?.startsWith(formatMarker(job, state)) === true
 
-/** @param checkPreconditions - Called before the first change, unless an earlier attempt has already started to replace streams. */
+/**
+ * Replaces the selected live streams with the streams from the recovery point. Resumes the work of an interrupted attempt.
+ * @param checkPreconditions - Called before the first change, unless an earlier attempt has already started to replace streams.
+ */
 export async function replaceStreams(job: CommitJob, js: JetStream, checkPreconditions: () => Promise<void>): Promise<InPlaceCommitResult> {
   const { manifest, confirm } = job
   const stored = new Map<string, StoredStream>()
@@ -129,8 +138,8 @@ async function replaceStream(job: CommitJob, js: JetStream, stream: StoredStream
 }
 
 /**
- * Deletes a stream only if it is the confirmed one or a partial stream of this restore. The API deletes by name alone, so the check runs
- * immediately before the deletion.
+ * Deletes a live stream so that it can be replaced. Throws unless the operator confirmed this exact stream or this restore created it. The
+ * check runs immediately before the deletion, because the API deletes by name alone.
  */
 async function deleteReplaced(job: CommitJob, js: JetStream, name: string, { replaced }: RestoreJournal): Promise<void> {
   const live = await findStream(js, name)
@@ -164,7 +173,7 @@ export async function readJournal(js: JetStream, manifest: Manifest): Promise<Re
   return message && (JSON.parse(Buffer.from(message.data ?? '', 'base64').toString('utf8')) as RestoreJournal)
 }
 
-/** Writes the journal, replacing the journal of an abandoned restore. */
+/** Stores the state of this restore in a journal stream on the server. Replaces any journal left by an abandoned restore. */
 async function writeJournal(js: JetStream, manifest: Manifest, journal: RestoreJournal): Promise<void> {
   const name = journalStreamName(manifest)
   const subject = `_holdfast.journal.${manifest.source}.${manifest.id}`

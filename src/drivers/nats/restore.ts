@@ -14,11 +14,11 @@ import { ensureScratch, readScratchUrl, tokenPath, withScratch } from './scratch
 /** Details of a restored stream that verification needs and the manifest lacks. */
 export interface RestoredStream {
   name: string
-  /** Consumers that were missing from the snapshot and were recreated. They start at their ack floor. */
+  /** Consumers that were missing from the snapshot and were recreated. Each restarts at its first unacknowledged message. */
   recreated: string[]
   /** Configuration fields that the restore changed on purpose. */
   changed?: string[]
-  /** See `ConsumersRecord.compared`. */
+  /** The ranges of message sequence numbers to compare, if the backup's content digest covers only part of the snapshot. */
   compared?: SequenceRange[]
 }
 

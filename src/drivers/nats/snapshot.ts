@@ -9,22 +9,24 @@ import { createInbox, type Msg } from 'nats'
 import { errors, type HoldfastError } from '../../core/errors.ts'
 import { findStream, isOlder, type JetStream, parseApiResponse, type StreamConfig, type StreamInfo, type StreamState } from './client.ts'
 
-/** First version whose snapshots exclude later messages and support memory streams. */
+/** First NATS version that can snapshot in-memory streams, and whose snapshots exclude messages published after the snapshot began. */
 export const EXACT_SNAPSHOTS_VERSION = '2.15'
 export const MEMORY_STREAMS_ADVICE = `update the server to ${EXACT_SNAPSHOTS_VERSION} or later, or exclude them`
 
-/** Returns the version of the server that hosts the stream. In a cluster, it is available only in the stream's metadata. */
+/** Returns the version of the server that hosts the stream. In a cluster, the version is available only in the stream's metadata. */
 export const getSnapshotVersion = (js: JetStream, { config }: StreamInfo): string => config.metadata?.['_nats.ver'] ?? js.version
 
 export const canSnapshot = (js: JetStream, info: StreamInfo): boolean =>
   info.config.storage !== 'memory' || !isOlder(getSnapshotVersion(js, info), EXACT_SNAPSHOTS_VERSION)
 
 export interface StreamSnapshot {
-  /** The server's raw response. It holds `config` and `state`, which are not in the snapshot itself. */
+  /**
+   * The server's raw response to the snapshot request. It holds the stream's configuration and state, which are not in the snapshot itself.
+   */
   response: string
   config: StreamConfig
   state: StreamState
-  /** Ends normally only after the server signals the end of the snapshot. */
+  /** The bytes of the snapshot. The stream ends without an error only if the server signals that the snapshot is complete. */
   stream: Readable
 }
 
@@ -32,7 +34,7 @@ export interface StreamSnapshotOptions {
   /** Creation time of the stream, used to detect that it was deleted and recreated. */
   created: string
   withoutConsumers?: boolean
-  /** This option and the following ones are for tests. */
+  /** Size of the chunks that the server sends. This option and the following ones are set only in tests. */
   chunkBytes?: number
   windowBytes?: number
   bridgeEveryMs?: number
@@ -95,8 +97,8 @@ async function* readChunks(js: JetStream, stream: string, created: string, queue
 }
 
 /**
- * Checks a chunk against the length and number in its reply subject. Returns 1, or 0 for the final partial chunk, which has no reply
- * subject.
+ * Checks that a snapshot chunk is complete and in order, using the length and chunk number in its reply subject. Returns the amount to add
+ * to the expected chunk number: 1, or 0 for the final partial chunk, which has no reply subject.
  */
 function requireNextChunk(stream: string, { reply, data }: Msg, index: number): number {
   if (!reply) return 0
@@ -105,7 +107,10 @@ function requireNextChunk(stream: string, { reply, data }: Msg, index: number): 
   throw interruptedError(stream, `chunk ${number} of ${length} bytes came as ${data.length} bytes where chunk ${index} was due`)
 }
 
-/** Detects a failure. A successful end has status 204, or no status if the snapshot is smaller than one chunk. */
+/**
+ * Returns true if an error or a server message means that the snapshot failed. A successful end has status 204, or no status if the
+ * snapshot is smaller than one chunk.
+ */
 const hasFailed = (arrived: Msg | Error): boolean =>
   arrived instanceof Error || (arrived.data.length === 0 && ![0, 204].includes(arrived.headers?.code ?? 0))
 
@@ -157,7 +162,7 @@ function createChunkQueue({ bridgeEveryMs = BRIDGE_EVERY_MS, bridgeBytes = BRIDG
       held = next instanceof Error ? undefined : next
       return next
     },
-    /** Acknowledges the chunk, unless it was already acknowledged during a stall. */
+    /** Acknowledges a chunk that the reader has consumed, unless it was acknowledged early to keep the server from timing out. */
     release(message: Msg) {
       held = undefined
       if (!acknowledgedEarly.delete(message)) acknowledge(message)

@@ -3,7 +3,7 @@ import { globToRegExp } from '../../core/format.ts'
 import type { StreamConfig, StreamInfo } from './client.ts'
 import type { NatsSourceConfig } from './config.ts'
 
-/** Name prefix of the journal streams that a restore in place creates. They are never backed up. */
+/** Name prefix of the streams in which a restore in place stores its state. These streams are never backed up. */
 export const JOURNAL_STREAM_PREFIX = 'HOLDFAST_RESTORE_'
 
 export function selectStreams<T extends Pick<StreamInfo, 'config'>>(
@@ -23,7 +23,8 @@ function listOrigins({ mirror, sources }: StreamConfig): string[] {
 }
 
 /**
- * Sorts streams so that each origin precedes its followers. Backups use the reverse order, so that a mirror is never ahead of its origin.
+ * Sorts streams so that each stream comes before the streams that mirror or source it. Backups use the reverse order, so that a mirror is
+ * never ahead of the stream that it copies.
  */
 export function sortOriginsFirst(configs: readonly StreamConfig[]): StreamConfig[] {
   const pending = new Map(configs.map((config) => [config.name, config]))

@@ -99,7 +99,10 @@ export async function compareStream(
   return [...checks, equalCheck(`content ${name}`, expected, `${messages} messages, digest ${digest}`)]
 }
 
-/** A mirror may already be fetching new messages from its origin, so it has only lower bounds. */
+/**
+ * Compares a restored stream's message count, sequence numbers, size and subjects with the inventory. A mirror may already be fetching new
+ * messages, so its count and last sequence number have no upper bound.
+ */
 async function checkStreamState(js: JetStream, name: string, facts: Facts, state: StreamState, isMirror: boolean) {
   const upperBound = (fact: string) => (isMirror ? Number.POSITIVE_INFINITY : (facts[`${fact}UpTo`] ?? facts[fact]))
   const subjects = facts['subjectsDigest'] === undefined ? undefined : await digestSubjects(js, name)

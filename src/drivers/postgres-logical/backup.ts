@@ -1,6 +1,6 @@
 /**
- * Takes a consistent logical backup: exports a snapshot, runs every pg_dump on it, and starts over if a table is rewritten before it is
- * locked.
+ * Takes a consistent logical backup by running every pg_dump on one exported snapshot. Starts over with a new snapshot if a table is
+ * rewritten before pg_dump has locked the table.
  */
 import { mkdir, rm } from 'node:fs/promises'
 import { tmpdir } from 'node:os'
@@ -33,18 +33,21 @@ import {
 } from './dump/pg-dump.ts'
 import { findReusablePieces } from './dump/split-archive.ts'
 
-/** The snapshot of a running backup, from which the event store adds its parts. */
+/** Access to the snapshot of a running backup. An event store uses this access to dump its additional parts. */
 interface BackupSnapshot extends Pick<DumpJob, 'signal' | 'onWarning'> {
   omissions: OmissionCollector
-  /** Runs `use` with a short-lived session that reads from the snapshot, so that its table locks end soon. */
+  /** Runs `use` with a new session that reads from the snapshot. The session is closed afterwards, which releases its table locks. */
   read<T>(use: (client: Client) => Promise<T>): Promise<T>
   store(part: DumpPart): Promise<Artifact[]>
 }
 
-/** Stores additional parts while the main dump runs, and returns them with entries for the manifest's inventory. */
+/**
+ * A callback that stores additional parts of a backup while the main dump runs. Returns their artifacts, and entries for the manifest's
+ * inventory.
+ */
 type BackupExtension = (snapshot: BackupSnapshot) => Promise<{ artifacts: Artifact[]; inventory?: Inventory }>
 
-/** A frequently rewritten table can invalidate several snapshots in a row. After this many, the backup fails. */
+/** Maximum number of snapshots that a backup takes before failing. A frequently rewritten table can invalidate several in a row. */
 const MAX_SNAPSHOT_ATTEMPTS = 20
 
 /**
@@ -88,8 +91,8 @@ export async function backUpDatabase(job: BackupJob<LogicalSourceConfig>, extend
 }
 
 /**
- * The session that exports the snapshot reads only catalogs, and pg_dump starts first and takes the table locks. A second session with its
- * own locks could end up waiting for a TRUNCATE that is itself waiting for pg_dump.
+ * Exports one snapshot and dumps all configured parts from that snapshot. The exporting session reads only catalogs, and leaves the table
+ * locks to pg_dump. With table locks of its own, the session could end up waiting for a TRUNCATE that is itself waiting for pg_dump.
  */
 async function backUpSnapshot(
   backup: BackupJob<LogicalSourceConfig> & Pick<DumpJob, 'binDir' | 'applicationName' | 'folder'>,
@@ -166,7 +169,10 @@ function recordMissingParts(omissions: OmissionCollector, config: LogicalSourceC
   }
 }
 
-/** Starts all dumps together. If a TRUNCATE queued behind the first dump, a later dump would find the table empty. */
+/**
+ * Starts the pg_dump processes of all configured parts at the same time. A dump that started later could queue behind a TRUNCATE and then
+ * find the table empty.
+ */
 function startDumps(job: DumpJob): RunningDump[] {
   return [...new Set(listParts(job.config))]
     .filter(isArchivePart)
@@ -177,7 +183,7 @@ function startDumps(job: DumpJob): RunningDump[] {
     )
 }
 
-/** Stores the globals, which cannot be read from the snapshot, and the parts of `extend`. */
+/** Stores the roles and tablespaces, which cannot be read from the snapshot. Also runs the `extend` callback to store additional parts. */
 async function storeExtraParts(job: DumpJob, reader: Client, omissions: OmissionCollector, extend?: BackupExtension) {
   const { connection, config, applicationName, snapshot, signal, onWarning } = job
   const globals = listParts(config).includes('globals') ? [await storeGlobals(job)] : []
@@ -235,8 +241,9 @@ const TABLE_NAME_SQL = `case when c.oid is not null then pg_catalog.format('%I.%
 const CATALOG_JOINS = 'left join pg_catalog.pg_class c on c.oid = o.oid left join pg_catalog.pg_namespace n on n.oid = c.relnamespace'
 
 /**
- * Throws `TableRewrittenError` if one pg_dump waits for a table after another has all its locks. The waiting dump is then queued behind a
- * statement such as TRUNCATE, which waits for the other dump and blocks the application.
+ * Detects a lock queue between the dumps of one backup. Throws `TableRewrittenError` if one pg_dump still waits for a table after another
+ * has all its locks. The waiting dump is then queued behind a statement such as TRUNCATE. That statement waits for the other dump and
+ * blocks the application.
  */
 async function requireNoLockQueue(client: Client, applicationName: string, locked: readonly Promise<void>[]): Promise<void> {
   if (locked.length < 2) return
@@ -255,8 +262,8 @@ async function requireNoLockQueue(client: Client, applicationName: string, locke
 }
 
 /**
- * Returns the error as a `TableRewrittenError`, or undefined if it is unrelated. A table or schema that was dropped before pg_dump could
- * lock it also counts.
+ * Converts an error to a `TableRewrittenError` if a table changed before pg_dump could lock the table. A dropped table or schema counts as
+ * such a change. Returns undefined for any other error.
  */
 function asTableRewrite(error: unknown): TableRewrittenError | undefined {
   if (error instanceof TableRewrittenError) return error

@@ -15,7 +15,10 @@ const lens = z.strictObject({
   projection: name.optional().describe('projection that rebuilds it'),
 })
 
-/** The section `events`: the event log, its outbox and watermarks, and the lenses (schemas that projectors build from the log). */
+/**
+ * Schema of the `events` section of a source. The section names the event log, outbox and watermark tables, and the lenses. A lens is a
+ * database schema that a projector builds from the event log.
+ */
 const eventsSchema = z.strictObject({
   table: table.default('event_core.event_log'),
   sequence: identifier.default('global_seq').describe('column with the number of each event'),
@@ -50,7 +53,10 @@ export type EventsConfig = z.infer<typeof eventsSchema>
 const DUMP_PARTS = ['database', 'globals', 'schema', 'data', 'plain'] as const
 const EVENT_PARTS = ['eventlog', 'watermarks', 'lenses'] as const
 
-/** One object instead of a union, so that a misspelled key gets a suggestion. */
+/**
+ * Schema of a user-defined verification check, which has either a query or a command. The schema is one object instead of a union, so that
+ * a misspelled key gets a suggestion.
+ */
 const userCheck = z
   .strictObject({
     name: checkNameSchema,
@@ -108,25 +114,25 @@ export const logicalSource = z
 export type LogicalSourceConfig = z.infer<typeof logicalSource> & {
   /** How long to wait for a locked table. Defaults to 60 seconds. */
   lockWaitMs?: number
-  /** How long a backup waits for transactions that may hold an uncommitted event number. Defaults to 5 seconds. */
+  /** How long a backup waits for open transactions that may still commit an event. Defaults to 5 seconds. */
   settleMs?: number
   splitSizes?: SplitSizes
 }
 
-/** A source with the section `events`. */
+/** Configuration of an event store, which is a postgres-logical source with an `events` section. */
 export type EventStoreConfig = LogicalSourceConfig & { events: EventsConfig }
 
-/** Thresholds in bytes for splitting an archive into objects. */
+/** Thresholds in bytes for splitting a pg_dump archive into repository objects. */
 export interface SplitSizes {
-  /** Minimum size of a table that gets its own objects. */
+  /** Minimum size in bytes at which a table is stored in its own repository objects. */
   own: number
-  /** Maximum size of one object of such a table. */
+  /** Maximum size in bytes of one repository object of a large table. */
   object: number
 }
 
 type PartName = (typeof DUMP_PARTS | typeof EVENT_PARTS)[number]
 
-/** Returns the configured parts, or the defaults. */
+/** Returns the parts that a backup of the source contains, such as `database` and `globals`. Uses the defaults if none are configured. */
 export function listParts({ parts, events }: LogicalSourceConfig): PartName[] {
   return parts ?? (events ? ['database', 'globals', 'plain', 'schema', ...EVENT_PARTS] : ['database', 'globals'])
 }

@@ -1,4 +1,7 @@
-/** Reads the database properties that a dump and a restore need, records them in the manifest, and selects programs that fit them. */
+/**
+ * Reads the database properties that a dump and a restore need, and converts them to and from manifest fields. Also selects the PostgreSQL
+ * programs that can restore a dump.
+ */
 import { errors } from '../../core/errors.ts'
 import type { Manifest } from '../../core/records.ts'
 import { type Client, queryRow } from '../../postgres/client.ts'
@@ -103,7 +106,7 @@ export const findLoadBinDir = async ({ config, connection, manifest }: ProgramQu
 
 type ProgramQuery = Pick<RestoreJob<{ binDir?: string }>, 'config' | 'connection' | 'manifest'>
 
-/** An archive can be read only by the version that wrote it or a newer version. */
+/** Returns the highest of the given PostgreSQL versions. pg_restore cannot read an archive from a newer version. */
 function newestVersion(...versions: (string | undefined)[]): string | undefined {
   return versions.filter((version) => version !== undefined).toSorted((a, b) => parseMajorVersion(b) - parseMajorVersion(a))[0]
 }

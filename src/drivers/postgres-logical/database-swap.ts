@@ -22,8 +22,8 @@ interface DatabaseSwapOptions extends Pick<DriverContext, 'onProgress'> {
 const MAX_RENAME_ATTEMPTS = 10
 
 /**
- * Renames both databases in one transaction, so that the live name always refers to one of them. Afterwards the old database refuses
- * connections.
+ * Swaps the staging database in for the live database. Both are renamed in one transaction, so that the live name always exists. Afterwards
+ * the old database refuses connections.
  *
  * A rename locks out new sessions and waits a few seconds for existing ones, which are terminated during that wait. Connections are not
  * disabled beforehand, because a crash could leave them disabled.
@@ -47,7 +47,7 @@ export async function swapDatabaseNames(swap: DatabaseSwapOptions): Promise<void
   })
 }
 
-/** Makes one attempt. Returns the error, or undefined if the swap was committed. */
+/** Makes one attempt to swap the database names. Returns the error, or undefined if the swap was committed. */
 async function trySwap({ server, live, staging, oid, kept, onProgress }: DatabaseSwapOptions, terminator: Client): Promise<unknown> {
   let hasEnded = false
   const failure = withClient(server, {}, async (client) => {
@@ -96,12 +96,13 @@ const LIST_SETTINGS = [
 ]
 
 /**
- * Converts the elements of a list `value` to string literals. `search_path = ''` is stored as `""`, which is not a valid SQL identifier.
+ * SQL expression that converts the elements of a list setting, in the column `value`, to string literals. Identifiers would not work:
+ * `search_path = ''` is stored as `""`, which is not a valid SQL identifier.
  */
 const LIST_ELEMENTS_SQL = `(select coalesce(string_agg(quote_literal(coalesce(replace(element[1], '""', '"'), element[2])), ', '), quote_literal(''))
   from regexp_matches(value, '"((?:[^"]|"")*)"|([^[:space:],]+)', 'g') as element)`
 
-/** Runs the statements that the query `generator` returns. */
+/** Runs a query that generates SQL statements, then runs each generated statement. */
 const runGeneratedSql = (server: string, generator: string, values: unknown[]): Promise<void> =>
   withClient(server, {}, async (client) => {
     for (const statement of await queryColumn(client, generator, ...values)) await client.query(statement)
@@ -124,7 +125,10 @@ export async function copyDatabaseProperties(server: string, from: string, to: s
   await copyDatabaseSettings(server, from, to)
 }
 
-/** Copies the settings of the database and of each role in it. If `only` is given, copies just that setting. */
+/**
+ * Copies the database-level settings, including the per-role settings, to another database. If `only` names a setting, copies just that
+ * setting.
+ */
 export async function copyDatabaseSettings(server: string, from: string, to: string, only?: string): Promise<void> {
   await runGeneratedSql(
     server,
@@ -138,7 +142,10 @@ export async function copyDatabaseSettings(server: string, from: string, to: str
   )
 }
 
-/** Moves `to` into the tablespace of `from`. Call it while `to` is empty, because the move copies all its files. */
+/**
+ * Moves the database `to` into the tablespace of the database `from`. Call this function while `to` is empty, because the move copies all
+ * its files.
+ */
 export async function copyTablespace(server: string, from: string, to: string): Promise<void> {
   await runGeneratedSql(
     server,
@@ -164,8 +171,8 @@ function listLogicalSlots(on: Client | string, database?: string): Promise<strin
 }
 
 /**
- * Describes for the confirmation how replacing the current database affects its logical slots and subscriptions. Both stay with the old
- * database when it is renamed.
+ * Describes how replacing the current database affects its logical replication slots and subscriptions, for the confirmation prompt. Slots
+ * and subscriptions remain attached to the old, renamed database.
  */
 export async function describeReplicationEffects(client: Client): Promise<string[]> {
   const slots = (await listLogicalSlots(client)).join(', ')

@@ -53,6 +53,9 @@ const createEventStoreDriver = ({ table, outbox, watermarks }: EventsConfig): Dr
   }),
 })
 
-/** With the section `events`, the source is an event store: it can also be restored up to an event number, or lens by lens. */
+/**
+ * Returns the driver for a postgres-logical source. A source with an `events` section gets the event store driver, which can also restore
+ * up to an event number, or restore the schemas of single projectors.
+ */
 export const driver = ({ events }: LogicalSourceConfig): Driver<LogicalSourceConfig> =>
   events ? createEventStoreDriver(events) : databaseDriver

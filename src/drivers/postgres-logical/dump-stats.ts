@@ -17,24 +17,27 @@ const DIGEST_METHOD = 'copy-1'
 
 const PROGRAM = fileURLToPath(new URL(`./measure-program${extname(fileURLToPath(import.meta.url))}`, import.meta.url))
 
-/** Returns the command that runs measure-program.ts, which describes the modes and their arguments. */
+/** Returns the command that runs the child process measure-program.ts. See that file for the modes and their arguments. */
 export const measureCommand = (mode: 'pass' | 'cut' | 'only' | 'folder' | 'rows', ...args: string[]): Command =>
   nodeCommand(PROGRAM, [mode, ...args])
 
-/** Waits until pg_dump has written its TOC, by which time it holds all table locks. Returns the OIDs of the dumped tables. */
+/** Waits until pg_dump has written its table of contents, and so holds all table locks. Returns the OIDs of the dumped tables. */
 export async function waitForToc(file: string, signal: AbortSignal): Promise<number[]> {
   const begun = `${file}.begun`
   await until(() => pathExists(begun), { timeoutMs: TOC_TIMEOUT_MS, everyMs: 20, what: 'pg_dump to list what it dumps', signal })
   return JSON.parse(await readFile(begun, 'utf8')) as number[]
 }
 
-/** Tells the measuring process to continue or abort. Only the first answer takes effect. */
+/** Tells the paused child process that measures a dump whether to continue or abort. Only the first call takes effect. */
 export async function sendAnswer(file: string, shouldStore: boolean): Promise<void> {
   await writeFile(`${file}.partial-answer`, shouldStore ? 'store' : 'stop')
   await link(`${file}.partial-answer`, `${file}.answer`).catch(ignoreErrno('EEXIST'))
 }
 
-/** Generous, because reading the definitions can take very long, and pg_dump has its own lock timeout. */
+/**
+ * Time limit for pg_dump to write its table of contents. The limit is generous, because reading the definitions can take very long and
+ * pg_dump has its own lock timeout.
+ */
 export const TOC_TIMEOUT_MS = 24 * 3_600_000
 
 export const readDumpStats = async (file: string): Promise<DumpStats> => JSON.parse(await readFile(file, 'utf8')) as DumpStats

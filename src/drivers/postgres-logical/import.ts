@@ -119,7 +119,10 @@ function fileChangedError(file: string): HoldfastError {
   })
 }
 
-/** An archive records how its database was created. A script does not, so the current properties of the source database are used. */
+/**
+ * Returns the database properties, such as encoding and locale, to record for an imported dump. An archive contains these properties. For
+ * an SQL script, the current properties of the source database are used.
+ */
 async function resolveDatabaseProperties({ connection }: ImportJob, { database, script }: InspectedDump): Promise<RecordedDatabase> {
   const { bytes, roles, owner } = script
   const named = database === undefined ? undefined : parseCreateDatabase(database, script.createDatabase ?? '')
@@ -165,13 +168,13 @@ interface InspectedDump {
   database?: string
   recorded?: string
   script: ScriptSummary
-  /** BLAKE3 of the file's content after gunzip, so that it is the same with and without compression. */
+  /** BLAKE3 of the file's uncompressed content, so that a dump has the same digest with and without gzip. */
   origin: string
 }
 
 /**
- * Identifies and validates a dump file. Returns `known` without validating if its digest is in `known`. Throws `NotImportableError`, or the
- * error of gzip or pg_restore.
+ * Detects the format of a dump file and validates the file. Returns the string `'known'` instead if the file's digest is in the set of
+ * already imported dumps. Throws `NotImportableError`, or the error of gzip or pg_restore.
  */
 async function inspectDumpFile(job: ImportJob, file: string, known: ReadonlySet<string>): Promise<InspectedDump | 'known'> {
   const beginning = await buffer(createReadStream(file, { end: 511 }))
@@ -211,7 +214,10 @@ async function* hashWhileReading(job: ImportJob, stream: AsyncIterable<Buffer>, 
   }
 }
 
-/** Converts the entire archive to SQL with pg_restore, which fails on a truncated or malformed block. */
+/**
+ * Validates and summarizes a pg_dump archive by converting all of it to SQL with pg_restore. The conversion fails on a truncated or
+ * malformed block.
+ */
 async function inspectArchiveFile({ config, signal }: ImportJob, file: string) {
   // The version of the dump is unknown, so use the newest programs.
   const program = join(config.binDir ?? (await findBinDir({})), 'pg_restore')
@@ -223,7 +229,10 @@ async function inspectArchiveFile({ config, signal }: ImportJob, file: string) {
   return { script, database: /^; {5}dbname: (.*)$/m.exec(stdout)?.[1] ?? '', recorded: /^; Archive created at (.*)$/m.exec(stdout)?.[1] }
 }
 
-/** Accepts only a complete dump that fills one empty database. A script with `\connect` could write to another database. */
+/**
+ * Throws `NotImportableError` unless the script is a complete dump that fills one empty database. For example, a script with `\connect`
+ * could write to another database.
+ */
 function requireImportable(script: ScriptSummary): void {
   const { begins, complete, cluster, createDatabase, command, drops, tables, filled, missingSchemas } = script
   if (cluster) throw new NotImportableError('it is a dump of a whole server (pg_dumpall): only dumps of a single database can be imported')

@@ -36,8 +36,8 @@ type InPlaceJob = RestoreJob<LogicalSourceConfig>
 type CheckJob = Omit<ConfirmedJob<LogicalSourceConfig>, 'dir'>
 
 /**
- * The steps of a restore in place. The connection must be a superuser's, to the primary. The replaced database is kept under another name.
- * The staged value is the OID of the staging database.
+ * The steps that restore a database in place. The source must connect to the primary as a superuser. The replaced database is kept under
+ * another name. The stage step passes the OID of the staging database to the commit step.
  */
 export const databaseInPlace = {
   identify: ({ connection }) => identifyDatabase(connection),
@@ -60,7 +60,7 @@ export const databaseInPlace = {
   },
 } satisfies InPlace<LogicalSourceConfig, string>
 
-/** The fingerprint is `<system identifier>/<database>/<oid>`, which uniquely identifies the database. */
+/** Identifies the live database for the user's confirmation. The unique fingerprint is `<system identifier>/<database>/<oid>`. */
 const identifyDatabase = async (connection: string): Promise<LiveTarget> => ({
   fingerprint: await queryValue(
     connection,
@@ -70,7 +70,7 @@ const identifyDatabase = async (connection: string): Promise<LiveTarget> => ({
   meaning: 'this is the database to replace',
 })
 
-/** Checks the confirmation. Its error describes the effects of replacing the whole database. */
+/** Throws unless the user has confirmed the replacement of this database. The error describes the effects of the replacement. */
 async function requireConfirmedReplacement(job: CheckJob): Promise<void> {
   const effects = ['it loses all writes since the backup', ...(await withClient(job.connection, {}, describeReplicationEffects))]
   if (hasCron(job.manifest)) effects.push('pg_cron is left out, so its jobs stop until you restore them')
@@ -81,7 +81,10 @@ async function requireConfirmedReplacement(job: CheckJob): Promise<void> {
 const newInstanceHint = ({ source, id }: Manifest): string =>
   `restore to a new instance, and copy back what you need: holdfast restore ${source} ${id}`
 
-/** Rejects partial backups, because replacing the database with one would lose all other data. */
+/**
+ * Throws SOURCE_UNFIT for a backup that has only some tables or no rows. Replacing the database with such a backup would lose all other
+ * data.
+ */
 function requireFullBackup(manifest: Manifest): void {
   const { schemas, tables, excludeTables } = readRecordedSource(manifest).selection
   const hasRows =
@@ -110,7 +113,7 @@ async function requirePrimarySuperuser(client: Client, { connection, manifest: {
 /**
  * Loads and verifies the staging database.
  *
- * @param finish - Modifies the verified staging database, whose connection string it receives.
+ * @param finish - Callback that may modify the verified staging database. Receives the connection string of that database.
  */
 export async function stageDatabase(job: InPlaceJob, finish?: (connection: string) => Promise<void>): Promise<StageResult<string>> {
   const { config, manifest } = job
@@ -209,7 +212,7 @@ function stagingReplacedError(database: string): HoldfastError {
   })
 }
 
-/** Detects a swap by an earlier attempt. Returns the new name of the confirmed database if it has already been renamed. */
+/** Returns the new name of the replaced database if an earlier attempt has already swapped the databases. Otherwise returns undefined. */
 const findKeptDatabase = (server: string, confirm: string, live: string) =>
   queryValue<string | undefined>(
     server,
@@ -219,7 +222,10 @@ const findKeptDatabase = (server: string, confirm: string, live: string) =>
     live,
   )
 
-/** Returns the names of the live and the staging database, and in `server` a connection string to a third database of their server. */
+/**
+ * Returns the names of the live database and the staging database. The result's `server` is a connection string to a third database on the
+ * same server.
+ */
 async function readDatabaseNames({ connection, manifest }: InPlaceJob) {
   const live = await queryValue(connection, 'select current_database()::text')
   const server = withDatabase(connection, live === 'postgres' ? 'template1' : 'postgres')

@@ -19,7 +19,7 @@ import { createSplitter } from './dump/split-archive.ts'
 
 const readStdin = () => readChunksSync(0, Buffer.alloc(256 * 1024))
 
-/** The answer that dump-stats.ts writes to let the dump continue. */
+/** Content of the answer file with which the worker lets a paused dump continue. See `sendAnswer` in dump-stats.ts. */
 const STORE_ANSWER = 'store'
 
 function main([mode, file = '', folder = '', own = '', object = '']: string[]): void {
@@ -51,14 +51,17 @@ function main([mode, file = '', folder = '', own = '', object = '']: string[]): 
   }
 }
 
-/** Blocks until the answer file exists. Meanwhile pg_dump blocks on the pipe and keeps its locks. */
+/**
+ * Blocks until the worker writes the file that says whether to continue the dump, and throws if the answer is no. Meanwhile pg_dump blocks
+ * on the pipe and keeps its locks.
+ */
 function awaitAnswer(file: string): void {
   const clock = new Int32Array(new SharedArrayBuffer(4))
   while (!existsSync(file)) Atomics.wait(clock, 0, 0, 5)
   if (readFileSync(file, 'utf8') !== STORE_ANSWER) throw new Error('the dump was stopped')
 }
 
-/** Writes through a rename, so that the polling worker never reads a partial file. */
+/** Writes a JSON file through a rename, so that the polling worker never reads a partial file. */
 function writeJsonAtomically(file: string, value: unknown): void {
   writeFileSync(`${file}.partial`, JSON.stringify(value))
   renameSync(`${file}.partial`, file)

@@ -6,13 +6,13 @@ import type { TocEntry } from '../../postgres/dump-toc.ts'
 
 export const hasCron = ({ versions }: Manifest): boolean => versions['extension pg_cron'] !== undefined
 
-/** Configures an isolated instance so that the extension can be created. Background workers are disabled, so no job runs. */
+/** Configures an isolated instance so that the pg_cron extension can be created. Background workers are disabled, so no cron job runs. */
 export async function allowCron(dataDir: string, database: string): Promise<void> {
   const name = database.replaceAll('\\', '\\\\').replaceAll("'", "''")
   await appendFile(join(dataDir, 'postgresql.auto.conf'), `cron.database_name = '${name}'\nmax_worker_processes = 0\n`)
 }
 
-/** Returns true if the entry belongs to the extension. User objects in the `cron` schema do not. */
+/** Returns true if an archive entry belongs to the pg_cron extension. User objects in the `cron` schema do not count. */
 export const isCronEntry = ({ kind, schema, name }: TocEntry): boolean =>
   schema === 'cron' ? kind === 'ACL' || CRON_OBJECT.test(name) : ['pg_cron', 'EXTENSION pg_cron', 'SCHEMA cron'].includes(name)
 const CRON_OBJECT = /^(?:job|job_run_details|jobid_seq|runid_seq)(?: |$)/

@@ -52,8 +52,8 @@ export async function preflightDatabase({ config, connection, signal, onProgress
 }
 
 /**
- * Warns if an outdated pg_dump would dump the `pg_attver` column option (recorded since November 2026), which servers without that update
- * reject. Holdfast removes the option during a restore, but a manual restore does not.
+ * Warns if pg_dump has an older minor release than the server and would dump the internal column option `pg_attver`. Servers record that
+ * option since November 2026, and older servers reject it. Holdfast removes the option during a restore, but a manual restore does not.
  */
 async function checkMinorRelease(client: Client, dump: string, { version }: DatabaseInfo): Promise<SourcePreflightCheck | undefined> {
   if (parseMajorVersion(dump) !== parseMajorVersion(version) || parseMinorVersion(dump) >= parseMinorVersion(version)) return undefined
@@ -81,7 +81,10 @@ function checkParts(config: LogicalSourceConfig): SourcePreflightCheck {
   return requiredCheck('parts', ok, ok ? parts.join(', ') : `${parts.join(', ')} cannot be restored alone`, next)
 }
 
-/** A pattern that matches nothing is probably misspelled, and would silently omit a table from every backup. */
+/**
+ * Checks that every configured schema and table pattern matches something. A pattern that matches nothing is probably misspelled, and would
+ * silently omit a table from every backup.
+ */
 async function checkSelection(client: Client, config: LogicalSourceConfig): Promise<SourcePreflightCheck | undefined> {
   const { schemas = [], tables = [], excludeTables = [] } = config
   const empty: string[] = []
@@ -118,7 +121,7 @@ function checkRolePasswords(config: LogicalSourceConfig, { superuser }: Database
   return { ...warningCheck('role passwords', superuser, detail, next), report: 'byBackup' }
 }
 
-/** Names the unlogged tables, which are empty in a backup of a standby. pg_dump does not warn about them. */
+/** Warns if the source is a standby with unlogged tables. Such tables are empty in the backup, and pg_dump does not warn about them. */
 function checkStandby({ replica }: DatabaseInfo, relations: Relation[]): SourcePreflightCheck | undefined {
   if (!replica) return undefined
   const unlogged = relations.filter((relation) => relation.unlogged).map(({ name }) => name)
@@ -130,7 +133,7 @@ function checkStandby({ replica }: DatabaseInfo, relations: Relation[]): SourceP
   return { ...warningCheck('replica', unlogged.length === 0, detail, next), report: 'byBackup' }
 }
 
-/** Large objects have their own privileges, so a role that can read all tables may still be unable to read them. */
+/** Checks that the role can read all large objects. Large objects have their own privileges, so access to all tables is not enough. */
 async function checkLargeObjects(client: Client, { superuser }: DatabaseInfo): Promise<SourcePreflightCheck | undefined> {
   if (superuser) return undefined
   const { role, ok } = await queryRow<{ role: string; ok: boolean }>(
@@ -143,7 +146,7 @@ async function checkLargeObjects(client: Client, { superuser }: DatabaseInfo): P
   return requiredCheck('large objects', ok, detail, `run as a superuser: alter role ${quoteIdentifier(role)} set lo_compat_privileges = on`)
 }
 
-/** Warns about selected relations that depend on excluded tables. Their foreign keys, views and partitions cannot be restored. */
+/** Warns if a backed-up table or view depends on an excluded table. The affected foreign keys, views and partitions cannot be restored. */
 async function checkExcludedDependencies(client: Client, selection: TableSelection): Promise<SourcePreflightCheck | undefined> {
   const values: string[] = []
   const isSelected = selectionCondition(selection, values)

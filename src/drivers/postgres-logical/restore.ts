@@ -22,7 +22,10 @@ import type { LoadJob } from './load/load-job.ts'
 import { loadDatabase, loadRoles } from './load/load.ts'
 import { allowCron, hasCron } from './pg-cron.ts'
 
-/** Kept small so that WAL files are recycled, because they share the disk with the restored database. */
+/**
+ * The `max_wal_size` of a restored instance, in MB. The value is small so that WAL files are recycled, because they share the disk with the
+ * restored database.
+ */
 const WAL_MB = 256
 
 /** Settings for a disposable instance, which trade crash safety for load speed. */
@@ -81,7 +84,10 @@ export async function restoreDatabase(job: RestoreJob<LogicalSourceConfig>): Pro
   return { target, bytes, warnings: warnings.length > 0 ? warnings : undefined }
 }
 
-/** A script or a dump of selected tables has no database settings, but retried statements need the search path. */
+/**
+ * Sets the recorded search path on the restored database, because retried statements need that path. A script or a dump of selected tables
+ * does not contain database settings.
+ */
 async function restoreSearchPath({ connection, manifest }: LoadJob): Promise<void> {
   const { name, searchPath } = readRecordedSource(manifest).database
   if (!searchPath) return
@@ -118,7 +124,7 @@ async function initScratchInstance(job: RestoreJob<LogicalSourceConfig>, binDir:
   await startScratchInstance(job, binDir)
 }
 
-/** Requires space for the database plus 10 %, its WAL, and the downloaded dump. */
+/** Throws SPACE_SHORT unless the scratch folder has room for the database plus 10 %, its WAL, and the downloaded dump. */
 async function requireSpace({ dir, manifest }: RestoreJob<unknown>, share: number): Promise<void> {
   const database = readRecordedSource(manifest).database.bytes * share
   const bytes = database * 1.1 + Math.min(database, WAL_MB * 1024 ** 2) + manifest.sizeBytes * share

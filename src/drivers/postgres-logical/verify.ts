@@ -40,8 +40,8 @@ export async function verifyDatabase(job: VerifyJob<LogicalSourceConfig>): Promi
 }
 
 /**
- * Turns an error into a failed check, because corruption can make a query fail or crash the server. A `HoldfastError` may have other
- * causes, so it is rethrown unless `isDamaged` confirms corruption.
+ * Returns an error handler that converts an error to a failed check, because corruption can make a query fail or crash the server. A
+ * `HoldfastError` may have other causes, and is rethrown unless the `isDamaged` callback confirms corruption.
  */
 const reportAsUnreadable =
   (signal: AbortSignal, isDamaged = async () => false) =>
@@ -50,7 +50,10 @@ const reportAsUnreadable =
     return [{ name: 'content', ok: false, expected: 'readable', actual: messageOf(error) }]
   }
 
-/** Runs the comparison and pg_amcheck concurrently. The snapshot is taken first, so the comparison does not see the amcheck extension. */
+/**
+ * Compares the restored content with the manifest while pg_amcheck runs. The comparison takes its snapshot first, and so does not see the
+ * amcheck extension.
+ */
 async function compareWithAmcheck(check: ContentCheck): Promise<readonly [VerificationCheck[], VerificationCheck]> {
   const failed = new AbortController()
   const signal = AbortSignal.any([check.signal, failed.signal])
@@ -119,13 +122,19 @@ async function compareDumps(check: ContentCheck, expected: DatabaseContent): Pro
 const isSameMajorVersion = (recorded: string | undefined, current: string): boolean =>
   recorded === undefined || parseMajorVersion(recorded) === parseMajorVersion(current)
 
-/** Ignores empty tables that the manifest does not list. Only their definitions were dumped, as for unlogged tables on a standby. */
+/**
+ * Removes the empty tables that the manifest does not list from the measured content. The dump has only the definitions of such tables, as
+ * for unlogged tables on a standby.
+ */
 function omitUnlistedEmptyTables(expected: DatabaseContent, actual: DatabaseContent): DatabaseContent {
   const tables = Object.entries(actual.tables).filter(([name, { rows }]) => rows > 0 || expected.tables[name] !== undefined)
   return { ...actual, tables: Object.fromEntries(tables) }
 }
 
-/** An imported dump has no recorded statistics, so this only checks that all content is readable. */
+/**
+ * Checks that all tables and large objects can be read. This replaces the comparison for an imported dump, which has no recorded
+ * statistics.
+ */
 async function checkReadable({ connection, depth, signal, onProgress }: ContentCheck): Promise<VerificationCheck> {
   const { tables, largeObjects } = await withReaders(connection, { count: 2, signal }, ({ clients }) =>
     measureContent(clients, {

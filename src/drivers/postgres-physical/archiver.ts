@@ -114,9 +114,11 @@ function checkArchiverStatus(health: ArchiveHealth): SourcePreflightCheck {
 
 /** Time that a segment may take to reach the archive before the archiver counts as unhealthy. */
 export const ARCHIVE_TIMEOUT_MS = 120_000
-/** Advice for an operator whose server does not archive. */
+/** Next step to show in an error if the server does not archive its WAL. */
 export const ARCHIVER_HINT = 'read the log of PostgreSQL for the output of archive_command; run holdfast doctor'
-/** PostgreSQL runs a failing `archive_command` this many times and then pauses for a minute. */
+/**
+ * Number of `archive_command` failures after which Holdfast stops waiting for a segment. PostgreSQL pauses for a minute after this many.
+ */
 const MAX_ARCHIVE_FAILURES = 3
 
 /**

@@ -31,7 +31,10 @@ export function listSegmentsToRestorePoint(after: string, lsn: string, segmentBy
   return Array.from({ length }, (_, index) => segmentName({ timeline: start.timeline, number: start.number + 1 + index }, segmentBytes))
 }
 
-/** True if the recovery point can reach its restore point with only its bundled WAL and the WAL that pgBackRest retains for its backup. */
+/**
+ * Returns true if a recovery point can be replayed to its restore point even after the WAL archive is pruned. The required WAL must be
+ * stored in the recovery point itself, or retained by pgBackRest for the backup.
+ */
 export function hasBundledWal(manifest: Manifest): boolean {
   const { restorePoint, lsn } = manifest.consistency
   if (!manifest.reference || !restorePoint || !lsn) return true
@@ -69,7 +72,7 @@ export async function storeBundledWal(
   return stored
 }
 
-/** Downloads the bundled segments into `dir` for a restore. */
+/** Downloads the WAL segments that are stored in a recovery point into `dir`, for a restore. */
 export async function downloadBundledWal({ manifest, artifacts, config }: RestoreJob<PhysicalSourceConfig>, dir: string): Promise<void> {
   await makePostgresFolder(dir, config.osUser)
   for (const artifact of listBundledWal(manifest)) {
@@ -79,7 +82,7 @@ export async function downloadBundledWal({ manifest, artifacts, config }: Restor
   }
 }
 
-/** Extends a `restore_command` so that it takes a segment from the downloaded WAL in `dir` if it exists there. */
+/** Extends a `restore_command` to look for each segment in the local directory `dir` first. */
 export function preferBundledWal(restoreCommand: string, dir: string | undefined): string {
   if (dir === undefined) return restoreCommand
   const file = `${quoteCommandWord(dir)}/%f`

@@ -63,8 +63,8 @@ export const physicalSource = z.discriminatedUnion('engine', [pgbackrestSource, 
 export type PhysicalSourceConfig = z.infer<typeof physicalSource>
 
 /**
- * True if the source keeps its backups and WAL in a pgBackRest repository, so that its manifests have a `reference`. Also accepts a source
- * that is not parsed yet.
+ * Returns true if the source keeps its backups and WAL in a pgBackRest repository. The manifests of such a source have a `reference` to the
+ * pgBackRest backup. Also accepts an unparsed source configuration.
  */
 export const usesPgbackrest = (source: { driver?: unknown; engine?: unknown } | undefined): source is PgbackrestConfig =>
   source?.driver === 'postgres-physical' && source.engine !== 'basebackup'

@@ -19,7 +19,7 @@ import { verify } from './verify.ts'
 
 const SERVER_PROGRAMS = ['postgres', 'pg_ctl', 'pg_amcheck', 'pg_controldata', 'pg_checksums']
 
-/** Combines the engine of a source with the code that both engines share. */
+/** Creates the driver for a postgres-physical source, with the configured backup engine: pgBackRest or pg_basebackup. */
 export function driver(config: PhysicalSourceConfig): Driver<PhysicalSourceConfig> {
   const engine: PhysicalEngine = config.engine === 'basebackup' ? basebackupEngine : pgbackrestEngine
   const inPlaceHint = engine.explainNoInPlace(config)

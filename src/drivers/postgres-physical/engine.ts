@@ -22,15 +22,18 @@ export interface PhysicalEngine<C = PhysicalSourceConfig> {
   backup(job: PhysicalBackupJob<C>): Promise<BackupOutput>
   /** Opens the archive that the server currently writes to. */
   openArchive(source: SourceContext<C>): WalArchive
-  /** Opens the backup of a recovery point. `needsArchive` is false if replay ends at the restore point of that backup. */
+  /**
+   * Opens the backup of a recovery point for a restore. Pass false for `needsArchive` if replay ends at the backup's own restore point and
+   * needs no later WAL.
+   */
   openBackup(job: RestoreJob<C>, needsArchive: boolean): Promise<RestorableBackup>
-  /** Lists the tablespaces of a backup that are outside its data directory. Absent if the engine cannot back them up. */
+  /** Lists the tablespaces of a backup that are outside the data directory. An engine that cannot back up tablespaces omits this method. */
   listTablespaces?(source: SourceContext<C>, manifest: Manifest): Promise<string[]>
-  /** Returns advice on the missing settings if the source cannot be restored in place. */
+  /** Returns advice on the settings that the source lacks for a restore in place, or undefined if none are missing. */
   explainNoInPlace(config: C): string | undefined
 }
 
-/** A backup attempt whose `binDir` matches the version of the server. */
+/** The context of a physical backup attempt. Its `binDir` is resolved to PostgreSQL programs that support the server's version. */
 export type PhysicalBackupJob<C = PhysicalSourceConfig> = BackupJob<C & { binDir: string }>
 
 /** Facts about a running cluster. */
@@ -38,47 +41,50 @@ export interface ClusterSummary {
   version: string
   systemId: string
   hasChecksums: boolean
-  /** The total size of its databases. */
+  /** The total size of the cluster's databases in bytes. */
   bytes: number
   segmentBytes: number
-  /** A superuser that can log in. */
+  /** The name of a superuser that can log in, or null if none exists. */
   superuser: string | null
 }
 
 /** Read access to the archived WAL of a cluster. */
 export interface WalArchive {
-  /** The name of the stanza or archive. */
+  /** The name of the pgBackRest stanza or of Holdfast's WAL archive. */
   readonly name: string
-  /** Writes a segment or history file to `to`, or returns false if it is missing. The engine's user must own the target directory. */
+  /**
+   * Copies a WAL segment or history file from the archive to the path `to`. Returns false if the archive lacks the file. The operating
+   * system user that runs the backup engine must own the target directory.
+   */
   archiveGet(wal: string, to: string): Promise<boolean>
   hasWal(wal: string): Promise<boolean>
-  /** Lists the archive of the given database system, by default the current system. */
+  /** Lists the archived WAL of the cluster with the given system identifier. Defaults to the current cluster. */
   archive(systemId?: string): Promise<WalArchiveListing>
   /**
-   * Delivers WAL to the `restore_command` while `use` runs. The signal passed to `use` also aborts if the archive becomes unreadable.
-   * Absent if that command can read the archive by itself.
+   * Delivers WAL to the `restore_command` of a recovering server while `use` runs. The signal passed to `use` also aborts if the archive
+   * becomes unreadable. This method is omitted if `restore_command` can read the archive directly.
    */
   serveWal?<T>(workDir: string, signal: AbortSignal, use: (signal: AbortSignal) => Promise<T>): Promise<T>
 }
 
-/** Runs `use`, and meanwhile delivers WAL if the archive requires that. */
+/** Runs `use` while delivering WAL to a recovering server. If the server can read the archive directly, only runs `use`. */
 export const withWalDelivery = <T>(archive: WalArchive, workDir: string, signal: AbortSignal, use: (signal: AbortSignal) => Promise<T>) =>
   archive.serveWal ? archive.serveWal(workDir, signal, use) : use(signal)
 
 /** The directories of a restored cluster. Both belong to the operating system user of PostgreSQL. */
 export interface InstanceDirs {
   dataDir: string
-  /** Holds the engine's locks, logs and scripts, so that a restore does not interfere with the live cluster. */
+  /** Directory for the backup engine's locks, logs and scripts, so that a restore does not interfere with the live cluster. */
   workDir: string
 }
 
-/** The files of one backup, and the archive that continues it. */
+/** Access to the files of one backup, and to the archive with the WAL written after that backup. */
 export interface RestorableBackup {
   archive: WalArchive
   /** The role and database for connections to the restored instance. */
   role: string
   database: string
-  /** Fills `dataDir`, which must be missing or empty. The caller writes the recovery settings. */
+  /** Restores the files of the backup into the data directory, which must be missing or empty. The caller writes the recovery settings. */
   restoreFiles(dirs: InstanceDirs, context: DriverContext): Promise<void>
   /** Returns the `restore_command`, which contains no secrets. */
   restoreCommand(dirs: InstanceDirs): string

@@ -37,7 +37,10 @@ import { verify } from './verify.ts'
 
 type InPlaceJob = RestoreJob<PhysicalSourceConfig>
 
-/** The staged data directory. Its parent is the staging directory, which also has the files that the remaining recovery needs. */
+/**
+ * A restored data directory that is ready to replace the live one, with its recovery target. The parent directory holds the files that the
+ * remaining recovery needs.
+ */
 export type StagedCluster = StagedDirectory & { target: InPlaceRecoveryTarget }
 
 /** Creates the steps of a restore in place for one engine. */
@@ -83,7 +86,10 @@ async function check(engine: PhysicalEngine, job: Omit<InPlaceJob, 'dir'>): Prom
   await planInPlaceRecovery(engine.openArchive(job), job)
 }
 
-/** Rejects a backup from another major version. After an upgrade, the `service` commands start binaries that cannot read the old files. */
+/**
+ * Throws VERSION_UNFIT if the backup is from another major version than the live data directory. After an upgrade, the configured start
+ * command runs binaries that cannot read the old files.
+ */
 async function requireSameMajorVersion(dataDir: string, { source, id, versions }: Manifest): Promise<void> {
   const [live, backup] = [await readDataDirVersion(dataDir), versions['postgresql']].map((version) => version && parseMajorVersion(version))
   if (live === undefined || backup === undefined || live === backup) return
@@ -177,7 +183,9 @@ async function finishRecovery(job: InPlaceJob, archive: WalArchive, target: InPl
   return [...warnings, ...collations, ...tablespaces]
 }
 
-/** Warns if the new timeline branched off before the end of the archive. */
+/**
+ * Returns a warning if WAL replay ended before the end of the archive. The end of replay is read from the history file of the new timeline.
+ */
 async function checkReplayReachedEnd(dataDir: string, newTimeline: number, { lastSegment }: InPlaceRecoveryTarget): Promise<string[]> {
   if (!lastSegment) return []
   const { name, timeline, segmentBytes } = lastSegment

@@ -12,15 +12,16 @@ import { quoteCommandWord } from './recovery-settings.ts'
 import { GUARD } from './wal-guard.mjs'
 
 /**
- * Wraps a `restore_command` so that the guard processes each fetched file. A guard failure exits with 255 and stops the server, because
- * PostgreSQL treats ordinary failures as the end of the archive. With `mayLackNode`, the guard is skipped if Node.js is missing, as it may
- * be in the server's own container.
+ * A function that wraps a `restore_command` so that wal-guard.mjs clears the tablespace paths in each fetched file. If that script fails,
+ * the command exits with 255 to stop the server, because PostgreSQL treats ordinary failures as the end of the archive. The option
+ * `mayLackNode` skips the script if Node.js is missing, for example in the server's own container.
  */
 export type RestoreCommandGuard = (restoreCommand: string, options?: { mayLackNode: boolean }) => string
 
 /**
- * Installs the guard in `workDir` and returns the wrapper for `restore_command`. Also runs the guard on the segments already in `pg_wal`,
- * which PostgreSQL reads without calling `restore_command`.
+ * Installs wal-guard.mjs, the script that clears tablespace paths in the WAL, and returns a function that adds the script to a
+ * `restore_command`. Also runs the script on the segments already in `pg_wal`, because PostgreSQL reads those without calling
+ * `restore_command`.
  */
 export async function installGuard({ dataDir, workDir }: InstanceDirs, osUser?: string): Promise<RestoreCommandGuard> {
   const user = resolvePostgresUser(osUser)
@@ -37,7 +38,8 @@ export async function installGuard({ dataDir, workDir }: InstanceDirs, osUser?: 
 }
 
 /**
- * Returns a Node.js binary that `user` can execute. Copies the binary if necessary, because it may be installed in root's home directory.
+ * Returns the path of a Node.js binary that `user` can execute. Copies the worker's binary if that is inaccessible, for example in root's
+ * home directory.
  */
 async function ensureExecutableNode(workDir: string, user: string | undefined): Promise<string> {
   const { exitCode } = await run({ program: 'test', args: ['-x', process.execPath], user, cwd: '/' }, { accept: [0, 1] })

@@ -1,4 +1,7 @@
-/** The live cluster that a restore in place replaces: identifies its data directory, describes it to the swap, and starts its server. */
+/**
+ * Operations on the live cluster during a restore in place: identifying its data directory, preparing the directory swap, and starting its
+ * server.
+ */
 import { lstat, readdir, stat } from 'node:fs/promises'
 import { dirname, join } from 'node:path'
 import { errors, HoldfastError, messageOf } from '../../core/errors.ts'
@@ -21,13 +24,16 @@ export interface LiveCluster extends Pick<PhysicalSourceConfig, 'binDir' | 'osUs
   connection: string
 }
 
-/** Describes the cluster of a source. Its service commands run in `/`, because the user of PostgreSQL may not enter other directories. */
+/**
+ * Returns the location and service commands of a source's live cluster. The commands run in `/`, because the PostgreSQL user may lack
+ * access to other directories.
+ */
 export function getLiveCluster({ config, connection }: Pick<SourceContext<PhysicalSourceConfig>, 'config' | 'connection'>): LiveCluster {
   const { host = '', dataDir = '', service, binDir, osUser } = config
   return { host, dataDir, service: service && { ...service, cwd: '/' }, binDir, osUser, connection }
 }
 
-/** Describes the data directory to the swap for a restore of the recovery point `id`. */
+/** Returns the parameters for swapping the live data directory with the restored directory of recovery point `id`. */
 export function toSwapTarget(cluster: LiveCluster, id: string): SwapTarget {
   const { dataDir } = cluster
   return {
@@ -51,7 +57,7 @@ const isRunning = async (dataDir: string): Promise<boolean> => (await processesI
 
 const isAnswering = ({ connection }: LiveCluster): Promise<boolean> => queryValue<boolean>(connection, 'select true').catch(() => false)
 
-/** A staged cluster has the file recovery.signal, and PostgreSQL removes it before it accepts writes. */
+/** Returns true if the restored cluster has finished recovery. PostgreSQL removes the file recovery.signal before accepting writes. */
 const hasFinishedRecovery = async (dataDir: string): Promise<boolean> => !(await pathExists(join(dataDir, 'recovery.signal')))
 
 /**
@@ -83,8 +89,8 @@ async function readLiveControlData({ dataDir, binDir, osUser }: LiveCluster): Pr
 }
 
 /**
- * Returns `<host>:<dataDir>:<system identifier>`, which identifies the cluster whether or not it is running. If a restore was killed
- * between its two renames, the confirmation still refers to the renamed cluster.
+ * Returns the fingerprint `<host>:<dataDir>:<system identifier>`, which identifies a running or stopped cluster. If a killed restore has
+ * already moved the data directory away, reads the moved directory, so that the user's confirmation remains valid.
  */
 export async function readClusterFingerprint(cluster: LiveCluster): Promise<string> {
   let systemId = await readSystemId(cluster)
@@ -93,7 +99,7 @@ export async function readClusterFingerprint(cluster: LiveCluster): Promise<stri
   return `${cluster.host}:${cluster.dataDir}:${systemId ?? 'absent'}`
 }
 
-/** How long to wait for a server process. A start command may return before the server has started. */
+/** How long to wait for a PostgreSQL process to appear. A start command may return before the server has started. */
 const PROCESS_START_TIMEOUT_MS = 30_000
 /** How long to retry connecting after recovery has ended. All connection slots may be taken, or the address may still be moving. */
 const CONNECT_RETRY_MS = 10_000
@@ -106,8 +112,8 @@ export interface WritablePosition {
 }
 
 /**
- * `unconfirmed` means that the server runs and has finished recovery, so clients may be writing to it, but Holdfast could not confirm that.
- * Its value is the reason.
+ * The result of starting a restored server: its WAL position, or in `unconfirmed` the reason why Holdfast could not confirm write access.
+ * In both cases the server has finished recovery, so clients may be writing.
  */
 export type ServerStartResult = WritablePosition | { unconfirmed: string }
 
@@ -149,7 +155,10 @@ interface WriteProbeFailure {
 
 const OTHER_SERVER_ANSWERS: WriteProbeFailure = { reason: 'another server answers at its address' }
 
-/** Returns the server's WAL position if it accepts writes, or the reason why not. Fails if a different server answers at the address. */
+/**
+ * Tests whether the restored server accepts writes. Returns its WAL position, or the reason for the failure. The test also fails if a
+ * different server answers at the address.
+ */
 function probeWrites(cluster: LiveCluster, systemId: string | undefined): Promise<WritablePosition | WriteProbeFailure> {
   return withClient(cluster.connection, {}, async (client) => {
     const { system, recovering, checkpoint } = await queryRow<{ system: string; recovering: boolean; checkpoint: string }>(

@@ -1,4 +1,6 @@
-/** Describes the base backups of both engines to the point-in-time planner, and selects the base backup for a target. */
+/**
+ * Converts the manifests of physical backups to the input for point-in-time recovery planning, and selects the base backup for a target.
+ */
 import { errors } from '../../core/errors.ts'
 import { choosePitrBase, type PitrBase, type PitrChoice } from '../../core/pitr-plan.ts'
 import type { Manifest } from '../../core/records.ts'
@@ -10,7 +12,7 @@ export interface PhysicalBackup {
   label: string
   walStart: string
   walStop: string
-  /** Digest of the backup program's own file list. */
+  /** Digest of the backup manifest that pgBackRest or pg_basebackup wrote. */
   manifestDigest: string
   lsnStop?: string
   stoppedAt?: string
@@ -18,7 +20,7 @@ export interface PhysicalBackup {
   role?: string
   database?: string
   segmentBytes?: number
-  /** The `holdfast wal push` archive that continues a backup of pg_basebackup. */
+  /** Name of the archive that holds the WAL written after this backup. Set only for backups taken with pg_basebackup. */
   archive?: string
 }
 
@@ -49,7 +51,7 @@ export function pitrBaseFromManifest(manifest: Manifest): PitrBase {
   }
 }
 
-/** Returns the facts about a base backup that only its manifest records. */
+/** Returns the restore point and the next transaction ID of a base backup. Only Holdfast's manifest records these values. */
 export function getRestorePointFields({ consistency }: Manifest): Pick<PitrBase, 'nextXid' | 'restorePoint'> {
   const { restorePoint: name, lsn, nextXid } = consistency
   return { nextXid: typeof nextXid === 'string' ? nextXid : undefined, restorePoint: name && lsn ? { name, lsn } : undefined }
@@ -77,7 +79,10 @@ export function selectBaseAcrossSystems(
   throw refusals[0]
 }
 
-/** Throws INPUT_INVALID for a `sequence` target. Call it before reading the repository, which may be slow or unreachable. */
+/**
+ * Throws INPUT_INVALID if the recovery target is an event number, which WAL replay cannot stop at. Call this function before reading the
+ * repository, which may be slow or unreachable.
+ */
 export function rejectSequenceTarget(target: ReplayStopTarget): void {
   if (target.sequence !== undefined)
     throw errors.inputInvalid('Cannot recover a physical source to a sequence number: replay stops at a time, lsn, xid or name', {

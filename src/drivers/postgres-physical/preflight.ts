@@ -31,7 +31,7 @@ export function preflight(engine: PhysicalEngine, job: Job<PhysicalSourceConfig>
   })
 }
 
-/** Reads the facts about a cluster, through a session or a connection string. */
+/** Reads the version, system identifier, size and related properties of a cluster. Accepts a session or a connection string. */
 export const describeCluster = (target: Client | string): Promise<ClusterSummary> =>
   queryRow(
     target,
@@ -42,7 +42,10 @@ export const describeCluster = (target: Client | string): Promise<ClusterSummary
      from pg_control_system()`,
   )
 
-/** Only `pg_switch_wal` is required. Without the other functions, a verification checks less. */
+/**
+ * Checks that the role may call the server functions that a backup uses. Only `pg_switch_wal` is required. Without the other functions, a
+ * verification checks less.
+ */
 async function checkFunctionPrivileges(client: Client, barrier: boolean): Promise<SourcePreflightCheck[]> {
   const functions = ['pg_create_restore_point(text)', 'pg_switch_wal()', ...(barrier ? ['pg_export_snapshot()'] : [])]
   const { rows } = await client.query<{ name: string; role: string; isGranted: boolean }>(

@@ -15,8 +15,8 @@ import { parseControlData } from '../../postgres/programs.ts'
 export type RecoveryStop = ReplayStopTarget | { immediate: true }
 
 /**
- * Value of `recovery_target_timeline`. PostgreSQL accepts a number above 1 only if its history file exists. `current`, the timeline of the
- * backup, needs no history file.
+ * Value of `recovery_target_timeline`. PostgreSQL accepts a timeline above 1 only if its history file exists. The value `current` means the
+ * timeline of the backup, and needs no history file.
  */
 export type TargetTimeline = number | 'current'
 
@@ -39,8 +39,8 @@ function targetSettings(stop: RecoveryStop): Record<string, string> {
 }
 
 /**
- * Replaces postgresql.auto.conf with `settings`, so that they apply however the instance is started. This discards the entries of ALTER
- * SYSTEM and pgBackRest. The source's postgresql.conf is not read either, because `startInstance` uses its own file.
+ * Replaces postgresql.auto.conf with the given settings, which then apply no matter how the instance is started. This discards the entries
+ * of ALTER SYSTEM and pgBackRest. The source's postgresql.conf is not read either, because `startInstance` uses its own file.
  */
 export async function writeAutoConf(dataDir: string, settings: Record<string, string>, osUser?: string): Promise<void> {
   const file = join(dataDir, 'postgresql.auto.conf')
@@ -101,7 +101,10 @@ export function getRequiredSettings(control: ControlFileFields): Record<string, 
   return { ...Object.fromEntries(inherited), ...getWalSizeSettings(Number(control['Bytes per WAL segment'])) }
 }
 
-/** PostgreSQL does not start if `min_wal_size` or `max_wal_size` is below two segments. The defaults are too low for large segments. */
+/**
+ * Returns higher values for `min_wal_size` and `max_wal_size` if the WAL segments are too large for the defaults. PostgreSQL does not start
+ * if either setting is below two segments.
+ */
 function getWalSizeSettings(segmentBytes: number): Record<string, string> {
   const twoSegmentsMb = (2 * segmentBytes) / 1024 ** 2
   return twoSegmentsMb > 80 ? { min_wal_size: `${twoSegmentsMb}MB`, max_wal_size: `${Math.max(twoSegmentsMb, 1024)}MB` } : {}

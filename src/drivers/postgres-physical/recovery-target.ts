@@ -16,7 +16,7 @@ import { pitrBaseFromManifest } from './pitr-plan.ts'
 import { formatSettings, type RecoveryStop, recoverySettings, type TargetTimeline } from './recovery-settings.ts'
 import { planReplay, RESTORED_SETTINGS, toRestoreTarget, toTargetTimeline } from './restore.ts'
 
-/** Where a server stops its recovery. */
+/** The position and timeline at which a server stops WAL replay. */
 interface Recovery {
   stop: RecoveryStop
   timeline: TargetTimeline
@@ -26,9 +26,12 @@ interface Recovery {
 export interface InPlaceRecoveryTarget {
   /** Describes the target in the restore report. */
   description: string
-  /** Where the staged instance stops. By default it stops at the restore point, where its contents can be compared with the manifest. */
+  /**
+   * The target at which the staging instance stops WAL replay. Defaults to the backup's restore point, where the contents can be compared
+   * with the manifest.
+   */
   stagingTarget?: ReplayStopTarget
-  /** Where the live server stops, if that is after the position of the staged instance. */
+  /** The target at which the live server stops WAL replay. Set only if the live server must replay further than the staging instance. */
   liveRecovery?: Recovery
   /** The last segment that the live server has to replay. */
   lastSegment?: { name: string; timeline: number; segmentBytes: number }
@@ -59,7 +62,10 @@ export async function planInPlaceRecovery(
   }
 }
 
-/** Returns the timeline that reaches a target. If several timelines qualify, picks the newest, because the cluster actually followed it. */
+/**
+ * Returns the timeline that reaches a recovery target. If several timelines qualify, picks the newest, which is the timeline that the
+ * cluster actually followed.
+ */
 function selectTimeline(listing: WalArchiveListing, manifest: Manifest, to: ReplayStopTarget): number {
   try {
     return planReplay(listing, manifest, to).timeline
@@ -69,7 +75,10 @@ function selectTimeline(listing: WalArchiveListing, manifest: Manifest, to: Repl
   }
 }
 
-/** Returns the newest timeline that branched off after the restore point, or the timeline of the backup if there is none. */
+/**
+ * Returns the newest timeline that branched off after the backup's restore point. Without such a branch, returns the timeline of the
+ * backup.
+ */
 function findNewestTimeline(listing: WalArchiveListing, manifest: Manifest): number {
   const base = pitrBaseFromManifest(manifest)
   const toRestorePoint = { ...base, lsnStop: manifest.consistency.lsn ?? base.lsnStop }
@@ -78,7 +87,7 @@ function findNewestTimeline(listing: WalArchiveListing, manifest: Manifest): num
 }
 
 const AUTO_CONF = 'postgresql.auto.conf'
-/** Files that are taken from the replaced data directory if they exist, to preserve ports, addresses and access rules. */
+/** Configuration files that a restore in place copies from the replaced data directory, to preserve ports, addresses and access rules. */
 const PRESERVED_CONFIG_FILES = ['postgresql.conf', 'pg_hba.conf', 'pg_ident.conf']
 const STAGING_CONFIG_FILES = ['holdfast.conf', 'holdfast_hba.conf', 'holdfast_ident.conf', 'holdfast.preload']
 const RECOVERY_BLOCK_BEGIN = '# recovery by Holdfast; these lines are removed when the server accepts writes'

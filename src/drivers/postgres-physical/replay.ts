@@ -17,9 +17,12 @@ export interface ReplayStopPosition {
   reason: string
 }
 
-/** Facts collected from the server log so far. */
+/** The progress and errors of a WAL replay, as parsed from the server log so far. */
 export interface ReplayLog {
-  /** The text after "recovery stopping", such as `at restore point "x", time …` or `before commit of transaction 7, time …`. */
+  /**
+   * The reason why replay stopped, as logged after "recovery stopping". Examples: `at restore point "x", time …` and `before commit of
+   * transaction 7, time …`.
+   */
   stopping?: string
   redoDone?: string
   lastCommit?: string
@@ -30,14 +33,17 @@ export interface ReplayLog {
   promoted?: boolean
   /** True if `restore_command` failed, which PostgreSQL treats as the end of the archive. */
   hasFetchFailed?: boolean
-  /** PostgreSQL says that the WAL does not make the files of the backup consistent. */
+  /** True if PostgreSQL logged that the WAL does not make the files of the backup consistent. */
   isInconsistent?: boolean
-  /** Settings that the source raised after the backup, with their new values. */
+  /** Server limits, such as `max_connections`, that were raised on the source after the backup, with their new values. */
   raised: Record<string, string>
   complaints: string[]
 }
 
-/** Returns a function that reads the lines added since its last call and returns the accumulated facts. `from` is a byte offset. */
+/**
+ * Returns a function that follows a server log from the byte offset `from`. Each call parses the new lines and returns the accumulated
+ * state of the WAL replay.
+ */
 export function followLog(file: string, from = 0): () => Promise<ReplayLog> {
   const log: ReplayLog = { restored: 0, raised: {}, complaints: [] }
   let position = from
@@ -80,7 +86,10 @@ function parseLogLine(log: ReplayLog, line: string): void {
   if (/(ERROR|FATAL|PANIC|WARN)/.test(line)) log.complaints = [...log.complaints, line].slice(-MAX_ERROR_LINES)
 }
 
-/** An instance that replays WAL. If it has no target (`isUnbounded`), it promotes itself at the end of the WAL instead of pausing. */
+/**
+ * A PostgreSQL instance that replays WAL. `isUnbounded` is true if the instance has no recovery target, and so promotes itself at the end
+ * of the WAL instead of pausing.
+ */
 interface ReplayingInstance {
   dataDir: string
   connection: string
@@ -92,8 +101,8 @@ interface ReplayingInstance {
 export const REPLAY_TIMEOUT_MS = 24 * 3600 * 1000
 
 /**
- * Waits until replay has stopped. Returns the position, or the settings that must be raised before replay can continue. Throws the error
- * from `replayFailure` if the server exits.
+ * Waits until WAL replay has stopped. Returns the position, or the settings that must be raised before replay can continue. If the server
+ * exits, throws an error that is derived from the server log.
  */
 export function awaitReplayStop(
   { dataDir, connection, readLog, isUnbounded }: ReplayingInstance,
@@ -128,7 +137,10 @@ async function readPromotedPosition(connection: string, log: ReplayLog): Promise
   return { lsn: log.redoDone ?? '0/0', time, paused: false, reason: `at the end of the archive, ${log.lastRestored ?? ''}` }
 }
 
-/** Returns undefined if there is no row or the query fails, as it may while the instance starts or is promoted. The caller polls again. */
+/**
+ * Returns the first row of a query, or undefined if the query fails or returns no rows. Failures are expected while the instance starts or
+ * is promoted, so the caller polls again.
+ */
 const tryQueryRow = <Row extends object>(connection: string, sql: string): Promise<Row | undefined> =>
   queryRow<Row>(connection, sql).catch(() => undefined)
 

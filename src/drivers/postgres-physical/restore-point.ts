@@ -21,15 +21,18 @@ interface WalPosition {
   time: string
 }
 
-/** The restore point and the table contents at that position, or the reason why the barrier failed. */
+/** The result of writing a restore point while writes are blocked: its position and the table contents, or the reason for the failure. */
 type BarrierResult = Partial<{ position: WalPosition; content: DatabaseContent; refusal: string }>
 
-/** A database whose contents are read. `binDir` has pg_dump, which reads the schema. */
+/** The database whose contents are measured. `binDir` is the directory of the pg_dump program that reads the schema. */
 type ContentSource = DriverContext & { connection: string; binDir: string }
 
 const MAX_BARRIER_ATTEMPTS = 4
 const LOCK_TIMEOUT_MS = 2_000
-/** If the worker hangs while it holds the locks, the server ends its session after this time and writers continue. */
+/**
+ * Idle timeout of the session that blocks writes. If the worker hangs while holding the table locks, the server ends the session after this
+ * time and writers continue.
+ */
 const IDLE_IN_TRANSACTION_TIMEOUT_MS = 10_000
 
 const INSUFFICIENT_PRIVILEGE = '42501'
@@ -39,8 +42,8 @@ const RETRYABLE_SQLSTATES = ['55P03', '57014', '40P01', '42P01']
 const DUMP_CANNOT_LOCK = /LOCK TABLE|IN ACCESS SHARE MODE/
 
 /**
- * Writes the restore point of a finished backup, behind a barrier if configured, and waits until it is archived. If the barrier fails,
- * writes a plain restore point and adds a warning.
+ * Writes a restore point after a finished backup, and waits until its WAL is archived. With `barrier: true`, briefly blocks writes in order
+ * to record the table contents too. If blocking fails, writes only the restore point and adds a warning.
  *
  * @param isRetry - True if an earlier attempt may have written the restore point. A new name is used then, because replay stops at the
  *   first restore point with a given name.
@@ -62,7 +65,10 @@ export async function markBackupEnd(job: PhysicalBackupJob, archive: WalArchive,
   return { position: { ...position, nextXid }, content: barrier.content, warnings: warnings.filter((text) => typeof text === 'string') }
 }
 
-/** Writes a restore point behind a barrier and records the contents. Returns a refusal if a privilege is missing or locking fails. */
+/**
+ * Writes a restore point while writes are briefly blocked, and records the table contents at that position. If a privilege is missing or
+ * locking fails, returns the reason as `refusal`.
+ */
 export async function createRestorePointWithBarrier(source: ContentSource, name: string): Promise<BarrierResult> {
   for (let attempt = 1; ; attempt++) {
     try {
@@ -115,7 +121,10 @@ async function tryBarrier(source: ContentSource, name: string): Promise<BarrierR
   }
 }
 
-/** Reads the contents visible in the session's snapshot, limited to data that WAL replay to a barrier reproduces exactly. */
+/**
+ * Measures the database contents in the session's snapshot. Includes only the data that WAL replay reproduces exactly, so sequences,
+ * unlogged tables and materialized views are skipped.
+ */
 export async function readPhysicalContent(client: Client, source: ContentSource, lockWaitMs?: number): Promise<DatabaseContent> {
   const { connection, binDir, signal } = source
   return measureContent(client, {
@@ -153,7 +162,10 @@ async function readPosition(client: Client, lsnExpression: string): Promise<WalP
   return { lsn, time: time.toISOString() }
 }
 
-/** Lists the tables to lock, sorted so that all barriers lock in the same order. Includes `pg_largeobject` for a superuser. */
+/**
+ * Lists the tables to lock in order to block writes. The list is sorted, so that concurrent backups lock in the same order. Includes
+ * `pg_largeobject` for a superuser.
+ */
 async function listTablesToLock(client: Client): Promise<string[]> {
   const tables = (await listRelations(client))
     .filter(({ kind, unlogged }) => kind === 'table' && !unlogged)

@@ -36,13 +36,19 @@ import { awaitReplayStop, followLog, promoteRestoredInstance, REPLAY_TIMEOUT_MS,
 
 type PhysicalRestoreJob = RestoreJob<PhysicalSourceConfig>
 
-/** Maximum number of restarts. The source may have raised its limits several times between the backup and the target. */
+/**
+ * Maximum number of times that an instance is restarted with higher limits during WAL replay. The source may have raised limits such as
+ * `max_connections` several times between the backup and the target.
+ */
 const MAX_SETTING_RESTARTS = 5
 /** Extra space for the WAL that replay writes. */
 const WAL_HEADROOM_BYTES = 256 * 1024 * 1024
 /** Path of the original postgresql.auto.conf from the backup, relative to the instance directory. */
 export const RESTORED_SETTINGS = join('engine', 'postgresql.auto.conf')
-/** File that records where replay stopped, for a verification that starts after the instance was promoted or restarted. */
+/**
+ * Name of the file that records where WAL replay stopped. A verification needs this file if the instance has since been promoted or
+ * restarted.
+ */
 export const STOP_FILE = 'holdfast-stop.json'
 
 /**
@@ -68,18 +74,21 @@ export function toRestoreTarget({ to }: DriverRestoreOptions): ReplayStopTarget 
   return to === 'latest' ? { latest: true } : { time: to }
 }
 
-/** Returns the programs for a restored instance, which starts only with the major version that wrote its files. */
+/** Returns the directory of the PostgreSQL programs for a restored instance. Their major version must match the version of the backup. */
 export const resolveServerBinDir = async ({ config, manifest }: Pick<PhysicalRestoreJob, 'config' | 'manifest'>): Promise<string> =>
   config.binDir ?? findBinDir({ version: manifest.versions['postgresql'], server: true })
 
-/** Creates the work directory of a restore into `dir`. The engine creates the data directory. */
+/**
+ * Creates the work directory of a restore inside `dir`, and returns the paths of the work and data directories. The backup engine creates
+ * the data directory later.
+ */
 export async function createInstanceDirs(dir: string, osUser?: string): Promise<InstanceDirs> {
   const workDir = join(dir, 'engine')
   for (const folder of [workDir, join(workDir, 'tablespaces')]) await makePostgresFolder(folder, osUser)
   return { dataDir: join(dir, 'data'), workDir }
 }
 
-/** Restores a backup into `job.dir` and replays it. The result includes the parameters that a restore in place needs to continue. */
+/** Restores a backup into `job.dir` and replays the WAL. The result includes the parameters that a restore in place needs to continue. */
 export async function restoreAndReplay(job: PhysicalRestoreJob, backup: RestorableBackup) {
   const { dir, manifest, stopAt } = job
   const { osUser } = job.config
@@ -116,15 +125,15 @@ export async function restoreAndReplay(job: PhysicalRestoreJob, backup: Restorab
 }
 
 /**
- * Returns the value for `recovery_target_timeline`. A server that was promoted before it began to archive has no history file in the
- * archive. In that case a plan stays on the timeline of the backup, which is `current`.
+ * Returns the value for `recovery_target_timeline`: the timeline number, or `current` if the archive lacks the timeline's history file. The
+ * file is missing if the server was promoted before archiving began. Replay then remains on the timeline of the backup.
  */
 export const toTargetTimeline = (timeline: number, { histories }: WalArchiveListing): TargetTimeline =>
   timeline === 1 || histories[timeline] ? timeline : 'current'
 
 /**
- * Decides where replay stops. Without a target it stops at the restore point, or at the end of the backup if the WAL up to the restore
- * point is no longer available.
+ * Decides where WAL replay stops. Without a target, replay stops at the backup's restore point. If the WAL up to that point is no longer
+ * available, replay stops at the end of the backup.
  */
 export function planReplay(
   listing: WalArchiveListing,
@@ -146,7 +155,10 @@ export function planReplay(
   return { stop: { immediate: true }, timeline, needsBundledWal: isSelfContained }
 }
 
-/** Starts the instance and waits until replay stops. Restarts it with higher limits whenever the WAL shows that the source raised them. */
+/**
+ * Starts the instance and waits until WAL replay stops. If the WAL shows that the source raised a limit such as `max_connections`, restarts
+ * the instance with the higher value.
+ */
 async function replay(
   job: PhysicalRestoreJob,
   { dataDir, binDir, connection }: { dataDir: string; binDir: string; connection: string },
@@ -177,7 +189,10 @@ async function replay(
   })
 }
 
-/** Throws TARGET_NOT_REACHED if replay went past the target or, for `latest`, ended before the `newest` archived segment. */
+/**
+ * Throws TARGET_NOT_REACHED if replay went past the target. For the target `latest`, also throws if replay ended before the newest archived
+ * segment.
+ */
 function requireTargetReached(stopped: ReplayStopPosition, to: ReplayStopTarget, newest: string | undefined): void {
   const isPast =
     (to.time !== undefined && stopped.time !== undefined && Date.parse(stopped.time) > Date.parse(to.time)) ||
@@ -198,6 +213,9 @@ function requireTargetReached(stopped: ReplayStopPosition, to: ReplayStopTarget,
     })
 }
 
-/** Throws SPACE_SHORT unless `dir` has room for `bytes` plus 5% and 256 MiB of WAL. `alternative` is advice other than freeing space. */
+/**
+ * Throws SPACE_SHORT unless `dir` has room for `bytes` plus 5% and 256 MiB of WAL. The error suggests freeing space, or the action in
+ * `alternative`.
+ */
 export const requireSpace = (dir: string, bytes: number, alternative = 'choose another scratchDir'): Promise<void> =>
   requireFreeSpace(dir, Math.ceil(bytes * 1.05) + WAL_HEADROOM_BYTES, 'restore the cluster', `free space there, or ${alternative}`)

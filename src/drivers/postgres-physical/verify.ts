@@ -24,8 +24,8 @@ import { resolveServerBinDir, STOP_FILE } from './restore.ts'
 type PhysicalVerifyJob = VerifyJob<PhysicalSourceConfig>
 
 /**
- * Checks the replay position, the contents and the user's queries while replay is paused. At depth `full`, then promotes the instance and
- * runs pg_amcheck and, if checksums are enabled, pg_checksums.
+ * Verifies a restored cluster. Checks the replay position and the contents, and runs the user's queries, while replay is paused. At depth
+ * `full`, also promotes the instance and runs pg_amcheck, plus pg_checksums if checksums are enabled.
  */
 export async function verify(job: PhysicalVerifyJob): Promise<VerificationCheck[]> {
   const { connection } = job.instance
@@ -86,7 +86,7 @@ async function checkContents(job: PhysicalVerifyJob, binDir: string): Promise<Ve
   })
 }
 
-/** The fallback for a backup without a barrier, whose contents cannot be compared: opens every relation. */
+/** Checks that every relation can be opened. This is the fallback for a backup that recorded no table contents to compare with. */
 function checkRelationsOpen(connection: string): Promise<VerificationCheck> {
   const check = { name: 'canary (no barrier: contents not compared)', expected: 'every relation can be opened' }
   const sql = `select count(pg_relation_size(oid))::int as relations from pg_class where relkind in ('r', 'i', 'm', 't')`

@@ -7,7 +7,7 @@ export interface Creation {
   checksum: number
   /** The offset of the first byte of the tablespace's path. */
   pathStart: number
-  /** The number of bytes that the checksum covers after that byte. */
+  /** The number of bytes that the record's checksum covers after the first byte of the tablespace path. */
   covered: number
 }
 

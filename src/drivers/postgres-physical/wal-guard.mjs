@@ -16,15 +16,15 @@ const PAGE_HEADER = 24
 const FIRST_PAGE_HEADER = 40
 /** Offset in a page header of the lower 32 bits of the page's LSN. A segment never crosses a multiple of 4 GiB. */
 const ADDRESS = 8
-/** Page flag: the page begins with the remainder of a record. */
+/** Flag in a WAL page header that is set if the page begins with the remainder of a record. */
 const CONTINUES = 1
-/** The size of a record header. */
+/** The size of a WAL record header in bytes. */
 const HEADER = 24
-/** Offset in a record header of the eight bytes with its kind and checksum. A page boundary never splits them. */
+/** Offset of the eight bytes in a WAL record header that hold the record's kind and checksum. A page boundary never splits these bytes. */
 const BEFORE_KIND = 16
 /** The ID of the tablespace resource manager. */
 const TABLESPACE = 5
-/** Marks record data whose length field has four bytes instead of one. */
+/** Marker byte for WAL record data whose length field has four bytes instead of one. */
 const LONG = 254
 const OID = 4
 const SLASH = 0x2f
@@ -39,7 +39,8 @@ export function findCreations(wal) {
   if (page < 1024 || page > 65536) throw new Error('it is not a WAL segment')
 
   /**
-   * Advances by `bytes` of record data, skipping page headers. Stops early at a page that does not continue the record.
+   * Advances the offset `from` by `bytes` of record data, skipping page headers, and returns the new offset. Stops early at a page that
+   * does not continue the record.
    * @param {number} from @param {number} bytes
    */
   function advance(from, bytes) {
@@ -57,7 +58,8 @@ export function findCreations(wal) {
   }
 
   /**
-   * Locates the path in the record whose kind is at the offset `kind`, and which has `length` bytes after its header.
+   * Locates the tablespace path in a CREATE TABLESPACE record. `kind` is the offset of the record's kind field, and `length` is the number
+   * of bytes after the record header.
    * @param {number} kind @param {number} length
    */
   function creationAt(kind, length) {
@@ -71,7 +73,10 @@ export function findCreations(wal) {
     return { checksum: kind + 4, pathStart, covered: length - before - 1 + HEADER - 4 }
   }
 
-  /** A recycled segment has old pages after the end of its WAL. @param {number} from */
+  /**
+   * Returns false if the page at the offset `from` is left over from an earlier use of a recycled segment.
+   * @param {number} from
+   */
   const isCurrentPage = (from) => wal.readUInt32LE(from + ADDRESS) === wal.readUInt32LE(ADDRESS) + from
   /** @param {number} kind */
   const isCreation = (kind) => wal[kind + 1] === TABLESPACE && (wal[kind] & 0xf0) === 0
@@ -104,7 +109,8 @@ export function findCreations(wal) {
 const aligned = (at) => Math.ceil(at / 8) * 8
 
 /**
- * Clears the path and corrects the checksum. A CRC is linear: flipping bits changes it by the CRC of those bits alone.
+ * Clears the tablespace path in a WAL record and corrects the record's checksum. A CRC is linear, so the correction depends only on the
+ * changed bits.
  * @param {Buffer} wal @param {import('./wal-guard.mjs').Creation} creation
  */
 export function removeLocation(wal, { checksum, pathStart, covered }) {
@@ -125,7 +131,7 @@ function nextCrc(crc) {
 }
 
 /**
- * Rewrites a segment in place. Smaller files, such as timeline histories, are not changed.
+ * Clears all tablespace paths in a WAL segment file, in place. Smaller files, such as timeline histories, are not changed.
  * @param {string} path
  */
 function guard(path) {

@@ -16,7 +16,10 @@ import {
 } from './collections.ts'
 import { type CollectionContent, type PointDigest, scrollPoints } from './points.ts'
 
-/** A snapshot request. The note is written before the request is sent, so that it survives a killed attempt. */
+/**
+ * The record of one snapshot request to a Qdrant node. It is stored before the request is sent, so that cleanup can find the snapshot even
+ * if the attempt is killed.
+ */
 export interface SnapshotNote {
   kind: 'snapshot'
   collection: string
@@ -32,7 +35,7 @@ export interface SnapshotNote {
   refused?: true
 }
 
-/** A collection's state immediately before its snapshots. `from` and `to` are the point counts before and after them. */
+/** A collection's state immediately before its snapshots. `from` and `to` are the point counts before and after the snapshots. */
 export interface CollectionNote {
   kind: 'collection'
   collection: string
@@ -52,21 +55,22 @@ type BackupNote =
 type StoredNote = BackupNote & { attempt: number }
 
 /**
- * Writes a note and waits until it is applied, even if the backup is cancelled. Returns its key, with which it can be replaced.
+ * A function that stores a note about the running backup on the Qdrant server, even if the backup is cancelled. It waits for the write and
+ * returns the note's key. Passing that key again replaces the note.
  * @throws NOT_FOUND if the notes collection has been deleted.
  */
 export type NoteWriter = (note: BackupNote, key?: string) => Promise<string>
 
 export const notesCollectionName = (source: string, id: string): string => `${INTERNAL_PREFIX}backup_${source}_${id}`
 
-/** Returns the IDs of this source's recovery points that still have notes on the server. */
+/** Returns the recovery point IDs of this source's backups whose temporary notes collection still exists on the server. */
 export async function listIdsWithNotes(server: QdrantServer, source: string): Promise<string[]> {
   const prefix = notesCollectionName(source, '')
   const names = (await listCollections(server)).filter((name) => name.startsWith(prefix))
   return names.map((name) => name.slice(prefix.length)).filter((id) => parsePointId(id))
 }
 
-/** Creates the notes collection unless it exists, and returns the writer of one attempt. */
+/** Creates the temporary collection for a backup's notes unless it exists. Returns a function that writes notes for the given attempt. */
 export async function createNotes(server: QdrantServer, collection_name: string, attempt: number): Promise<NoteWriter> {
   await createEmptyCollection(server, collection_name).catch((error: unknown) => {
     if (getHttpStatus(error) !== 409) throw error
@@ -79,7 +83,7 @@ export async function createNotes(server: QdrantServer, collection_name: string,
   }
 }
 
-/** Reads the notes of all attempts. Returns undefined if the notes collection does not exist. */
+/** Reads the notes that all attempts of a backup have stored on the server. Returns undefined if their collection does not exist. */
 export async function readNotes(server: QdrantServer, collection: string): Promise<StoredNote[] | undefined> {
   const points = await ignoreNotFound(Array.fromAsync(scrollPoints(server, { collection, batchSize: 50 })))
   return points?.map(({ payload }) => payload as unknown as StoredNote)

@@ -78,7 +78,10 @@ export async function backup(job: BackupJob<QdrantSourceConfig>): Promise<Backup
   }
 }
 
-/** Stores one collection. It is added to the results only after all its parts are stored, because it may be deleted meanwhile. */
+/**
+ * Uploads the snapshots, settings, sample and export of one collection. The collection is added to the backup's results only after all
+ * uploads succeed, because it may be deleted meanwhile.
+ */
 async function storeCollection(upload: Upload, note: CollectionNote, snapshots: SnapshotNote[]): Promise<void> {
   const { collection, settings, content: before } = note
   const artifacts: Artifact[] = []
@@ -126,7 +129,7 @@ async function storeSnapshot({ nodes, sink, onProgress }: Upload, note: Snapshot
   return { ...artifact, snapshot: created.name, ...(created.checksum && { sha256: created.checksum }), peer, shards }
 }
 
-/** Reads all points again after the snapshot, to detect changes. If the export is enabled, the same pass writes it. */
+/** Reads all points again after the snapshot, to detect changes. If the export is enabled, also stores the points as JSON lines. */
 async function scanPoints(upload: Upload, note: CollectionNote): Promise<{ content?: CollectionContent; exported?: Artifact }> {
   const { collection } = note
   const [server] = upload.nodes

@@ -20,7 +20,7 @@ export interface QdrantEndpoint {
 
 type Api = ReturnType<QdrantClient['api']>
 type ResponseBody<Operation extends keyof Api> = Awaited<ReturnType<Api[Operation]>>['data']
-/** Every operation except `root` wraps its result. */
+/** The result type of a Qdrant API operation: the `result` field of the response, or the whole response for the `root` operation. */
 type Result<Operation extends keyof Api> = Operation extends 'root'
   ? ResponseBody<Operation>
   : NonNullable<(ResponseBody<Operation> & { result?: unknown })['result']>
@@ -32,7 +32,7 @@ interface RequestOptions {
   ignoresCancellation?: boolean
 }
 
-/** Creates a client for one server. It contacts nothing yet. */
+/** Creates a client for one server. No request is sent yet. */
 export async function openServer({ config, secret, signal }: Pick<QdrantJob, 'config' | 'secret' | 'signal'>, endpoint: QdrantEndpoint) {
   const ca = await readCaFile(config.tls)
   const timeouts = {
@@ -45,7 +45,10 @@ export async function openServer({ config, secret, signal }: Pick<QdrantJob, 'co
   const address = parseAddress(endpoint.url)
   const url = `${address.url}:${address.port}${address.prefix}`
   const api = new QdrantClient({ ...address, headers, timeout: Number.POSITIVE_INFINITY, checkCompatibility: false }).api()
-  /** Qdrant reports no progress during a snapshot, so the server counts as working while `/healthz` responds. */
+  /**
+   * Returns true if the server responds to `/healthz`. This is the only sign of activity during a snapshot, because Qdrant reports no
+   * progress.
+   */
   const isWorking = () => withResponse(`${url}/healthz`, { ca, timeoutMs: timeouts.request }, ({ status }) => status < 500)
 
   /** Calls an operation of the official client and returns its result. `action` describes the request in error messages. */
@@ -103,11 +106,11 @@ export function createHttpError(url: string, action: string, status: number, ser
   return errors.sourceUnfit(message, { ...options, next: 'read the answer of the server in the message; its log has more' })
 }
 
-/** Returns the HTTP status with which the server caused this error, if any. */
+/** Returns the HTTP status of the response that caused an error, or undefined if the error has another cause. */
 export const getHttpStatus = (error: unknown) =>
   error instanceof HoldfastError ? (error.details['status'] as number | undefined) : undefined
 
-/** Resolves with undefined if the request fails with the status 404. */
+/** Returns the result of a request, or undefined if the request fails with HTTP status 404. */
 export const ignoreNotFound = <T>(request: Promise<T>): Promise<T | undefined> =>
   request.catch((error: unknown) => {
     if (getHttpStatus(error) === 404) return undefined

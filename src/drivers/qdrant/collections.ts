@@ -10,7 +10,7 @@ export type CollectionAlias = Schemas['AliasDescription']
 
 /** Name prefix of Holdfast's temporary collections and aliases. They are never backed up. */
 export const INTERNAL_PREFIX = 'holdfast_'
-/** The options of a request whose duration grows with the data. */
+/** Request options that select the long snapshot timeout, for requests whose duration grows with the amount of data. */
 export const SLOW = { timeout: 'snapshot' } as const
 
 /** Returns the names of the aliases that point to a collection. */
@@ -29,7 +29,10 @@ export function selectCollections(
   })
 }
 
-/** Lists `all` collections and the user's `aliases`, and those that the source selects. */
+/**
+ * Lists the server's collections and aliases, both in full and filtered by the source's include and exclude patterns. Holdfast's temporary
+ * aliases are left out.
+ */
 export async function listSourceCollections(config: QdrantSourceConfig, server: QdrantServer) {
   const all = await listCollections(server)
   const aliases = await listUserAliases(server)
@@ -70,7 +73,9 @@ export async function countPoints(server: QdrantServer, collection_name: string,
   return (await server.request(`the points of ${collection_name}`, 'countPoints', { collection_name, exact: true, filter }, SLOW)).count
 }
 
-/** Returns the node's peer ID and its `local` shards of the collection. `shards` has their sorted IDs as JSON. */
+/**
+ * Returns a node's peer ID and the shards of a collection that the node holds (`local`). `shards` is the sorted list of shard IDs, as JSON.
+ */
 export async function getShardInfo(server: QdrantServer, collection_name: string) {
   const { peer_id, local_shards: local } = await server.request(`the shards of ${collection_name}`, 'collectionClusterInfo', {
     collection_name,
@@ -85,7 +90,10 @@ export const createEmptyCollection = (server: QdrantServer, collection_name: str
 export const deleteCollection = (server: QdrantServer, collection_name: string) =>
   server.request(`the removal of ${collection_name}`, 'deleteCollection', { collection_name }, SLOW)
 
-/** Deletes a collection and its snapshots. If `hasUpload` is true, deletes the snapshots even if the collection was never created. */
+/**
+ * Deletes a collection and its snapshots. Set `hasUpload` if a snapshot may have been uploaded: a failed upload can leave a snapshot file
+ * without a collection, and that file is then deleted too.
+ */
 export async function removeTemporaryCollection(server: QdrantServer, name: string, hasUpload = false): Promise<void> {
   const exists = await hasCollection(server, name)
   if (!exists && !hasUpload) return

@@ -55,8 +55,8 @@ export const inPlace: InPlace<QdrantSourceConfig, CollectionPlan[]> = {
   stage: stageCollections,
 
   /**
-   * Aliased collections are switched in one alias change, and the others are restored again over the live collection. A staging collection
-   * is deleted once its live collection is restored, so that a retry skips it.
+   * Makes the staged collections live. Collections with aliases are switched in one atomic alias change. Each other collection is restored
+   * a second time, over the live collection. Its staging collection is then deleted, so that a retry skips that collection.
    */
   async commit(job, plan) {
     const target = await identify(job)
@@ -91,7 +91,10 @@ export const inPlace: InPlace<QdrantSourceConfig, CollectionPlan[]> = {
   rollback: removeStagedCollections,
 }
 
-/** The fingerprint is `host:port/peers/digest`. The digest covers the selected collections, their settings and their aliases. */
+/**
+ * Identifies the live Qdrant server, so that the operator can confirm a restore in place. The fingerprint is `host:port/peers/digest`. The
+ * digest covers the selected collections, their settings and their aliases.
+ */
 async function identify(job: QdrantJob): Promise<LiveTarget> {
   const nodes = await openNodes(job)
   const [first] = nodes
@@ -109,7 +112,10 @@ async function identify(job: QdrantJob): Promise<LiveTarget> {
   return { fingerprint, name: 'the live server', meaning: 'this is the server to restore to' }
 }
 
-/** Compares only the host and peers, because staging may already have changed the digest. */
+/**
+ * Returns true if two fingerprints identify the same Qdrant server. Only the host and peer IDs are compared, because staging may already
+ * have changed the digest of the collections.
+ */
 function isSameServer(fingerprint: string, confirm: string): boolean {
   const [host, peers] = fingerprint.split('/')
   const [confirmedHost, confirmedPeers] = confirm.split('/')
@@ -166,7 +172,10 @@ async function overwriteCollection(
   if (staging !== undefined) await removeTemporaryCollection(first, staging)
 }
 
-/** Verifies the committed collection. Differences are only warnings, because clients may already be writing to it. */
+/**
+ * Verifies a live collection after it was overwritten by the restore. Differences are returned as warnings, because clients may already be
+ * writing to the collection.
+ */
 async function verifyCommittedCollection(
   job: QdrantRestoreJob,
   server: QdrantServer,

@@ -17,10 +17,13 @@ export type QdrantRestoreJob = RestoreJob<QdrantSourceConfig>
 
 export const isExportRestore = ({ options }: Pick<QdrantRestoreJob, 'options'>): boolean => options.mode === 'upsert'
 
-/** Returns the part of all temporary names that identifies a restore. It is unique because each run has its own directory. */
+/**
+ * Returns a tag that identifies this restore in the names of temporary collections and files. The tag is unique, because it includes a hash
+ * of the restore's own directory.
+ */
 export const getRunTag = ({ manifest, dir }: QdrantRestoreJob): string => `${manifest.id}_${blake3(dir).toString('hex').slice(0, 12)}`
 
-/** The name of the run's uploaded snapshots. The server keeps such a file until it is deleted. */
+/** Returns the file name under which this restore uploads snapshots. The server keeps uploaded files until they are explicitly deleted. */
 export const uploadFileName = (job: QdrantRestoreJob): string => `holdfast-${getRunTag(job)}.snapshot`
 
 /**
@@ -112,13 +115,19 @@ async function createCollection(server: QdrantServer, collection_name: string, r
   }
 }
 
-/** Returns the sample points of a collection as JSON lines. They describe the snapshot, so an export has none. */
+/**
+ * Reads the sample of a collection's points that the backup stored for verification, as JSON lines. Returns an empty string for a restore
+ * from the export, because the sample describes the snapshot.
+ */
 export async function readStoredSample(job: QdrantRestoreJob, collection: string): Promise<string> {
   const [artifact] = findArtifacts(job.manifest, collection, 'sample')
   return artifact && !isExportRestore(job) ? readPart(job.manifest, job.artifacts, artifact.part) : ''
 }
 
-/** Returns the differences of the server's major, minor and patch number from the version that took the backup. */
+/**
+ * Compares the server's version with the version that took the backup. Returns the differences as `[major, minor, patch]`, positive where
+ * the server's number is higher.
+ */
 function compareVersions(manifest: Manifest, server: string): number[] {
   const read = (version: string, index: number) => Number.parseInt(version.split('.')[index] ?? '', 10) || 0
   return [0, 1, 2].map((index) => read(server, index) - read(getBackupVersion(manifest), index))
@@ -127,7 +136,8 @@ function compareVersions(manifest: Manifest, server: string): number[] {
 export const getBackupVersion = ({ versions }: Manifest): string => versions['qdrant'] ?? ''
 
 /**
- * Version rule for scratch restores. Any newer server is allowed, and verification shows whether the restore worked.
+ * Checks that a Qdrant server is recent enough for a scratch restore of the snapshots. Any newer server is allowed, and verification shows
+ * whether the restore worked.
  * @throws VERSION_UNFIT if the server is older than the snapshots.
  */
 export function requireSameOrNewerVersion(manifest: Manifest, server: string, url: string): void {
@@ -136,7 +146,8 @@ export function requireSameOrNewerVersion(manifest: Manifest, server: string, ur
 }
 
 /**
- * Version rule for restores in place. Qdrant guarantees compatibility only within a minor version, for the same or a later patch.
+ * Checks that a Qdrant server is compatible with the snapshots for a restore in place. Qdrant guarantees compatibility only for the same
+ * minor version, with the same or a later patch.
  * @throws VERSION_UNFIT otherwise.
  */
 export function requireCompatibleVersion(manifest: Manifest, server: string, url: string): void {

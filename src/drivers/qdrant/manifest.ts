@@ -5,7 +5,10 @@ import type { DriverRestoreOptions } from '../job.ts'
 import type { CollectionSettings } from './collections.ts'
 import { digestJson } from './points.ts'
 
-/** A snapshot artifact also has the fields `snapshot` (its name), `sha256`, `peer` and `shards`. */
+/**
+ * The kinds of artifact that a backup stores for each collection. A snapshot artifact also has the fields `snapshot` (its name), `sha256`,
+ * `peer` and `shards`.
+ */
 type QdrantArtifactRole = 'snapshot' | 'config' | 'sample' | 'export'
 
 export const partName = (collection: string, role: QdrantArtifactRole, peer?: string): string =>

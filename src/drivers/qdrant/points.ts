@@ -13,7 +13,7 @@ export interface QdrantPoint {
   shard_key?: unknown
 }
 
-/** The ID of a point, and the result of `digestJson` for it. */
+/** The ID of a point, and a digest of its ID, payload and vectors. */
 export interface PointDigest {
   id: QdrantPointId
   digest: string
@@ -28,12 +28,12 @@ export interface ScrollOptions {
 /** Order-independent digests of a collection's points. */
 export type CollectionContent = {
   points: number
-  /** Digest of IDs and payloads. `vectors` is separate because another server version may round vectors differently. */
+  /** Digest of the points' IDs and payloads. Vectors have a separate digest, because another server version may round them differently. */
   payloads: string
   vectors: string
 }
 
-/** Target size of one scroll response. */
+/** Target size in bytes of one page of points read from the server. */
 const PAGE_BYTES = 8 * 1024 * 1024
 const FIRST_PAGE = 16
 
@@ -69,7 +69,7 @@ function readPage(
 
 const IDS_PER_REQUEST = 20
 
-/** Reads the points that exist among these IDs. */
+/** Reads the points with the given IDs. IDs that do not exist are skipped. */
 export async function getPoints(server: QdrantServer, collection_name: string, allIds: readonly QdrantPointId[]): Promise<QdrantPoint[]> {
   const points: QdrantPoint[] = []
   for (let start = 0; start < allIds.length; start += IDS_PER_REQUEST) {
@@ -118,7 +118,7 @@ export const toJsonLine = (value: unknown): string => `${canonicalJson(value)}\n
 
 export const digestJson = (value: unknown): string => blake3(canonicalJson(value)).toString('hex')
 
-/** Normalizes a point returned by the API. */
+/** Converts a point from the API to a comparable form: fills in a missing payload or vector, and sorts sparse vectors. */
 export function normalizePoint({ id, payload, vector, shard_key }: { [Field in keyof QdrantPoint]?: unknown }): QdrantPoint {
   return { id, payload: payload ?? {}, vector: sortSparseVectors(vector ?? {}), shard_key: shard_key ?? undefined } as QdrantPoint
 }
@@ -154,7 +154,10 @@ function sortSparseVectors(vector: unknown): unknown {
   return Object.fromEntries(named)
 }
 
-/** Scroll offsets for sampling. Numeric IDs usually count up from 0 with no known maximum, and UUIDs are spread evenly. */
+/**
+ * The point IDs at which sampling starts to read pages. The numeric offsets grow exponentially, because numeric IDs usually count up from 0
+ * with no known maximum. The UUID offsets are spread evenly.
+ */
 const SAMPLE_OFFSETS: readonly (QdrantPointId | undefined)[] = [
   undefined,
   ...Array.from({ length: 32 }, (_, power) => 4n ** BigInt(power)),
@@ -163,7 +166,7 @@ const SAMPLE_OFFSETS: readonly (QdrantPointId | undefined)[] = [
 
 /**
  * Takes a deterministic sample of up to `size` points from across the collection, choosing the IDs with the smallest hashes. Verification
- * relies on it for collections that are too large or too busy for a full digest.
+ * relies on the sample for collections that are too large or too busy for a full digest.
  */
 export async function takeSample(server: QdrantServer, collection: string, size: number): Promise<QdrantPoint[]> {
   if (size === 0) return []

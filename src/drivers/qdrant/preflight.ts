@@ -84,7 +84,7 @@ async function checkShards(nodes: QdrantNodes, collections: readonly string[]): 
   )
 }
 
-/** Qdrant does not report sizes, so this assumes 4 bytes per vector dimension and 512 per payload. */
+/** Estimates the size of one point in bytes, as 4 bytes per vector dimension plus 512 for the payload. Qdrant does not report sizes. */
 function estimatePointBytes({ config }: CollectionSettings): number {
   const { vectors } = config.params
   const sizes = vectors && 'size' in vectors ? [vectors] : Object.values(vectors ?? {})

@@ -19,7 +19,10 @@ import {
 } from './load-collection.ts'
 import { findArtifacts, selectCollectionsToRestore } from './manifest.ts'
 
-/** Record of a scratch restore in the worker's directory. Each collection is added before it is created, so that cleanup finds it. */
+/**
+ * Lists the temporary collections of a scratch restore, in a file on the worker. Each collection is recorded before it is created, so that
+ * cleanup can find it.
+ */
 export interface ScratchRecord {
   url: string
   isExport: boolean
@@ -32,12 +35,15 @@ export interface ScratchRecord {
 export const openScratchRecord = (dir: string) => openJournal<ScratchRecord>(join(dir, 'qdrant.json'))
 export const sampleFilePath = (dir: string, collection: string): string => join(dir, `sample-${encodeURIComponent(collection)}.ndjson`)
 
-/** Returns `scratch.url`, or the source's first node by default. */
+/** Returns the server for scratch restores: `scratch.url` if configured, and otherwise the source's first node. */
 function getScratchEndpoint({ scratch, nodes, url = '', apiKey }: QdrantSourceConfig): QdrantEndpoint {
   return scratch.url === undefined ? { url: nodes?.[0] ?? url, apiKey } : { url: scratch.url, apiKey: scratch.apiKey }
 }
 
-/** Opens the recorded server, which may no longer be configured, with the current API key. */
+/**
+ * Creates a client for the server that a scratch restore used, even if the configuration now names another server. Uses the currently
+ * configured API key.
+ */
 export const openRecordedServer = (job: QdrantJob, { url }: ScratchRecord) => openServer(job, { ...getScratchEndpoint(job.config), url })
 
 export async function restore(job: QdrantRestoreJob): Promise<RestoreOutput> {
@@ -76,7 +82,10 @@ async function loadCollection(job: QdrantRestoreJob, server: QdrantServer, colle
   })
 }
 
-/** A standalone server merges the shards of all nodes, but a cluster node keeps only the shards assigned to it. */
+/**
+ * Throws if snapshots of a cluster would be restored without a separate scratch server. A standalone server merges the shards of all nodes,
+ * whereas a cluster node keeps only the shards assigned to it.
+ */
 function requireStandaloneScratch({ config, manifest }: QdrantRestoreJob, collections: readonly string[]): void {
   const isCluster = (config.nodes?.length ?? 1) > 1 || collections.some((name) => findArtifacts(manifest, name, 'snapshot').length > 1)
   if (!isCluster || config.scratch.url !== undefined) return
@@ -86,7 +95,10 @@ function requireStandaloneScratch({ config, manifest }: QdrantRestoreJob, collec
   })
 }
 
-/** Deletes the temporary collections. If the server is unreachable, the directory is kept and still lists them. */
+/**
+ * Deletes the temporary collections of a scratch restore. If the server is unreachable, the restore's directory is kept, so that a later
+ * cleanup can find the collections.
+ */
 export async function cleanup(job: ScratchJob<QdrantSourceConfig>): Promise<void> {
   const record = await openScratchRecord(job.dir).read()
   if (!record) return

@@ -1,4 +1,4 @@
-/** Creates and removes the server-side snapshots of a backup, recording each request in the backup notes first. */
+/** Creates and removes the server-side snapshots of a backup, and records each request beforehand so that cleanup can find its snapshot. */
 import { setTimeout as delay } from 'node:timers/promises'
 import { errors, HoldfastError } from '../../core/errors.ts'
 import { parsePointId } from '../../core/ids.ts'
@@ -27,7 +27,9 @@ import {
 } from './collections.ts'
 import { digestCollection, digestJson, takeSample } from './points.ts'
 
-/** Snapshots each selected collection on each node. The result names the notes collection, which the upload step reads. */
+/**
+ * Snapshots each selected collection on each node. The result names the temporary collection that lists the snapshots for the upload step.
+ */
 export async function createSnapshots(job: QdrantJob, { id, attempt }: BackupRequest): Promise<SnapshotHandle> {
   const nodes = await openNodes(job)
   const notes = notesCollectionName(job.source, id)
@@ -99,7 +101,7 @@ async function snapshotOnNode(node: QdrantServer, collection: string, writeNote:
 }
 
 /**
- * Deletes the snapshots listed in a backup's notes, even if the attempt that requested them was killed.
+ * Deletes a backup's snapshots from the Qdrant nodes, even if the attempt that requested them was killed.
  * @throws PROCESS_TIMEOUT if the server may still be creating a snapshot.
  */
 export async function removeSnapshots(job: QdrantJob, id: string): Promise<void> {
@@ -114,7 +116,7 @@ export async function removeSnapshots(job: QdrantJob, id: string): Promise<void>
 
 const ageMs = (time: string | Date | undefined): number => Date.now() - new Date(time ?? 0).getTime()
 
-/** Age after which a backup's notes count as abandoned. */
+/** Age after which a backup counts as abandoned, so that the next backup removes its snapshots and notes from the server. */
 const ABANDONED_AFTER_MS = 12 * 3600 * 1000
 
 /** Cleans up after older backups whose own cleanup failed. Returns the problems that need an operator. */
@@ -131,7 +133,8 @@ async function removeAbandonedSnapshots({ source }: QdrantJob, nodes: QdrantNode
 }
 
 /**
- * Deletes the noted snapshots. Returns the collections whose snapshot may still be in progress; the notes are then kept.
+ * Deletes the snapshots that a backup recorded in its notes collection, and then that collection. Returns the names of the collections
+ * whose snapshots may still be in progress. If there are any, the notes are kept for a later cleanup.
  * @throws SOURCE_UNFIT if it is unclear which snapshots belong to the backup, or if a node is no longer configured.
  */
 async function removeNotedSnapshots(nodes: QdrantNodes, notes: string): Promise<string[]> {
@@ -163,10 +166,13 @@ async function removeNotedSnapshots(nodes: QdrantNodes, notes: string): Promise<
   })
 }
 
-/** How long after an unanswered request to wait for its snapshot to appear. */
+/** How long to wait for a snapshot to appear on the server if its request got no response, counted from the time of the request. */
 const SNAPSHOT_APPEAR_MS = 20_000
 
-/** Returns the snapshots that are not `known`. They belong to the `unanswered` requests, which are sorted by time, or to other users. */
+/**
+ * Waits for the snapshots of requests that got no response, and returns all snapshot names that are not in `known`. The result may include
+ * snapshots of other users. `unanswered` must be sorted by time.
+ */
 async function waitForUnrecordedSnapshots(node: QdrantServer, collection: string, known: string[], unanswered: SnapshotNote[]) {
   for (;;) {
     const names = (await listSnapshots(node, collection)).filter((name) => !known.includes(name))

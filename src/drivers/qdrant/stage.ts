@@ -32,18 +32,24 @@ import { compareCollection } from './verify.ts'
 export interface CollectionPlan {
   /** The collection's name in the recovery point. */
   collection: string
-  /** Name of the staging collection. Unset for cluster snapshots, which can be restored only to their original shards. */
+  /** Name of the staging collection. Undefined for cluster snapshots, which can be restored only to their original shards. */
   staging?: string
-  /** The final name. It equals `staging` if that collection is kept. Otherwise it is the original collection, which is restored again. */
+  /**
+   * Name of the collection after the restore. It equals `staging` if the staging collection becomes the live collection. Otherwise it is
+   * the original name, and the commit restores the data a second time under that name.
+   */
   final: string
-  /** Aliases that will point to `final`. `kept` lists their current targets, which are not deleted. */
+  /** The aliases that will point to the restored collection. Their current target collections are listed in `kept` and are not deleted. */
   aliases: string[]
   kept: string[]
 }
 
-/** Name prefix of staging collections that are deleted after the commit, and the name of the run's marker alias. */
+/**
+ * Returns the name prefix of this restore's temporary staging collections. The same text names the alias that marks an `--into` collection
+ * as created by this restore.
+ */
 export const stagingPrefix = (job: QdrantRestoreJob): string => `${INTERNAL_PREFIX}staging_${getRunTag(job)}`
-/** Part of the names of staging collections that are kept. */
+/** Returns the text inserted into the name of a staging collection that will become the live collection after an alias switch. */
 const restoredInfix = (job: QdrantRestoreJob): string => `_restored_${getRunTag(job)}`
 
 export async function stageCollections(job: QdrantRestoreJob): Promise<StageResult<CollectionPlan[]>> {
@@ -109,7 +115,10 @@ async function stageCollection(job: QdrantRestoreJob, server: QdrantServer, coll
   })
 }
 
-/** Removes this run's staged collections and uploaded snapshots, even after a cancellation. Keeps the targets of a user's aliases. */
+/**
+ * Removes the staging collections and uploaded snapshots of this restore, even after a cancellation. A collection is kept if one of the
+ * user's aliases points to it.
+ */
 export async function removeStagedCollections(job: QdrantRestoreJob): Promise<void> {
   const nodes = await openNodes({ ...job, ...createSilentContext() })
   const [first] = nodes
@@ -130,7 +139,7 @@ export async function removeStagedCollections(job: QdrantRestoreJob): Promise<vo
 const hasUploadedSnapshot = async (job: QdrantRestoreJob, server: QdrantServer, collection: string): Promise<boolean> =>
   (await listSnapshots(server, collection)).includes(uploadFileName(job))
 
-/** Deletes this run's uploaded snapshot from each node that has it. The server keeps the file after a recovery. */
+/** Deletes the snapshot file that this restore uploaded, on every node. Qdrant does not delete the file after restoring it. */
 export async function deleteUploadedSnapshot(job: QdrantRestoreJob, nodes: QdrantNodes, collection: string): Promise<void> {
   for (const node of nodes)
     if (await hasUploadedSnapshot(job, node, collection)) await deleteSnapshot(node, collection, uploadFileName(job))

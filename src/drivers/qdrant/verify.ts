@@ -28,7 +28,10 @@ export async function verify(job: VerifyJob<QdrantSourceConfig>): Promise<Verifi
   return checks
 }
 
-/** Returns the inventory entry to compare with. The export has its own counts and digests, because it is read after the snapshots. */
+/**
+ * Returns the counts and digests that a restored collection must match. A restore from the export has its own values, because the export is
+ * read after the snapshots.
+ */
 export function getExpectedFacts({ inventory = {} }: Manifest, collection: string, isExport: boolean): Inventory[string] {
   const facts = inventory[collectionInventoryKey(collection)] ?? {}
   if (!isExport) return facts
@@ -66,11 +69,11 @@ interface RestoredCollection {
   collection: string
   name: string
   isExport: boolean
-  /** The result of `readStoredSample`. */
+  /** The sample of points that the backup stored for comparison, as JSON lines. Empty if the backup has no sample for this restore. */
   sample: string
 }
 
-/** The statuses with which a server reports that it cannot read its data. An unreachable or busy server does not indicate damage. */
+/** The HTTP statuses with which a server reports that it cannot read its data. An unreachable or busy server does not indicate damage. */
 const DAMAGE_STATUSES = [400, 404, 500]
 const MAX_MISMATCHES = 5
 
@@ -122,7 +125,10 @@ export async function compareCollection(
   return checks
 }
 
-/** Returns the recorded count. If the collection changed during its snapshot, any `actual` count in the recorded range is expected. */
+/**
+ * Returns the number of points that a restored collection should have. If the collection changed during its snapshot, the backup recorded a
+ * range, and any count within that range is accepted.
+ */
 function getExpectedCount({ points, 'points from': from, 'points to': to }: Inventory[string], actual: number) {
   if (typeof from !== 'number' || typeof to !== 'number') return points
   return actual >= from && actual <= to ? actual : `${from} to ${to}`

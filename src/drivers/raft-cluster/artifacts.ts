@@ -14,10 +14,10 @@ export type RaftRestoreJob = RestoreJob<RaftClusterConfig>
 export const STATE_DIRS = ['raft', 'store']
 export const SNAPSHOTS_DIR = 'raft/snapshots'
 
-/** The listing of all files in the state archive. */
+/** Name of the artifact that lists the size and checksum of each file in the tar archive of the node's state. */
 export const FILES_PART = 'files.json'
 export const CLUSTER_PART = 'cluster.json'
-/** Tar archive of `snapshots/` and, for a cold backup, `store/`. */
+/** Name of the artifact that holds a node's state: a tar archive of `snapshots/` and, for a cold backup, `store/`. */
 export const STATE_PART = 'state.tar'
 export const configPart = (node: string): string => `config-${node}.tar`
 
@@ -55,7 +55,7 @@ export function getInventoryValue(manifest: Manifest, entry: string, name: strin
   return manifest.inventory?.[entry]?.[name]
 }
 
-/** A file on a node. It has a SHA-256, because the nodes usually have no BLAKE3 program. */
+/** The name, size and checksum of a file on a node. The checksum is SHA-256, because the nodes usually have no BLAKE3 program. */
 export interface ListedNodeFile {
   /** Path relative to the listed directory, without `./`. */
   name: string
@@ -104,12 +104,12 @@ export function diffListings(expected: readonly ListedNodeFile[], found: readonl
   return [...differences, ...[...remaining.keys()].map((name) => `${name} is not in the backup`)].slice(0, MAX_DIFFERENCES)
 }
 
-/** Directory of the restored data within a scratch directory. It is never modified after the restore. */
+/** Directory of the restored data within a scratch directory. The data is never modified after the restore. */
 export const restoredDataDir = (dir: string): string => join(dir, 'data')
 /** Directory of the writable copy that a scratch node or a WAL replay uses. */
 export const scratchNodeDir = (dir: string): string => join(dir, 'node')
 
-/** Returns the first node's `configDir` relative to its `dataDir`, or undefined if it is not inside. */
+/** Returns the first node's `configDir` relative to its `dataDir`, or undefined if the configuration is outside the data directory. */
 export function relativeConfigDir(config: RaftClusterConfig): string | undefined {
   const [{ dataDir, configDir }] = listNodes({ config })
   const path = relative(dataDir, configDir)

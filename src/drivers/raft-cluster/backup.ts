@@ -71,7 +71,7 @@ export async function backup(job: RaftBackupJob): Promise<BackupOutput> {
   }
 }
 
-/** Archives a directory with numeric owners. It fails if a file changes while it is read. */
+/** Uploads a directory on a node as a tar archive with numeric owner IDs. Fails if a file changes while it is read. */
 async function storeTar(
   { signal, sink }: RaftBackupJob,
   node: RaftNode,

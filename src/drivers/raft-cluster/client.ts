@@ -19,7 +19,9 @@ const MAX_OUTPUT_BYTES = 256 * 1024 * 1024
 
 export type RaftJob = Job<RaftClusterConfig>
 
-/** A job, or only its configuration for work that must continue after a cancellation. */
+/**
+ * The configuration of a cluster, with an optional cancellation signal. Omit the signal for work that must continue after a cancellation.
+ */
 export interface Cluster {
   config: RaftClusterConfig
   signal?: AbortSignal
@@ -37,7 +39,7 @@ export function listNodes({ config, signal }: Cluster): [RaftNode, ...RaftNode[]
   return nodes as [RaftNode, ...RaftNode[]]
 }
 
-/** Returns the nodes whose shell works. The cluster may be running without the others. */
+/** Returns the nodes on which the worker can run shell commands. The cluster may be running even though some nodes are unreachable. */
 export async function listReachableNodes(cluster: Cluster): Promise<RaftNode[]> {
   const nodes = listNodes(cluster)
   const problems = await Promise.all(nodes.map(getShellError))
@@ -73,7 +75,7 @@ export async function readMetrics(node: RaftNode): Promise<RaftMetrics | undefin
 }
 
 /**
- * Waits until exactly one node reports itself as leader. A deposed leader may keep doing so for a while.
+ * Waits until exactly one node reports itself as leader. A deposed leader may still claim leadership for a while.
  * @throws SOURCE_UNREACHABLE after the timeout.
  */
 export async function waitForLeader(cluster: Cluster, timeoutMs = ELECTION_MS): Promise<{ node: RaftNode; metrics: RaftMetrics }> {
@@ -103,7 +105,7 @@ export async function runAdminCommand({ config, addr, signal }: RaftNode, ...arg
   return (await run({ program: config.programs.admin, args: ['--addr', addr, ...args] }, { timeoutMs: ADMIN_COMMAND_MS, signal })).stdout
 }
 
-/** Returns the words of a subcommand of the admin program that works on a data directory. */
+/** Builds the command line for an admin subcommand that works directly on a data directory, without a running node. */
 export function buildOfflineCommand({ programs }: RaftClusterConfig, dataDir: string, ...args: string[]): string[] {
   return [programs.admin, '--data-dir', dataDir, ...args]
 }
@@ -121,7 +123,7 @@ export const clusterInfoSchema = z.looseObject({
   members: z.array(z.looseObject({ id: z.union([z.string(), z.number()]), addr: z.string() })).default([]),
 })
 
-/** Returns the parsed output of `cluster-info`, and its `text`. */
+/** Runs the admin command `cluster-info` against a node. Returns both the parsed output (`info`) and the raw output (`text`). */
 export async function readClusterInfo(node: RaftNode) {
   const text = await runAdminCommand(node, 'cluster-info')
   try {
@@ -144,7 +146,10 @@ export async function runOnNode(node: RaftNode, ...lines: string[]): Promise<str
   return (await run(buildNodeCommand(node, ...lines), { signal: node.signal, maxOutputBytes: MAX_OUTPUT_BYTES })).stdout
 }
 
-/** Like `runOnNode`, for a script that reads or copies all data of the node. The progress watchdog cannot see work on another machine. */
+/**
+ * Runs a long script on a node, such as a copy of all its data, and returns the standard output. The script gets extra time without
+ * progress, because the watchdog cannot see work on another machine.
+ */
 export const runLongOnNode = (node: RaftNode, ...lines: string[]): Promise<string> => allowSilence(runOnNode(node, ...lines), LOCAL_IO_MS)
 
 /** Tests shell access to a node. Returns the error message, or undefined on success. */
@@ -158,7 +163,9 @@ export async function getShellError(node: RaftNode): Promise<string | undefined>
   }
 }
 
-/** Throws SOURCE_UNREACHABLE unless the node's shell works. `advice` continues the next step in the error. */
+/**
+ * Throws SOURCE_UNREACHABLE if the worker cannot run shell commands on the node. `advice` is appended to the error's suggested next step.
+ */
 export async function requireShell(node: RaftNode, advice: string): Promise<void> {
   const { name } = node
   const problem = await getShellError(node)

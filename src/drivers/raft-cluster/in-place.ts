@@ -143,7 +143,10 @@ async function replayWalOnNode(job: RaftRestoreJob, node: RaftNode, dataDir: str
   await runOnNode(node, sh`rm -rf -- ${walDir}`)
 }
 
-/** Changes the owner to `owner` if it is configured. Otherwise copies the owner of the data directory, if running as root. */
+/**
+ * Returns a script that sets the owner of the restored files to the configured `owner`. Without that setting, the script copies the owner
+ * of the live data directory, provided that it runs as root.
+ */
 function setOwnerScript({ config: { owner }, dataDir }: RaftNode, dir: string): string {
   if (owner !== undefined) return sh`chown -R ${owner} -- ${dir}`
   return sh`if [ "$(id -u)" = 0 ] && [ -e ${dataDir} ]; then chown -R --reference=${dataDir} -- ${dir}; fi`

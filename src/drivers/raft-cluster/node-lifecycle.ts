@@ -134,8 +134,8 @@ function listAddressChanges(job: RaftRestoreJob): { from: string; to: string }[]
 }
 
 /**
- * Returns `sed` expressions that update the addresses. They substitute placeholders first, because a node may now have another node's old
- * address. Longer addresses are replaced first, because a shorter address may be their prefix.
+ * Returns `sed` expressions that update the addresses. The expressions first replace each old address with a placeholder, because a node
+ * may now have another node's old address. Longer addresses are replaced first, because a shorter address may be their prefix.
  */
 function buildAddressEdits(job: RaftRestoreJob): string[] {
   const changes = listAddressChanges(job).sort((a, b) => b.from.length - a.from.length)

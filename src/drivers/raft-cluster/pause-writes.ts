@@ -1,8 +1,8 @@
 /**
  * Pauses and resumes writes for a cold backup.
  *
- * A marker is written to the nodes before the pause, so that any later attempt can resume writes. A pause without a marker was started by
- * someone else and is never ended.
+ * A marker file is written to the nodes before the pause, so that any later attempt can resume writes. Holdfast never ends a pause without
+ * a marker file, because someone else started that pause.
  */
 import { join } from 'node:path'
 import { errors, messageOf } from '../../core/errors.ts'
@@ -27,7 +27,9 @@ export interface WritePause {
   byOthers: boolean
 }
 
-/** Names the recovery point, and all nodes that received the marker. */
+/**
+ * The content of the marker file that records a write pause: the recovery point's ID, and the names of all nodes that received the file.
+ */
 interface PauseMarker {
   id: string
   nodes: string[]
@@ -58,7 +60,10 @@ export async function withWritesPaused<T>(job: RaftJob, id: string, work: (pause
   }
 }
 
-/** Resumes writes that were paused for the recovery point `id`, or for any backup, and removes the markers. Ignores cancellation. */
+/**
+ * Resumes writes if Holdfast paused them, and removes the marker files that record the pause. If `id` is given, only a pause for that
+ * recovery point is ended. Runs even after a cancellation.
+ */
 export async function resumeOwnPause({ config, source, onProgress }: RaftJob, id?: string): Promise<void> {
   const nodes = await listReachableNodes({ config })
   const allMarkers = (await Promise.all(nodes.map((node) => readMarkers(node, source)))).flat()

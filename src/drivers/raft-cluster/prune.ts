@@ -58,5 +58,5 @@ export function planWalPruning({ config: { wal } }: Cluster, { archive, files, p
   return oldest && gaps.length > 0 ? { ...plan, missing: { gaps, after: oldest.id } } : plan
 }
 
-/** Returns the last entry in a recovery point. Defaults to 0, so that all segments are kept. */
+/** Returns the index of the last Raft log entry in a recovery point. Returns 0 if none is recorded, so that no WAL segment is pruned. */
 const getLastEntry = (manifest: Manifest): number => Number(getInventoryValue(manifest, 'snapshot', 'index') ?? 0)

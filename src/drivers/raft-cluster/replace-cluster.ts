@@ -15,7 +15,7 @@ import type { RaftClusterConfig } from './config.ts'
 import { controlService, startCluster, stopAllNodes } from './node-lifecycle.ts'
 import { markRestored } from './wal.ts'
 
-/** The node and the path of a staging directory. Only this directory is committed. */
+/** The location of the staged data: a node's name and a directory on that node. The commit uses exactly this directory. */
 export interface StagedData {
   node: string
   dir: string
@@ -29,9 +29,12 @@ interface CommitJournal {
 
 const journalPath = ({ dataDir }: RaftNode): string => `${dataDir}.restore-under-way.json`
 const oldDataDir = ({ dataDir }: RaftNode, stamp: string): string => `${dataDir}.pre_restore_${stamp}`
-/** Marker file in the old data directory, created after all data has been moved there. */
+/** Name of the marker file which shows that all of a node's old data has been moved to its `.pre_restore_*` directory. */
 const MOVED_MARKER = '.moved'
-/** Marker file in the first node's old data directory, created once the other nodes were found empty and may be started. */
+/**
+ * Name of the marker file which shows that all nodes except the first were found empty and may be started. The file is in the first node's
+ * old data directory.
+ */
 const CLEARED_MARKER = '.cleared'
 /** Marker file in the first node's old data directory, created when the commit is complete. */
 const DONE_MARKER = '.replaced-by'
@@ -154,8 +157,9 @@ export async function rollBackCommit(config: RaftClusterConfig): Promise<void> {
 }
 
 /**
- * Moves a node's old data back. It first deletes new directories that have no old counterpart, then the marker, and then moves the old
- * directories. With this order, a retry never mistakes old data for new data and deletes it.
+ * Moves a node's old data back during a rollback. First deletes restored directories that have no old counterpart, then deletes the
+ * `.moved` marker file, and finally moves the old directories. This order prevents a retry from deleting old data that it mistakes for
+ * restored data.
  */
 async function restoreOldData(node: RaftNode, oldDir: string): Promise<void> {
   const marker = join(oldDir, MOVED_MARKER)

@@ -41,8 +41,8 @@ export async function restore(job: RaftRestoreJob): Promise<RestoreOutput> {
 }
 
 /**
- * Unpacks each node's configuration to `config/<node>`. If the source keeps it in the data directory, the first available configuration is
- * unpacked there instead, because offline commands may need it.
+ * Unpacks each node's configuration to `config/<node>`. If the nodes keep their configuration inside the data directory, the first
+ * available configuration goes into the restored data directory instead, because offline admin commands may need it.
  */
 async function unpackConfigs(job: RaftRestoreJob): Promise<void> {
   const parts = job.manifest.artifacts.filter(({ role }) => role === 'config').map(({ part }) => part)

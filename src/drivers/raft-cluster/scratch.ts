@@ -15,7 +15,10 @@ const START_MS = 300_000
 /** The file that holds `host:port` of the scratch node. */
 export const addressFilePath = (dir: string): string => join(dir, 'node.json')
 
-/** Returns the only node of a cluster on the worker. Without `addr`, only its shell is usable. */
+/**
+ * Describes the worker itself as a single-node cluster, so that functions written for remote nodes can run locally. Without `addr`, the
+ * node supports shell commands but not admin API calls.
+ */
 export function describeLocalNode({ config, dir, signal }: RaftScratchJob, addr = '127.0.0.1'): RaftNode {
   const dataDir = scratchNodeDir(dir)
   const inside = relativeConfigDir(config)
@@ -44,7 +47,7 @@ export async function copyForScratchNode(job: RaftScratchJob): Promise<void> {
 }
 
 /**
- * Starts the scratch node with `command` unless it is already running, and waits until it leads.
+ * Starts the scratch node with `command` unless it is already running, and waits until it is the leader.
  * @throws PROCESS_FAILED with the end of its log if the node exits.
  */
 export async function startScratchNode(job: RaftScratchJob, command: readonly string[]): Promise<RaftNode> {

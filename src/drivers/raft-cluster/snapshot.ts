@@ -35,20 +35,23 @@ interface CompletedSnapshot {
   /** Name of the file or directory in the node's snapshot directory. */
   name: string
   index: number
-  /** Entry count before the request. The snapshot holds between this count and `entriesAtMost`, the count after completion. */
+  /**
+   * The cluster's entry count before the snapshot was requested. The snapshot holds at least this many entries, and at most
+   * `entriesAtMost`.
+   */
   entriesAtLeast: number
   entriesAtMost: number
   at: string
 }
 
-/** The record of a complete staging directory. */
+/** Metadata of a snapshot that is staged on a node and ready for upload. It is written only after all files are staged. */
 interface StagedSnapshot extends CompletedSnapshot {
   node: string
-  /** The output of `cluster-info`. */
+  /** The raw output of the admin command `cluster-info`, which lists the cluster's members. */
   clusterInfo: string
-  /** Set for a cold backup. */
+  /** How long writes were paused, and whether someone else had already paused them. Set only for a cold backup. */
   pause?: { seconds: number; byOthers: boolean }
-  /** The result of `digestFiles` for the staged files. */
+  /** Combined SHA-256 digest of the names and contents of the staged files. */
   sha256: string
 }
 
@@ -75,13 +78,16 @@ export async function findStagedSnapshot(job: RaftJob, id: string): Promise<Stag
   return undefined
 }
 
-/** Ends the pause that a killed attempt left, and removes its staged snapshot. Idempotent. */
+/** Removes a recovery point's staged snapshot from the nodes, and resumes writes if a killed attempt left them paused. Idempotent. */
 export async function removeStagedSnapshot(job: RaftJob, id: string): Promise<void> {
   await resumeOwnPause(job, id)
   await removeStagingDirs(job, ['-name', id])
 }
 
-/** Removes the staging directories that match the `find` test, and their parent if it is then empty. It skips unreachable nodes. */
+/**
+ * Removes staging directories on all reachable nodes, and their parent directory if it is then empty. `findTest` holds the `find` arguments
+ * that select the directories.
+ */
 async function removeStagingDirs(job: RaftJob, findTest: string[]): Promise<void> {
   for (const node of await listReachableNodes(job)) {
     const root = stagingRoot(node, job.source)
@@ -129,7 +135,10 @@ async function stageSnapshot(job: RaftJob, id: string, pause?: WritePause): Prom
 
 const MAX_COPY_ATTEMPTS = 3
 
-/** Copies the store and compares the copy. Retries on a difference, because a leader change writes an entry even during a pause. */
+/**
+ * Copies a node's `store` directory and compares the copy with the original. Retries if they differ, because a leader change writes an
+ * entry even while writes are paused.
+ */
 async function copyStore(node: RaftNode, to: string): Promise<void> {
   const from = join(node.dataDir, 'store')
   let differences: string[] = []
@@ -193,7 +202,7 @@ async function requestSnapshot(job: RaftJob): Promise<CompletedSnapshot & { node
   }
 }
 
-/** True if a snapshot may have run at any time between two readings. It may have ended before the second reading. */
+/** Returns true if two readings of a node's metrics show that a snapshot may have been running at some time between them. */
 export function hasRunSnapshot(before: RaftMetrics, after: RaftMetrics | undefined): boolean {
   if (!after || before.snapshotInProgress === 1 || after.snapshotInProgress === 1) return true
   return after.snapshotIndex !== before.snapshotIndex || after.snapshotFailures !== before.snapshotFailures

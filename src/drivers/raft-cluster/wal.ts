@@ -1,4 +1,6 @@
-/** Reads the cluster's WAL archive, plans and checks point-in-time replays, and keeps the histories before and after a restore apart. */
+/**
+ * Reads the cluster's WAL archive, plans and checks point-in-time replays, and prevents a restored cluster from writing to its old archive.
+ */
 import { mkdir, readdir, stat } from 'node:fs/promises'
 import { join } from 'node:path'
 import { errors, hasErrorCode, type HoldfastError, messageOf } from '../../core/errors.ts'
@@ -29,17 +31,23 @@ import type { RaftClusterConfig } from './config.ts'
 type RaftSource = SourceContext<RaftClusterConfig>
 
 interface SegmentTimes {
-  /** When the archiver recorded the segment. The store's own timestamp may be later. */
+  /** The time at which the archiver recorded the segment. The storage backend's timestamp for the file may be later. */
   archivedAt: Date
-  /** All entries up to this time are in this segment or earlier ones. It is well before `archivedAt` if archiving was delayed. */
+  /**
+   * The time up to which the WAL is complete: all earlier entries are in this segment or its predecessors. If archiving was delayed, this
+   * time is well before `archivedAt`.
+   */
   completeUntil: Date
 }
 
 interface RaftWalArchive {
   name: string
-  /** Sorted by entry number. */
+  /** The WAL segments in the archive, sorted by entry number. */
   segments: EntrySegment[]
-  /** Name of the replica repository, if it is read instead of the primary. Its WAL ends at the last replication run. */
+  /**
+   * Name of the replica repository, if the archive is read from a replica instead of the primary repository. A replica has WAL only up to
+   * its last replication run.
+   */
   replicaRepository?: string
   /** Warnings about segments that were unreadable and were read from another repository. */
   damaged: string[]
@@ -47,7 +55,10 @@ interface RaftWalArchive {
   fetch(segment: EntrySegment, into: string, signal: AbortSignal): Promise<void>
 }
 
-/** Returns the archive name that recovery points record. Each history needs its own archive, because segment names do not identify it. */
+/**
+ * Returns the name under which recovery points record the WAL archive. A restored cluster needs a new archive, because it reuses the
+ * segment names of the old cluster.
+ */
 export const getArchiveName = (wal: NonNullable<RaftClusterConfig['wal']>): string => ('archive' in wal ? wal.archive : wal.dir)
 
 /**
@@ -62,7 +73,10 @@ function requireCurrentArchive({ wal }: RaftClusterConfig): string {
   })
 }
 
-/** Opens an archive by its recorded name, which may predate a restore. A name that starts with `/` is a local directory. */
+/**
+ * Opens a WAL archive by the name recorded in a recovery point, even if the cluster now uses another archive. A name that starts with `/`
+ * is a local directory.
+ */
 async function openArchive(source: RaftSource, name: string, options?: { together?: boolean }): Promise<RaftWalArchive> {
   if (name.startsWith('/')) return openDirectoryArchive(name)
   if (!source.archive) throw errors.unexpected('the driver has no access to its log archive', { object: name })
@@ -118,9 +132,9 @@ export function parseSegments(files: readonly { name: string; archivedAt: Date }
 }
 
 interface SegmentChain {
-  /** Segments with entries after the start entry, up to the first gap. */
+  /** The contiguous WAL segments to replay after the starting entry. The list ends at the first gap. */
   segments: EntrySegment[]
-  /** The last reachable entry. */
+  /** Index of the last log entry that a replay of these segments can reach. */
   through: number
   gap?: EntryGap
 }
@@ -218,7 +232,10 @@ function requireTimeOrLatest(to: ReplayStopTarget): void {
   })
 }
 
-/** Returns the contiguous ranges of the archive and the gaps between them. A recovery needs a recovery point from within the range. */
+/**
+ * Lists the contiguous ranges of entries in the WAL archive, and the gaps between them. Recovering to a time within a range requires a
+ * recovery point from the same range.
+ */
 export async function listRecoveryWindows(source: RaftSource): Promise<RecoveryWindows> {
   const { segments } = await openArchive(source, requireCurrentArchive(source.config))
   const windows: RecoveryWindows['windows'] = []
@@ -238,8 +255,8 @@ export async function listRecoveryWindows(source: RaftSource): Promise<RecoveryW
 }
 
 /**
- * Path of the file that names the archive a node used before it was restored. A restored cluster reuses entry numbers, and segment names do
- * not reveal that, so it must not continue the old archive.
+ * Returns the path of the file that records which WAL archive a node used before it was restored. A restored cluster must not write to that
+ * archive, because it reuses entry numbers and therefore segment names.
  */
 const restoreMarkerPath = ({ dataDir }: RaftNode): string => `${dataDir}.restored-from-archive`
 
@@ -278,19 +295,22 @@ export async function requireNewArchive(cluster: Cluster, manifest: Manifest): P
   }
 }
 
-/** Records the old archive's name on every node. Call it before the first node restarts. */
+/**
+ * Writes the name of the recovery point's WAL archive to a file on every node, so that later backups do not rely on that archive. Call this
+ * function before the first node restarts.
+ */
 export async function markRestored(job: RaftRestoreJob): Promise<void> {
   const old = getRecordedArchive(job.manifest)
   if (old !== undefined) for (const node of listNodes(job)) await writeNodeFile(node, restoreMarkerPath(node), `${old}\n`)
 }
 
-/** Converts the restore option `to`. */
+/** Converts the restore option `to`, which is a timestamp or `latest`, into the target at which WAL replay stops. */
 export const toStopTarget = (to: string): ReplayStopTarget => (to === 'latest' ? { latest: true } : { time: to })
 
 /** A replay target later than every entry. */
 const END_OF_TIME = '9999-12-31T23:59:59Z'
 
-/** The local directory to which `replayWal` downloads the segments. */
+/** Returns the local directory into which WAL segments are downloaded for a replay. */
 export const localWalDir = (dir: string): string => join(dir, 'wal')
 
 /**

@@ -27,7 +27,10 @@ export async function setUsers(client: RedisClient, text: string): Promise<strin
   return users.map(({ name }) => name)
 }
 
-/** The rules that decide whether a user can log in. Server versions print the permission rules differently. */
+/**
+ * Returns only the ACL rules that decide whether a user can log in. Permission rules are left out, because each server version prints them
+ * differently.
+ */
 const getLoginRules = (rules: readonly string[]): string =>
   rules
     .filter((rule) => /^(on|off|nopass|#.*)$/.test(rule))
@@ -36,7 +39,7 @@ const getLoginRules = (rules: readonly string[]): string =>
 
 const parseUsers = (text: string) => text.trimEnd().split('\n').map(parseUserLine)
 
-/** Parses `user <name> <rule> …`. A rule may be a selector: several words in parentheses. */
+/** Parses one line of `ACL LIST` output: `user <name> <rule> …`. A selector (several words in parentheses) counts as one rule. */
 function parseUserLine(line: string): { name: string; rules: string[] } {
   const [, name, rest] = /^user (\S+) (.*)$/.exec(line) ?? []
   if (name === undefined || rest === undefined) throw errors.integrity('the part acl is not a list of users', { object: ACL_PART })

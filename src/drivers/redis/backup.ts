@@ -31,8 +31,8 @@ const tempPath = ({ config, source }: RedisJob, purpose: string, suffix: string)
   join(config.scratchDir ?? tmpdir(), `holdfast-${purpose}-${source}-${suffix}`)
 
 /**
- * A snapshot holds the server's counters. With `fetch: folder`, it also triggers a save and keeps the file under the recovery point's ID,
- * so that a retried upload needs no new save.
+ * Creates and removes the snapshot of a Redis backup. The snapshot records the server's change counters. With `fetch: folder`, creating it
+ * also saves an RDB file and keeps that file under the recovery point's ID, so that a retried upload needs no new save.
  */
 export const snapshots: Snapshots<RedisSourceConfig> = {
   async create(job, { id }): Promise<SnapshotHandle> {
@@ -138,7 +138,7 @@ export async function readCounters(client: RedisClient) {
   }
 }
 
-/** Returns true if the data certainly did not change between the two readings. */
+/** Returns true if two readings of the server's change counters show that no data changed between them. */
 function isUnchanged(before: ServerCounters, after: ServerCounters): boolean {
   if (before.runId !== after.runId || before.removedKeys !== after.removedKeys) return false
   return after.saves === before.saves ? after.changes === before.changes : after.saves === before.saves + 1 && after.changes === 0

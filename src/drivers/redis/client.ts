@@ -11,13 +11,13 @@ import type { RedisSourceConfig } from './config.ts'
 
 export type RedisClient = Redis
 export type RedisJob = Job<RedisSourceConfig>
-/** Fields of `INFO` by name. */
+/** The output of the Redis `INFO` command, as a map from field name to value. */
 export type RedisInfo = Record<string, string>
 
 /** Time limit for a server to save, load or replicate all of its data. */
 export const TRANSFER_TIMEOUT_MS = 6 * 3_600_000
 
-/** A server's address and credentials. It is resolved for each use, because it holds the password. */
+/** The address and credentials of a Redis server. The object contains the password, so it is built for each use and not stored. */
 export interface RedisEndpoint {
   host: string
   port: number
@@ -44,13 +44,13 @@ export async function resolveEndpoint({ config, secret }: RedisJob): Promise<Red
 
 export const formatAddress = ({ host, port }: RedisEndpoint): string => `${host}:${port}`
 
-/** Receives an open connection, and the server's address for messages. */
+/** A callback that works with an open Redis connection. `address` names the server in messages. */
 type UseClient<T> = (client: RedisClient, address: string) => Promise<T>
 
 /** Runs `use` with a new connection to the source's server. */
 export const withLiveServer = async <T>(job: RedisJob, use: UseClient<T>): Promise<T> => withServer(await resolveEndpoint(job), use)
 
-/** Runs `use` with a new TCP connection. */
+/** Opens a TCP connection to a Redis server, passes it to the callback `use`, and closes it afterwards. */
 export async function withServer<T>(server: RedisEndpoint, use: UseClient<T>, options: RedisOptions = {}): Promise<T> {
   return withClient({ ...options, ...server, tls: server.tls && (await loadTlsOptions(server)) }, formatAddress(server), use)
 }
@@ -86,8 +86,8 @@ export async function withClient<T>(options: RedisOptions, address: string, use:
 }
 
 /**
- * Reports every reply as progress to the watchdog. This includes polls, which continue only while Redis reports that it is saving or
- * loading.
+ * Registers a Redis connection with the watchdog that detects stalled work. Every reply counts as progress. Replies to polls count too,
+ * because polling continues only while Redis reports that it is saving or loading.
  */
 function watchClient(client: RedisClient, address: string): (() => void) | undefined {
   const watchdog = currentWatchdog()
@@ -110,8 +110,8 @@ async function loadTlsOptions({ host, tls = {} }: RedisEndpoint): Promise<NonNul
 }
 
 /**
- * The server's MISCONF reply if it refuses writes because it cannot persist its data, or undefined if it does not.
- * PING gets the same reply as a write, so nothing has to be written to find out.
+ * Checks whether the server refuses writes because it cannot persist its data. Returns the MISCONF error reply if so, and undefined
+ * otherwise. The check writes nothing, because PING gets the same reply as a write.
  */
 export async function getWriteRefusal(client: RedisClient): Promise<string | undefined> {
   try {
@@ -123,14 +123,14 @@ export async function getWriteRefusal(client: RedisClient): Promise<string | und
   }
 }
 
-/** Describes a MISCONF `reply`: why the server refuses writes and how to fix it. */
+/** Turns a MISCONF error reply from Redis into a message that says why the server refuses writes and how to fix it. */
 export function describeRefusal(address: string, reply: string): string {
   return /AOF/.test(reply)
     ? `${address} now refuses all writes, because it cannot write its append-only file. To end that, free space on its disk or repair it`
     : `${address} now refuses all writes, because it could not save its data to disk. To end that, repair the cause that its log names and run BGSAVE, or at once with: CONFIG SET stop-writes-on-bgsave-error no`
 }
 
-/** Not retryable: the server's disk needs an operator. */
+/** Builds the error for a server that refuses writes because it cannot save to disk. Not retryable: an operator must fix the disk. */
 export function refusalError(address: string, reply: string, cause?: unknown): HoldfastError {
   return errors.sourceUnfit(describeRefusal(address, reply), {
     object: address,
@@ -211,8 +211,9 @@ export async function inDatabase<T>(client: RedisClient, db: number, use: () => 
 }
 
 /**
- * The fingerprint is `<host:port>/<run_id>`. A restart changes it and needs a new confirmation, because the server may have loaded other
- * data. The data itself is not included, because it changes constantly.
+ * Identifies the live Redis server, so that the operator can confirm a restore in place. The fingerprint is `<host:port>/<run_id>`. A
+ * restart changes the fingerprint and needs a new confirmation, because the server may have loaded other data. The fingerprint does not
+ * cover the data, which changes constantly.
  */
 export async function identifyServer(client: RedisClient, address: string): Promise<LiveTarget> {
   const fingerprint = `${address}/${(await readInfo(client, 'server'))['run_id']}`
@@ -228,8 +229,8 @@ export interface RedisEngine {
 }
 
 /**
- * Identifies the engine from `INFO` fields. Valkey always reports `redis_version:7.2.4` for old clients, and its real version in
- * `valkey_version`.
+ * Determines whether a server is Redis or Valkey, and its version, from `INFO` fields. Valkey always reports `redis_version:7.2.4` for old
+ * clients, and its real version in `valkey_version`.
  */
 export const parseEngine = ({ valkey_version: valkey, redis_version: redis = '' }: RedisInfo): RedisEngine =>
   valkey === undefined ? { name: 'redis', version: redis } : { name: 'valkey', version: valkey }
@@ -243,8 +244,8 @@ export async function programEngine(program: string, signal?: AbortSignal): Prom
 }
 
 /**
- * Returns `{ 'redis-check-rdb': version }`. Returns an empty object if the program treats `--version` as a file name, as `valkey-check-rdb`
- * does since version 9.
+ * Reads the version of the RDB check program, as `{ 'redis-check-rdb': version }`. Returns an empty object if the program treats
+ * `--version` as a file name, as `valkey-check-rdb` does since version 9.
  * @throws VERSION_UNFIT if the output contains no version.
  */
 export async function checkProgramVersion(program: string, signal?: AbortSignal): Promise<Record<string, string>> {

@@ -28,10 +28,13 @@ import { digestLines, graphInventoryKey, type GraphName } from './manifest.ts'
 const LABEL = quoteName('_Holdfast')
 const KEY = quoteName('_holdfast')
 
-/** Maximum entities and approximate characters per command. A very large command would block the server for a long time. */
+/**
+ * Size limits of one command in a graph export: the number of nodes or edges, and the approximate number of characters. A very large
+ * command would block the server for a long time.
+ */
 const BATCH = { entities: 1_000, characters: 100_000 }
 
-/** Nodes per command that removes the temporary label. The removal time grows quadratically with this number. */
+/** Number of nodes from which one command removes the temporary import label. The removal time grows quadratically with this number. */
 const LABEL_REMOVAL_BATCH = 250
 
 export async function* exportGraph(client: RedisClient, graph: GraphName, signal?: AbortSignal): AsyncGenerator<string> {
@@ -135,7 +138,7 @@ function quoteArgument(word: string): string {
   return `"${word.replace(/[\\"]/g, '\\$&').replace(CONTROL, (character) => `\\x${character.charCodeAt(0).toString(16).padStart(2, '0')}`)}"`
 }
 
-/** Splits a line from `commandLine` into its arguments. */
+/** Splits one line of a graph export into the command name and its unquoted arguments. */
 function parseCommandLine(line: string): string[] {
   const decodeEscape = (_: string, hex: string | undefined, character: string) =>
     hex === undefined ? character : String.fromCharCode(Number.parseInt(hex, 16))
@@ -143,7 +146,10 @@ function parseCommandLine(line: string): string[] {
   return words.map(([, quoted = '', bare]) => bare ?? quoted.replace(/\\x([0-9a-f]{2})|\\(.)/g, decodeEscape))
 }
 
-/** Runs an export's commands against the graph `into`. Reads the stream to its end, where its integrity is checked. */
+/**
+ * Imports a graph by running the commands of its export against the graph `into`. Reads the whole stream, because the checksum of the
+ * export is checked at the end.
+ */
 export async function importGraph(client: RedisClient, into: GraphName, stream: Readable, signal?: AbortSignal): Promise<void> {
   await inDatabase(client, into.db, async () => {
     for await (const line of createInterface({ input: stream, crlfDelay: Number.POSITIVE_INFINITY })) {

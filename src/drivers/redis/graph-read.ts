@@ -10,7 +10,7 @@ import type { GraphName } from './manifest.ts'
 export interface GraphNode {
   id: number
   labels: string[]
-  /** Cypher map entries sorted by name, such as `` `name`: 'Ann' ``. */
+  /** The node's properties as Cypher map entries sorted by name, such as `` `name`: 'Ann' ``. */
   properties: string
 }
 export interface GraphEdge {
@@ -21,7 +21,10 @@ export interface GraphEdge {
 }
 export type GraphPage = { nodes: GraphNode[] } | { edges: GraphEdge[] }
 
-/** Node IDs per query. An ID range uses a direct lookup, whereas other kinds of paging scan the whole graph for each page. */
+/**
+ * Number of node IDs that one query reads. Paging by ID range uses a direct lookup, whereas other kinds of paging scan the whole graph for
+ * each page.
+ */
 const PAGE_SIZE = 2_000
 
 export async function countGraph(client: RedisClient, graph: GraphName): Promise<{ nodes: number; edges: number }> {

@@ -13,7 +13,10 @@ import { graphInventoryKey, type GraphName, hasUsers, type SelectedGraph, select
 import { checkServer, commitServer, rollBackServer, stageServer } from './replace-server.ts'
 import type { RedisRestoreJob } from './restore.ts'
 
-/** `Staged` is the replication ID of the scratch server, or null for a restore of parts. */
+/**
+ * The steps of a Redis restore in place. Staging passes the replication ID of the scratch server to the commit, or null if only selected
+ * graphs or users are restored.
+ */
 export const inPlace: InPlace<RedisSourceConfig, string | null> = {
   restoreOptions: ['parts', 'into', 'mode'],
   identify: (job) => withLiveServer(job, identifyServer),
@@ -90,7 +93,7 @@ const graphExists = (client: RedisClient, { db, name }: GraphName): Promise<bool
 const removeGraph = (client: RedisClient, { db, name }: GraphName): Promise<unknown> =>
   inDatabase(client, db, () => client.del(name, `telemetry{${name}}`))
 
-/** Removes the staged graph and throws VERIFY_FAILED if it differs from the manifest. */
+/** Compares a staged graph with the manifest. If the two differ, deletes the staged graph and throws VERIFY_FAILED. */
 async function verifyStagedGraph({ manifest }: RedisRestoreJob, client: RedisClient, { graph, staging }: SelectedGraph): Promise<void> {
   const name = graphInventoryKey(graph)
   const facts = { ...(await countGraph(client, staging)), digest: await graphDigest(client, staging) }

@@ -28,8 +28,8 @@ export async function buildInventory(context: DriverContext, client: RedisClient
 }
 
 /**
- * Lua script that counts the keys of one `SCAN` step by type. It skips keys with a TTL, which become invisible once they expire even though
- * the replica keeps them.
+ * Lua script that counts the keys of one `SCAN` step by type. Keys with a TTL are skipped, because a replica hides expired keys and the
+ * counts would change over time.
  */
 const COUNT_KEYS_SCRIPT = `
 local reply = redis.call('SCAN', ARGV[1], 'COUNT', ARGV[2])
@@ -66,7 +66,10 @@ async function countTypes({ signal, onProgress }: DriverContext, client: RedisCl
   return { counts, graphNames: graphNames.sort() }
 }
 
-/** Returns only the name and code of each function library. The code determines the functions, and their listing order varies. */
+/**
+ * Lists the name and source code of each Redis function library. The individual functions are left out, because the code determines them
+ * and the server lists them in varying order.
+ */
 async function listLibraries(client: RedisClient): Promise<string[]> {
   return ((await client.call('FUNCTION', 'LIST', 'WITHCODE')) as unknown[][])
     .map((library) => JSON.stringify(['library_name', 'library_code'].map((field) => library[library.indexOf(field) + 1])))
@@ -74,8 +77,9 @@ async function listLibraries(client: RedisClient): Promise<string[]> {
 }
 
 /**
- * Returns `DEBUG DIGEST`. It covers each key, its type and whether it has a TTL, but not graph contents, consumer groups or expiry times.
- * Digests are comparable only if `engine`, such as `7.0.15` or `valkey 8.1.1`, is equal.
+ * Returns a digest of all data on the server, computed by `DEBUG DIGEST`. The digest covers each key, its type and whether it has a TTL,
+ * but not graph contents, consumer groups or expiry times. Two digests are comparable only if they come from the same server version, which
+ * is returned as `engine` (such as `7.0.15` or `valkey 8.1.1`).
  */
 async function digestContent(client: RedisClient): Promise<Inventory[string]> {
   const { name, version } = parseEngine(await readInfo(client, 'server'))

@@ -15,7 +15,7 @@ export interface SelectedGraph {
 }
 
 /**
- * Returns the graphs selected by `parts`.
+ * Returns the graphs of a recovery point that the restore option `parts` selects.
  * @throws INPUT_INVALID if a part is unknown, or if `into` is set and the selection is not exactly one graph.
  */
 export function selectGraphs(manifest: Manifest, { parts = [], into }: DriverRestoreOptions): SelectedGraph[] {

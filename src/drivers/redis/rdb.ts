@@ -25,7 +25,10 @@ export const rdbPath = (dir: string): string => join(dir, RDB_PART)
 /** Hard-links a file, or copies it if the destination is on another file system. */
 export const linkOrCopy = (from: string, to: string): Promise<void> => link(from, to).catch(() => copyLargeFile(from, to))
 
-/** Downloads the RDB with `redis-cli --rdb`. It writes to a file, because in a pipe 40 bytes of protocol data follow the RDB. */
+/**
+ * Downloads the server's RDB file with `redis-cli --rdb`. The output goes to a file, because in a pipe `redis-cli` appends 40 bytes of
+ * protocol data.
+ */
 export async function fetchByReplication(job: RedisJob, file: string): Promise<void> {
   const { config, signal, onProgress } = job
   const server = await resolveEndpoint(job)
@@ -62,7 +65,10 @@ async function isSaving(client: RedisClient): Promise<boolean> {
   return info['rdb_bgsave_in_progress'] === '1' || info['aof_rewrite_in_progress'] === '1'
 }
 
-/** Returns the error to report for a failed transfer. If the server now refuses writes, that takes precedence over `error`. */
+/**
+ * Chooses the error to report for a failed save or transfer. If the server now refuses writes, returns an error that says so. Otherwise
+ * returns the original `error`.
+ */
 async function explainFailedSave(job: RedisJob, error: unknown): Promise<unknown> {
   if (job.signal.aborted) return error
   return withLiveServer(job, async (client, address) => {
@@ -165,7 +171,7 @@ export async function checkRdb(program: string, file: string, signal?: AbortSign
 
 const readAuxField = (text: string, name: string): string => new RegExp(`AUX FIELD ${name} = '([^']*)'`).exec(text)?.[1] ?? ''
 
-/** The error is retryable, because a new save produces a new file. */
+/** Builds the error for a damaged RDB file. The error is retryable, because a new save produces a new file. */
 const damagedRdbError = (file: string, reason: string) =>
   errors.integrity(`the RDB file ${file} is damaged: ${reason}`, {
     object: file,

@@ -38,9 +38,15 @@ import { compareWithManifest, inspectRdb, verify } from './verify.ts'
 
 type CheckJob = Omit<RedisRestoreJob, 'dir'>
 
-/** Prefix of the replication passwords that a restore generates. It identifies a `masterauth` value from a killed attempt. */
+/**
+ * Prefix of the replication passwords that a restore generates. The prefix makes it possible to recognize a `masterauth` setting left
+ * behind by a killed attempt.
+ */
 const RESTORE_PASSWORD_PREFIX = 'holdfast-'
-/** A replica that cannot store the RDB file requests it again forever, and refuses writes meanwhile. */
+/**
+ * Maximum number of full syncs before the restore fails. Without a limit, a replica that cannot store the RDB file would request it forever
+ * and refuse writes meanwhile.
+ */
 const MAX_FULL_SYNCS = 3
 
 /** Checks that the live server can replicate the recovery point from a scratch server on this worker. */
@@ -120,7 +126,10 @@ async function requireVersions({ config, manifest }: CheckJob, client: RedisClie
     })
 }
 
-/** Starts and verifies the scratch master. Its replication ID distinguishes it from the server of a stale attempt. */
+/**
+ * Loads the recovery point into a scratch server, verifies it, and makes it a master for the live server to replicate from. The result
+ * includes the replication ID, which distinguishes this server from the server of a stale attempt.
+ */
 export async function stageServer(job: RedisRestoreJob): Promise<StageResult<string>> {
   const { manifest, dir } = job
   const { database, listen } = await withLiveServer(job, async (client, address) => ({
@@ -212,7 +221,10 @@ const isReplicaOf = (info: RedisInfo, { address, port }: ReplicationLink): boole
 const hasRestorePassword = async (live: RedisClient): Promise<boolean> =>
   (await readSetting(live, 'masterauth'))?.startsWith(RESTORE_PASSWORD_PREFIX) === true
 
-/** Promotes the live server, or points it to another master if one is given. Clears a generated `masterauth`. */
+/**
+ * Stops the live server from replicating the scratch server: promotes it to master, or points it to `newMaster` if given. Also clears the
+ * replication password (`masterauth`) if the restore generated it.
+ */
 async function stopReplication(live: RedisClient, newMaster = ['NO', 'ONE']): Promise<void> {
   await live.call('REPLICAOF', ...newMaster)
   if (await hasRestorePassword(live)) await live.config('SET', 'masterauth', '')
@@ -254,8 +266,9 @@ async function verifyAndPromote(job: RedisRestoreJob, live: RedisClient, address
 }
 
 /**
- * Verifies the live server by loading its RDB into a scratch server, which works on any server and covers all data. If the comparison
- * cannot run, returns the reason and lets the restore finish, because the staged data was already verified.
+ * Verifies the restored live server by downloading its RDB file and loading that file into a scratch server. This method works with any
+ * server and covers all data. If the comparison cannot run, returns the reason and lets the restore finish, because the staged data was
+ * already verified.
  * @throws VERIFY_FAILED if the data differs.
  */
 async function verifyLiveServer(job: RedisRestoreJob, live: RedisClient): Promise<string | undefined> {
@@ -277,7 +290,7 @@ async function verifyLiveServer(job: RedisRestoreJob, live: RedisClient): Promis
   }
 }
 
-/** Waits for the AOF rewrite that follows a full sync. Until it ends, the restored data would not survive a restart. */
+/** Waits for the AOF rewrite that follows a full sync. Until the rewrite ends, the restored data would not survive a restart. */
 async function awaitAppendOnlyRewrite({ signal, onProgress }: RedisRestoreJob, live: RedisClient): Promise<void> {
   const isWritten = async () => {
     onProgress({ phase: 'append-only file' })
@@ -288,7 +301,10 @@ async function awaitAppendOnlyRewrite({ signal, onProgress }: RedisRestoreJob, l
   await until(isWritten, { timeoutMs: TRANSFER_TIMEOUT_MS, everyMs: 100, what: 'the rewrite of the append-only file', signal })
 }
 
-/** Promotes the live server if it still replicates from this restore. Clears a generated `masterauth`, also on a master. */
+/**
+ * Ends a failed restore in place: makes the live server a master again if it still replicates from the scratch server. Also clears the
+ * replication password (`masterauth`) if the restore generated it.
+ */
 export async function rollBackServer(job: RedisRestoreJob): Promise<void> {
   const master = await readScratchMaster(job.dir).catch(() => undefined)
   await withLiveServer(job, async (client) => {

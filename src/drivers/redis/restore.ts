@@ -138,5 +138,8 @@ function buildServerConfig({ config, dir }: RedisServerJob, { databases, listen,
   ]
 }
 
-/** Detects FalkorDB, which is loaded with `CMD_INFO no`. Otherwise querying a graph would add a telemetry key. */
+/**
+ * Returns true if a module path is the FalkorDB module. That module is loaded with `CMD_INFO no`, because querying a graph would otherwise
+ * add a telemetry key.
+ */
 const isFalkor = (path: string): boolean => /falkordb[^/]*\.so$/.test(path)

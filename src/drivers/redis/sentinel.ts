@@ -55,7 +55,7 @@ export async function requireNoFailover(job: RedisJob, client: RedisClient): Pro
   throw errors.sourceUnfit(message, { object: master, next: steps.join('; ') })
 }
 
-/** Returns reminders to re-enable failover after the restore. */
+/** Returns notes that remind the operator to re-enable Sentinel failover after the restore. */
 export async function buildSentinelReminders(job: RedisJob, client: RedisClient): Promise<string[]> {
   const commands = (await discoverSentinels(job, client)).map((sentinel) => buildDownAfterCommand(sentinel, 30_000))
   return commands.map((command) => `Sentinel is still paused. Set your own value again, for example: ${command}`)
@@ -64,7 +64,10 @@ export async function buildSentinelReminders(job: RedisJob, client: RedisClient)
 const buildDownAfterCommand = ({ host, port, master }: Sentinel, ms: number): string =>
   `redis-cli -h ${quoteShellArg(host)} -p ${port} SENTINEL SET ${quoteShellArg(master)} ${DOWN_AFTER} ${ms}`
 
-/** Collects hello messages (`address,port,run id,epoch,master name,…`) until `count` Sentinels are found or 10 seconds pass. */
+/**
+ * Finds Sentinels by listening to their hello messages (`address,port,run id,epoch,master name,…`). Stops after `count` Sentinels or 10
+ * seconds.
+ */
 async function collectHelloMessages(job: RedisJob, count: number): Promise<Sentinel[]> {
   const found = new Map<string, Sentinel>()
   await withLiveServer(job, async (client) => {

@@ -61,7 +61,10 @@ export async function compareWithManifest(job: RedisVerifyJob, actual: Inventory
   return compareInventories({ ...recorded, content: (isSameEngine ? content : (await reload())['content']) ?? {} }, actual)
 }
 
-/** Returns the inventory of the RDB file that `write` provides. It is loaded into a temporary server in a subdirectory of `job.dir`. */
+/**
+ * Loads an RDB file into a temporary server and returns its inventory (counts and digests). The callback `write` creates the file, in a
+ * subdirectory of `job.dir`.
+ */
 export async function inspectRdb(job: RedisVerifyJob, subdirectory: string, write: (file: string) => Promise<void>): Promise<Inventory> {
   const dir = join(job.dir, subdirectory)
   return withServerDir(dir, async () => {

@@ -1,4 +1,7 @@
-/** Stores each file of a RocksDB checkpoint as an artifact. An incremental backup uploads only the files whose content its base lacks. */
+/**
+ * Stores each file of a RocksDB checkpoint as an artifact. An incremental backup uploads only the files whose content is not in its base
+ * backup.
+ */
 import { createReadStream } from 'node:fs'
 import { join } from 'node:path'
 import { errors, hasErrorCode } from '../../core/errors.ts'

@@ -13,7 +13,7 @@ import { listColumnFamilies, readNumericProperty, runLdb, summarizeOutput } from
 import { cloneStoreFiles, findLockHolders, missingDirectoryError, statIfExists } from './store-directory.ts'
 import { copyOptions, copyWal, requireWalDir, separateWalDir } from './wal.ts'
 
-/** The snapshot handle of this driver. */
+/** Describes a RocksDB checkpoint on disk. The snapshot step of a backup passes this record to the upload step. */
 export type Checkpoint = {
   /** The directory of the checkpoint. */
   checkpoint: string
@@ -26,17 +26,23 @@ export type Checkpoint = {
   isUncompared?: true
 }
 
-/** All attempts use the same directory, so a retry finds earlier work. */
+/**
+ * Returns the directory that holds the checkpoint of a recovery point. All attempts use the same directory, so that a retry finds earlier
+ * work.
+ */
 const getCheckpointDir = ({ config, source }: RocksdbJob, id: string): string =>
   join(config.checkpointDir ?? `${config.path}.checkpoints`, `${source}-${id}`)
 
 export const snapshots: Snapshots<RocksdbSourceConfig> = {
-  /** Reuses the checkpoint of an earlier attempt. The directory is renamed to its final path only when it is complete. */
+  /**
+   * Creates a checkpoint, or reuses the checkpoint of an earlier attempt. The directory is renamed to its final path only when it is
+   * complete.
+   */
   async create(job, { id, kind, attempt }) {
     job.onProgress({ phase: 'checkpoint' })
     const folder = getCheckpointDir(job, id)
     const checkpoint = join(folder, 'complete')
-    // The handle is stored under the inode of its directory, so it stays with the checkpoint whose rename succeeded.
+    // The handle is stored under the inode of its directory, so it always matches the checkpoint whose rename succeeded.
     const findHandleFile = async (dir: string) => join(folder, `${(await stat(dir)).ino}.json`)
     if (!(await pathExists(checkpoint))) {
       const attemptDir = join(folder, `making-${attempt}`)
@@ -51,7 +57,7 @@ export const snapshots: Snapshots<RocksdbSourceConfig> = {
     return JSON.parse(await readFile(await findHandleFile(checkpoint), 'utf8'))
   },
 
-  /** Also removes the parent directory if that is the default location and is empty. */
+  /** Deletes the checkpoint of a recovery point. Also deletes the default parent directory, `<path>.checkpoints`, if it is empty. */
   async remove(job, id) {
     const folder = getCheckpointDir(job, id)
     await rm(folder, { recursive: true, force: true, maxRetries: 5 })
@@ -59,7 +65,7 @@ export const snapshots: Snapshots<RocksdbSourceConfig> = {
   },
 }
 
-/** The lock file and info logs, which belong to the process that opens the store and are not copied. */
+/** Matches RocksDB's lock file and info logs. These files belong to the process that opens the store, and are not copied. */
 const RUNTIME_FILES = /^(LOCK|LOG(\.old\..*)?)$/
 
 async function writeCheckpoint(job: RocksdbJob, into: string, kind: PointKind): Promise<Pick<Checkpoint, 'isRawCopy' | 'isUncompared'>> {
@@ -90,8 +96,9 @@ async function checkpointWithCommand(job: RocksdbJob, command: readonly string[]
 }
 
 /**
- * Reads the state of the source before a checkpoint. The counts are valid as long as `manifest` equals the result of `readManifestState`.
- * Returns undefined if `ldb` cannot read the source: it has its own comparator, or a compaction deleted a file while it was opened.
+ * Reads the MANIFEST state and the number of unflushed writes of the live store, for comparison with a checkpoint taken afterwards. The
+ * counts are valid only while the MANIFEST is unchanged. Returns undefined if `ldb` cannot read the store, for example because of a custom
+ * comparator or a concurrent compaction.
  */
 async function readBaseline(job: RocksdbJob) {
   const { path, openCheck } = job.config
@@ -104,7 +111,10 @@ async function readBaseline(job: RocksdbJob) {
   }
 }
 
-/** Attempts to compare with a source that flushes often. After that, a consistent checkpoint is accepted with a warning. */
+/**
+ * Maximum number of attempts to compare a checkpoint with a live store that flushes often. After the last attempt, a consistent checkpoint
+ * is accepted with a warning.
+ */
 const COMPARISON_ATTEMPTS = 3
 
 /**
@@ -172,7 +182,10 @@ async function countUnflushed(job: RocksdbJob, db: string): Promise<Map<string, 
   return counts
 }
 
-/** Throws INTEGRITY unless `checkpoint` has at least the writes that were counted in the source before it was taken. */
+/**
+ * Checks that a checkpoint contains all unflushed writes that the live store had just before the checkpoint. Throws INTEGRITY if writes are
+ * missing.
+ */
 async function requireUnflushed(job: RocksdbJob, checkpoint: string, expected: Map<string, number>): Promise<void> {
   const found = await countUnflushed(job, checkpoint)
   const missing = [...expected]

@@ -87,7 +87,10 @@ async function inspectBackup(job: RocksdbJob, folder: string): Promise<Importabl
   }
 }
 
-/** Identifies an imported backup. The digest alone is not unique, because two backups of an unchanged store have the same files. */
+/**
+ * Returns the key that identifies an imported backup: its ID and the digest of its files. The digest alone is not unique, because two
+ * backups of an unchanged store have the same files.
+ */
 const getImportKey = (id: string, digest: string): string => `${id} ${digest}`
 
 /**

@@ -27,7 +27,10 @@ import { separateWalDir } from './wal.ts'
 type InPlaceJob = Omit<RestoreJob<RocksdbSourceConfig>, 'dir'>
 
 export const inPlace: InPlace<RocksdbSourceConfig, StagedDirectory> = {
-  /** Uses the inode, so that another directory at the same path does not match. Between the two renames it finds the renamed store. */
+  /**
+   * Identifies the live store by its path and inode, so that another directory at the same path does not match. If an interrupted restore
+   * has already moved the store away, uses the inode of the moved directory.
+   */
   async identify({ config: { path } }) {
     const swap = await openSwapJournal(path).read()
     const store = (await statIfExists(path)) ?? (swap && (await statIfExists(swap.kept)))
@@ -83,7 +86,10 @@ const toSwapTarget = ({ config: { path, service }, manifest }: InPlaceJob): Swap
   undoesFailedSwap: true,
 })
 
-/** The application would ignore the restored WAL files, and replay the newer files in its `wal_dir` over the restored data. */
+/**
+ * Rejects a restore in place if the store keeps its WAL in a separate `wal_dir`. The application would ignore the restored WAL files, and
+ * replay the newer files from that directory over the restored data.
+ */
 async function refuseSeparateWal({ config: { path }, manifest }: InPlaceJob): Promise<void> {
   // If the store is lost, only the recovery point knows the setting.
   const walDir = (await pathExists(join(path, 'CURRENT'))) ? await separateWalDir(path) : manifest.consistency['walDir']
@@ -109,7 +115,7 @@ async function requireVerified(job: InPlaceJob, folder: string): Promise<void> {
   })
 }
 
-/** Gives the restored files and directories the owner of the old store. Only root can do that; otherwise they belong to the worker. */
+/** Changes the owner of the restored files and directories to the owner of the old store. Does nothing unless the worker runs as root. */
 async function copyOwnership(path: string, folder: string): Promise<void> {
   const old = await statIfExists(path)
   if (!old || process.getuid?.() !== 0) return

@@ -60,7 +60,7 @@ export async function scanAllKeys(job: RocksdbJob, db: string, columnFamily: str
   return { keys, problem: isIntact ? undefined : summarizeOutput({ stdout: '', stderr }) }
 }
 
-/** Returns the value in hexadecimal, or undefined if the key does not exist. */
+/** Reads the value of a key with `ldb` and returns it in hexadecimal. Returns undefined if the key does not exist. */
 export async function getValueHex(job: RocksdbJob, db: string, columnFamily: string, keyHex: string): Promise<string | undefined> {
   const result = await runLdb(job, db, [`--column_family=${columnFamily}`, '--hex', 'get', `0x${keyHex}`])
   if (result.exitCode === 0) return result.stdout.trim().replace(/^0x/i, '').toLowerCase()

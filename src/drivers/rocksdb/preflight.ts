@@ -31,7 +31,10 @@ export async function preflight(job: RocksdbJob): Promise<PreflightResult> {
   }
 }
 
-/** An older `ldb` may not know the file formats and options of the store. Patch releases do not change them. */
+/**
+ * Warns if `ldb` is older than the RocksDB version that last opened the store, because it may not know the store's file formats and
+ * options. Patch numbers are ignored.
+ */
 async function checkLdbVersion({ path, checkpoint, openCheck }: RocksdbSourceConfig, ldb: string): Promise<SourcePreflightCheck[]> {
   const store = await readOption(path, 'rocksdb_version')
   const usesLdb = !checkpoint || openCheck === 'ldb'
@@ -80,7 +83,7 @@ async function checkCheckpointDir({ path, checkpointDir, checkpoint }: RocksdbSo
   ]
 }
 
-/** Prevents a hanging version command from blocking the backup. */
+/** Timeout of the command that prints the application's version, so that a hanging command cannot block the backup. */
 const VERSION_TIMEOUT_MS = 30_000
 const MAX_VERSION_LENGTH = 200
 

@@ -16,7 +16,7 @@ import { statIfExists } from './store-directory.ts'
 
 /** A file in the scratch directory that records the staging path, so that cleanup removes the staging directory too. */
 const STAGING_PATH_FILE = 'staging-path'
-/** Files are downloaded concurrently, because most are small and repository latency dominates. */
+/** Number of files to download concurrently. Most files are small, so repository latency dominates. */
 const DOWNLOAD_CONCURRENCY = 4
 
 export async function restore(job: RestoreJob<RocksdbSourceConfig>): Promise<RestoreOutput> {
@@ -29,7 +29,10 @@ export async function restore(job: RestoreJob<RocksdbSourceConfig>): Promise<Res
   return { target: { kind, dir, connection: path, database: path, connect }, bytes: job.manifest.sizeBytes }
 }
 
-/** Stages the store next to its destination, so that the destination is either complete or unchanged. */
+/**
+ * Restores the store to the directory `into`. The files are downloaded to a sibling directory and then renamed, so that the destination is
+ * either complete or unchanged.
+ */
 async function restoreInto(job: RestoreJob<RocksdbSourceConfig>, into: string): Promise<void> {
   const existing = await statIfExists(into)
   if (existing && (!existing.isDirectory() || (await readdir(into)).length > 0))
@@ -43,7 +46,7 @@ async function restoreInto(job: RestoreJob<RocksdbSourceConfig>, into: string): 
   await renameDurably(stagingDir, into)
 }
 
-/** Removes the staging directory of `--into`. A store that was already renamed to its destination is kept. */
+/** Removes the staging directory of a restore with `--into`. A store that was already renamed to its destination is kept. */
 export async function removeStagingDir({ dir }: { dir: string }): Promise<void> {
   const stagingDir = await readFile(join(dir, STAGING_PATH_FILE), 'utf8').catch(ifMissing(undefined))
   if (stagingDir) await rm(stagingDir, { recursive: true, force: true })

@@ -71,7 +71,10 @@ export async function findLockHolders(path: string): Promise<{ pid: number; name
   return found
 }
 
-/** Parses `/proc/locks`, whose lines have the form `1: POSIX  ADVISORY  WRITE 818 fe:00:10495465 0 EOF`. */
+/**
+ * Returns the IDs of the processes that hold a lock on an inode. Reads `/proc/locks`, whose lines have the form
+ * `1: POSIX  ADVISORY  WRITE 818 fe:00:10495465 0 EOF`.
+ */
 async function listLockingPids(inode: number): Promise<Set<number>> {
   const lines = (await readFile('/proc/locks', 'utf8').catch(ifMissing(''))).split('\n').map((line) => line.trim().split(/\s+/))
   return new Set(
@@ -80,8 +83,9 @@ async function listLockingPids(inode: number): Promise<Set<number>> {
 }
 
 /**
- * Checks the open file descriptors of a process, because the same inode number may exist on another device. Falls back to `locking` if they
- * are unreadable.
+ * Returns true if a process has the store's lock file open. The check reads the process's file descriptors, because the inode numbers in
+ * `/proc/locks` may belong to another device. If the descriptors are unreadable, falls back to `locking`, the process IDs from
+ * `/proc/locks`.
  */
 async function isLockHolder(pid: number, lockPath: string, locking: Set<number>): Promise<boolean> {
   const handles = await readProc(readdir(`/proc/${pid}/fd`))
@@ -99,7 +103,7 @@ async function getProcessName(pid: number): Promise<string> {
   return typeof name === 'string' ? name.trim() : 'a hidden process'
 }
 
-/** Follows symbolic links. Returns undefined if the path does not exist. */
+/** Returns the file status of a path, following symbolic links. Returns undefined if the path does not exist. */
 export const statIfExists = (path: string): Promise<Stats | undefined> => stat(path).catch(ifMissing(undefined))
 
 /** Files that RocksDB never modifies after it has written them. */

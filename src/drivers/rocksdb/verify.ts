@@ -21,7 +21,7 @@ import {
 
 type StoreCheckJob = Omit<VerifyJob<RocksdbSourceConfig>, 'dir' | 'instance' | 'checks'>
 
-/** A check result lists at most this many files. */
+/** Maximum number of differing files that a check result lists. */
 const MAX_LISTED_FILES = 20
 const CHECK_TIMEOUT_MS = 3_600_000
 
@@ -38,7 +38,10 @@ export async function checkStore(job: StoreCheckJob, folder: string): Promise<Ve
   return [...(await checkFiles(job, folder)), ...(await checkOpens(job, folder))]
 }
 
-/** Compares file names and sizes. At depth `full`, also compares each file's hash and the combined checksum. */
+/**
+ * Compares the names and sizes of the restored files with the manifest. At depth `full`, also compares each file's hash and the combined
+ * checksum.
+ */
 async function checkFiles({ manifest, depth, signal, onProgress }: StoreCheckJob, folder: string): Promise<VerificationCheck[]> {
   const files = await listStoreFiles(folder)
   if (depth === 'full')

@@ -1,4 +1,4 @@
-/** The write-ahead log (WAL) and the OPTIONS file of a database, which `ldb checkpoint` does not reliably copy. */
+/** Reads and copies the write-ahead log (WAL) and the OPTIONS file of a database, which `ldb checkpoint` does not reliably copy. */
 import { readdir, readFile, realpath, rm, writeFile } from 'node:fs/promises'
 import { isAbsolute, join } from 'node:path'
 import { errors } from '../../core/errors.ts'
@@ -26,7 +26,10 @@ async function readOptions(folder: string): Promise<{ name: string; text: string
   return text === undefined ? undefined : { name, text }
 }
 
-/** A value from the current OPTIONS file, like `rocksdb_version`. Undefined if it is empty or there is no such file. */
+/**
+ * Reads a setting, such as `rocksdb_version`, from the current OPTIONS file. Returns undefined if the value is empty or the file is
+ * missing.
+ */
 export async function readOption(folder: string, name: 'rocksdb_version' | 'wal_dir'): Promise<string | undefined> {
   const value = new RegExp(`^[ \\t]*${name}=(.+)$`, 'm').exec((await readOptions(folder))?.text ?? '')?.[1]
   // RocksDB escapes "#", ":" and the backslash with a backslash.
@@ -52,7 +55,7 @@ export async function requireWalDir(path: string): Promise<void> {
   })
 }
 
-/** Copies the WAL files of the database at `path` into `checkpoint`. A writer may be running. */
+/** Copies the WAL files of the database at `path` into `checkpoint`. Safe to call while an application writes to the database. */
 export async function copyWal(path: string, checkpoint: string): Promise<void> {
   const walDir = (await separateWalDir(path)) ?? path
   // Newest first: a file is complete once its successor has data, so the copy is a prefix of the log without gaps.

@@ -22,5 +22,5 @@ export const sqliteSource = z.strictObject({
   verify: buildVerifySchema(sqlCheckSchema),
 })
 
-/** The validated configuration, with defaults applied. */
+/** The validated configuration of a SQLite source, with defaults applied. */
 export type SqliteConfig = z.infer<typeof sqliteSource>

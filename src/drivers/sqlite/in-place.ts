@@ -22,10 +22,10 @@ import { DATABASE_PART, verifyCopy } from './verify.ts'
 
 type Job = RestoreJob<SqliteConfig>
 
-/** Holds incomplete copies. It is next to the live file, because a rename is atomic only within one file system. */
+/** Returns the directory for incomplete copies. It is next to the live file, because a rename is atomic only within one file system. */
 const workDir = (path: string) => `${path}.holdfast-partial`
 
-/** The restore in place. The staged file is in `job.dir`. The previous data is kept in `<path>.before-restore-<restoreId>/`. */
+/** Restores a SQLite file in place, after staging it in `job.dir`. The previous data is kept in `<path>.before-restore-<restoreId>/`. */
 export const inPlace: InPlace<SqliteConfig, { restoreId: string }> = {
   async identify(job) {
     const location = `${hostname()}:${await resolveLivePath(job)}`
@@ -95,7 +95,7 @@ async function applyStagedFile(job: Job, path: string, keptDir: string): Promise
   else await replaceFile(job, stagedPath, path, keptDir)
 }
 
-/** Returns false if SQLite cannot open the live file, or would have to change its page size in WAL mode. */
+/** Returns true if SQLite can restore in a transaction. The live file must be readable and, in WAL mode, have the backup's page size. */
 async function canRestoreInTransaction(job: Job, stagedPath: string): Promise<boolean> {
   const stagedPageSize = Number(await runSqlite(job, stagedPath, ['PRAGMA page_size']))
   try {

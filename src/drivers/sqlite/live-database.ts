@@ -10,7 +10,7 @@ import { ifMissing } from '../../repository/stores/missing-files.ts'
 import { requireFreeSpace } from '../kit/free-space.ts'
 import { runSqlite, type SqliteJob } from './sqlite3.ts'
 
-/** Returns the file's status, or undefined if it is missing. Throws SOURCE_UNFIT if the worker cannot safely open it. */
+/** Returns the status of the database file, or undefined if it is missing. Throws SOURCE_UNFIT if the worker cannot safely open it. */
 export async function statDatabase(path: string): Promise<Stats | undefined> {
   const file = await stat(path).catch(ifMissing(undefined))
   if (file && !file.isFile())
@@ -24,7 +24,7 @@ export async function statDatabase(path: string): Promise<Stats | undefined> {
   return file
 }
 
-/** Returns the file status, journal mode and sizes in bytes. Throws SOURCE_UNFIT if the file is missing, or an error of `runSqlite`. */
+/** Returns the live database's file status, journal mode and sizes in bytes. Throws SOURCE_UNFIT if it is missing, or a sqlite3 error. */
 export async function inspectDatabase(job: SqliteJob) {
   const { path } = job.config
   const file = await statDatabase(path)
@@ -34,7 +34,7 @@ export async function inspectDatabase(job: SqliteJob) {
   return { file, version, isWal: journalMode === 'wal', pageSize: Number(pageSize), bytes: Number(pageSize) * Number(pageCount) }
 }
 
-/** Writes a consistent copy to `target`, without fsync. Throws SOURCE_LOCKED if writers prevent a copy within the configured limits. */
+/** Copies the live database consistently to `target`, without fsync. Throws SOURCE_LOCKED if writers make the copy time out. */
 export async function copyDatabase(job: SqliteJob, target: string): Promise<void> {
   const { path, maxWriterPause, copyTimeout } = job.config
   const { isWal, bytes } = await inspectDatabase(job)
@@ -61,7 +61,7 @@ export async function copyDatabase(job: SqliteJob, target: string): Promise<void
   })
 }
 
-/** Throws SOURCE_LOCKED if a process that the worker can inspect has `path` open, even if the file was deleted. */
+/** Throws SOURCE_LOCKED if a process has the file open, even after its deletion. Processes that the worker cannot inspect are skipped. */
 export async function requireNotOpen(path: string, file: Stats | undefined): Promise<void> {
   for (const pid of await listPids()) {
     const descriptors = await readProc(readdir(`/proc/${pid}/fd`))

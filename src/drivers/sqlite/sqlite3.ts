@@ -9,13 +9,13 @@ import type { SqliteConfig } from './config.ts'
 /** An operation on a SQLite source. */
 export type SqliteJob = Job<SqliteConfig>
 
-/** Returns the URI of a private copy. SQLite opens it read-only, without locks or auxiliary files, and does not create it. */
+/** Returns a URI that makes SQLite open an existing file read-only, without locks or auxiliary files. Use it only for private copies. */
 export const immutableUri = (path: string): string => `${pathToFileURL(path).href}?mode=ro&immutable=1`
 
 /**
  * Runs SQL statements and dot-commands on one connection, and returns their output. It never creates the database.
  *
- * @param options - `isLive` opens the file with locking, and read-write, because a read-only connection cannot remove -wal and -shm files.
+ * @param options - `isLive` opens the file with locking and write access. A read-only connection cannot remove its -wal and -shm files.
  * @throws SOURCE_LOCKED after `busyTimeout`, INTEGRITY if the file is corrupt or not a database, or an error of `run`.
  */
 export async function runSqlite(

@@ -1,5 +1,6 @@
 /**
- * Exports the settings, schedules and workflow histories of a namespace. An incremental backup reuses the base's bundles of closed runs.
+ * Exports the settings, schedules and workflow histories of a namespace. An incremental backup reuses the histories of closed runs that its
+ * base backup stored.
  */
 import { Readable } from 'node:stream'
 import { messageOf } from '../../core/errors.ts'
@@ -85,9 +86,9 @@ async function exportSettings({ sink }: TemporalBackupJob, session: NamespaceSes
 }
 
 /**
- * Exports open runs before closed runs, so that a run that closes in between is exported twice instead of missed. `CloseTime` filters
- * always come with a status filter, because on SQLite they also match runs without a close time. `vanished` counts the runs that were
- * deleted after being listed and before their history was fetched.
+ * Exports the histories of the namespace's workflow runs. Open runs come first, so that a run that closes during the export is stored twice
+ * instead of missed. `CloseTime` filters always come with a status filter, because on SQLite they also match runs without a close time. In
+ * the result, `vanished` counts the runs that were deleted before their history could be fetched.
  */
 async function exportRuns(job: TemporalBackupJob, session: NamespaceSession) {
   const { config, request } = job
@@ -121,8 +122,8 @@ async function exportRuns(job: TemporalBackupJob, session: NamespaceSession) {
 }
 
 /**
- * Returns the time before which all closed runs are assumed to be listed. It is derived from the newest close time in the list, because the
- * worker's clock may differ from the server's.
+ * Returns a cutoff time: all runs that closed earlier are assumed to appear in Temporal's eventually consistent list of runs. The cutoff is
+ * the newest listed close time minus the `settle` setting. The worker's clock is not used, because it may differ from the server's.
  */
 async function findSettledTime({ config }: TemporalBackupJob, session: NamespaceSession, since?: string): Promise<string | undefined> {
   const { executions } = await listPage(session, IS_CLOSED)
@@ -139,7 +140,7 @@ async function* listRuns(session: NamespaceSession, query: string): AsyncGenerat
   for await (const page of paginate((token) => listPage(session, query, token))) yield* page.executions
 }
 
-/** Assumed average size of an uncompressed history. Runs are not measured before the backup. */
+/** Assumed average size of an uncompressed workflow history, used to estimate the size of a backup. */
 const ESTIMATED_HISTORY_BYTES = 5000
 
 /** Checks, without changing anything, that a namespace can be backed up. */
@@ -159,7 +160,7 @@ export async function preflight(job: TemporalJob): Promise<PreflightResult> {
   })
 }
 
-/** Checks for the Temporal CLI. A backup does not need it, but a verification starts its dev server. */
+/** Checks that the Temporal CLI is installed on the worker. Only verification needs the CLI, to start a dev server. */
 async function checkTemporalCli({ config, signal }: TemporalJob): Promise<SourcePreflightCheck> {
   try {
     const { stdout } = await run({ program: config.programs.temporal, args: ['--version'] }, { signal, timeoutMs: 30_000 })

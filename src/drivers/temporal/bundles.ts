@@ -17,10 +17,16 @@ import { requireManifestPart } from '../kit/manifest.ts'
 import type { TemporalSourceConfig } from './config.ts'
 import type { FetchedHistory } from './history.ts'
 
-/** Keeps a bundle quick to read, while a million runs need only hundreds of objects. */
+/**
+ * Default size limits of a bundle (a file of workflow histories). They keep each file quick to read, while a million runs need only
+ * hundreds of files.
+ */
 const DEFAULT_LIMITS = { histories: 2000, bytes: 32 * 1024 * 1024 }
 
-/** Stores all histories in new bundles of the group, adds their records to `bundles`, and returns their artifacts. */
+/**
+ * Stores workflow histories in new bundle files of limited size. Adds a summary of each file to `bundles`, and returns the stored
+ * artifacts.
+ */
 export async function storeBundles(
   { config, sink }: BackupJob<TemporalSourceConfig>,
   group: RunGroup,
@@ -83,10 +89,13 @@ export function summarizeBundle(group: RunGroup, lines: readonly BundleIndexLine
   return { group, histories: lines.length, events: lines.reduce((sum, { events }) => sum + events, 0), statuses, index: blake3Hex(index) }
 }
 
-/** Returns the path to which a restore in `dir` writes a part. */
+/** Returns the local path of a history bundle or index file within the restore directory `dir`. */
 export const historiesPath = (dir: string, part: string): string => join(dir, 'histories', part)
 
-/** Larger than any real history. Limits the memory that a corrupt length prefix can claim. */
+/**
+ * Maximum size of one history in a bundle file. The limit exceeds any real history, and prevents a corrupt length prefix from exhausting
+ * memory.
+ */
 const MAX_HISTORY_BYTES = 256 * 1024 * 1024
 
 /**
@@ -139,7 +148,10 @@ export async function readBundleIndex(bundle: string): Promise<{ lines: BundleIn
   return { lines: parseJsonLines(bytes.toString('utf8')), bytes }
 }
 
-/** Yields the index line of each run in a restored recovery point, with its bundle file and its position in that file. */
+/**
+ * Yields the index entry of each workflow run in a restored recovery point, with the file that holds its history and the position in that
+ * file.
+ */
 export async function* readIndexLines(manifest: Manifest, dir: string) {
   for (const part of Object.keys(getHistoryCoverage(manifest).bundles).sort()) {
     const file = historiesPath(dir, part)
@@ -154,18 +166,21 @@ export const SETTINGS_PARTS = {
 } as const
 
 /**
- * `recent` contains runs that closed shortly before the backup. The next incremental backup exports them again, because the list of runs
- * may have been incomplete.
+ * The group in which a backup stores a workflow run. `recent` is for runs that closed shortly before the backup. The next incremental
+ * backup exports those runs again, because Temporal may not have listed all of them yet.
  */
 export type RunGroup = 'open' | 'closed' | 'recent'
 
-/** The inventory entries for runs. `state` is the key in the source's `histories`. */
+/**
+ * The two categories under which the inventory counts workflow runs: open and closed. `state` is the key of the `histories` setting that
+ * enables the category.
+ */
 export const RUN_CATEGORIES: { state: 'open' | 'closed'; name: string; groups: RunGroup[] }[] = [
   { state: 'open', name: 'open runs', groups: ['open'] },
   { state: 'closed', name: 'closed runs', groups: ['closed', 'recent'] },
 ]
 
-/** Bundles by part name. */
+/** The summary of each history bundle in a recovery point, keyed by the bundle's file name. */
 export type BundleRecords = Record<string, BundleRecord>
 
 interface BundleRecord {
@@ -178,9 +193,9 @@ interface BundleRecord {
   index: string
 }
 
-/** The driver-specific fields of the manifest's `consistency`. */
+/** Describes which workflow histories a recovery point contains. Stored in the `consistency` field of the manifest. */
 export interface HistoryCoverage {
-  /** Runs that closed before this time are in the bundles of the `closed` group. */
+  /** Cutoff time of the export. Runs that closed earlier are stored as `closed`, and later incremental backups do not export them again. */
   through?: string
   bundles: BundleRecords
 }
@@ -191,7 +206,7 @@ export interface BundleIndexLine {
   runId: string
   type: string
   taskQueue: string
-  /** Derived from the last event of the history. */
+  /** Status of the run, such as `Completed`, derived from the last event of its history. */
   status: string
   start?: string
   close?: string

@@ -59,7 +59,7 @@ export const temporalSource = z.strictObject({
   verify: buildVerifySchema(z.union([replayCheck, runCountCheck, scheduleCheck])),
 })
 export type TemporalSourceConfig = z.infer<typeof temporalSource> & {
-  /** For tests: the size at which a bundle of histories ends. */
+  /** For tests: overrides the maximum number of histories and bytes per bundle file. */
   bundleLimits?: { histories: number; bytes: number }
 }
 /** The settings needed to connect to a namespace. */

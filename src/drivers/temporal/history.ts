@@ -17,13 +17,16 @@ export interface FetchedHistory {
   /** An encoded `temporal.api.history.v1.History`. */
   bytes: Buffer
   events: number
-  /** `Running`, `Completed` and so on. Derived from the last event, because a run can close after it was listed. */
+  /** Status of the run, such as `Running` or `Completed`. Derived from the last event, because a run can close after it was listed. */
   status: string
 }
 
 const EVENTS_PER_PAGE = 1000
 
-/** Returns undefined if the namespace's retention has deleted the run. Throws INTEGRITY if the server returns an incomplete history. */
+/**
+ * Fetches the complete history of a workflow run. Returns undefined if the namespace's retention has deleted the run. Throws INTEGRITY if
+ * the server returns an incomplete history.
+ */
 export async function fetchHistory(session: NamespaceSession, info: ExecutionInfo): Promise<FetchedHistory | undefined> {
   const readPage = async (nextPageToken: Uint8Array) => {
     const request = { namespace: session.namespace, execution: info.execution ?? {}, maximumPageSize: EVENTS_PER_PAGE, nextPageToken }
@@ -62,7 +65,10 @@ function parseHistoryPage(response: Buffer): { histories: Buffer[]; nextPageToke
   return { histories, nextPageToken }
 }
 
-/** Decodes a history. Sets `problem` unless it begins with the start event and has consecutive event IDs. */
+/**
+ * Decodes a workflow history and checks it. The result has a `problem` if the history cannot be decoded, lacks the start event or has a gap
+ * in its event IDs.
+ */
 export function inspectHistory(bytes: Uint8Array): { events: HistoryEvent[]; problem?: string } {
   try {
     const { events } = History.decode(bytes)

@@ -40,7 +40,10 @@ export const inPlace: InPlace<TemporalSourceConfig, null> = {
   commit: (job) => withLiveNamespace(job, (session) => commit(job, session)),
 }
 
-/** The fingerprint is `<cluster id>/<namespace id>`, independent of the address. The namespace ID is `-` if the namespace is missing. */
+/**
+ * Identifies the live namespace, so that the operator can confirm a restore in place. The fingerprint is `<cluster id>/<namespace id>`,
+ * independent of the address. The namespace ID is `-` if the namespace is missing.
+ */
 async function identifyNamespace(session: NamespaceSession): Promise<LiveTarget> {
   const { clusterId } = await session.call(({ workflowService }) => workflowService.getClusterInfo({}))
   return {

@@ -16,7 +16,7 @@ import type { TemporalSourceConfig } from './config.ts'
 
 export type TemporalJob = Job<TemporalSourceConfig>
 
-/** Runs `use` on the source's namespace. */
+/** Connects to the source's Temporal namespace and passes the session to the callback `use`. */
 export const withLiveNamespace = <T>(job: TemporalJob, use: (session: NamespaceSession) => Promise<T>): Promise<T> =>
   withNamespaceSession(createNamespaceEndpoint(job.config, job), job.signal, use)
 
@@ -35,7 +35,7 @@ export interface NamespaceRecord {
 /** Maps search attribute names to types such as `INDEXED_VALUE_TYPE_KEYWORD`. */
 export type AttributeTypes = Record<string, string>
 
-/** Returns undefined if the namespace does not exist. */
+/** Returns the server's description of the namespace, or undefined if the namespace does not exist. */
 export async function findNamespace({ call, namespace }: NamespaceSession): Promise<NamespaceRecord | undefined> {
   const response = await call(({ workflowService }) => workflowService.describeNamespace({ namespace })).catch(ifNotFound)
   return response?.toJSON() as NamespaceRecord | undefined
@@ -77,8 +77,8 @@ const getRestorableSettings = ({ namespaceInfo: { description = '', ownerEmail =
 })
 
 /**
- * Creates the namespace and waits until it is usable. Archival stays off, so that the copy does not write to the original's archive. Throws
- * if the namespace exists.
+ * Creates the namespace and waits until it is usable. Archival is left off, so that the copy does not write to the original's archive.
+ * Throws if the namespace exists.
  */
 export async function registerNamespace(session: NamespaceSession, record: NamespaceRecord, signal?: AbortSignal): Promise<void> {
   const { retention, ...info } = getRestorableSettings(record)

@@ -15,21 +15,21 @@ import { ensureScratch, withScratch } from './scratch.ts'
 
 type TemporalRestoreJob = RestoreJob<TemporalSourceConfig>
 
-/** The parts that a restore can select. Histories are written as files and never imported into a namespace. */
+/** The values that `--part` accepts for a Temporal restore. Histories are written as files and never imported into a namespace. */
 export const SELECTABLE_PARTS = ['namespace', 'search-attributes', 'schedules', 'running-schedules', 'histories']
 
 /** The selected parts of a recovery point. The namespace and its search attributes are always included. */
 export interface NamespaceContents {
   namespace: NamespaceRecord
   attributes: AttributeTypes
-  /** Undefined if schedules are not selected. */
+  /** The backed-up schedules. Undefined if the restore does not include schedules. */
   schedules?: ScheduleRecord[]
   /** If true, a restore in place does not pause the schedules that were active at backup time. */
   unpause: boolean
   hasHistories: boolean
 }
 
-/** Returns the path of the JSON file in which a scratch instance keeps its `NamespaceContents` for the verification. */
+/** Returns the path of the JSON file in which a scratch restore saves the selected settings and schedules for verification. */
 export const contentsPath = (dir: string): string => join(dir, 'contents.json')
 
 export async function restore(job: TemporalRestoreJob): Promise<RestoreOutput> {
@@ -67,7 +67,10 @@ async function downloadBundles({ manifest, artifacts, dir, onProgress }: Tempora
   return bytes
 }
 
-/** Reads the parts that `options.parts` selects. By default, everything is restored and schedules are paused. */
+/**
+ * Reads the namespace settings, search attributes and schedules that `options.parts` selects from a recovery point. By default, everything
+ * is restored and schedules are paused.
+ */
 export async function readSelectedContents({ manifest, artifacts, options }: Omit<TemporalRestoreJob, 'dir'>): Promise<NamespaceContents> {
   const { parts = ['schedules', 'histories'] } = options
   const unknown = parts.find((part) => !SELECTABLE_PARTS.includes(part))

@@ -32,7 +32,10 @@ export async function* readSchedules(session: NamespaceSession): AsyncGenerator<
   for await (const record of mapOrdered(listSchedules(session), limits, ({ id }) => findSchedule(session, id))) if (record) yield record
 }
 
-/** Returns the live versions of the schedules that exist. Fetches each by ID, because the list is only eventually consistent. */
+/**
+ * Fetches the current definitions of the given schedules from the server, and omits missing schedules. Each is fetched by ID, because the
+ * schedule list is only eventually consistent.
+ */
 export async function findSchedules(session: NamespaceSession, records: readonly ScheduleRecord[]): Promise<ScheduleRecord[]> {
   const live = await mapConcurrently(records, ({ id }) => findSchedule(session, id), FETCH_CONCURRENCY)
   return live.filter((record) => record !== undefined)
@@ -59,14 +62,14 @@ export function hashSchedule({ id, schedule, memo = {}, searchAttributes = {} }:
   return blake3Hex(canonicalBytes({ id, schedule: { ...schedule, state }, memo, searchAttributes }))
 }
 
-/** Returns the inventory entry for the schedules with these digests. */
+/** Builds the inventory entry for a namespace's schedules: their number, how many are paused, and a combined digest. */
 export const summarizeSchedules = (digests: string[], paused: number) => ({
   schedules: digests.length,
   paused,
   digest: blake3Hex(canonicalBytes(digests.toSorted())),
 })
 
-/** Returns the note prefix that marks a schedule as restored from the recovery point. */
+/** Returns the text that a restore puts at the start of a schedule's note, to record which recovery point the schedule came from. */
 const formatRestoreMarker = ({ source, id }: Manifest): string => `restored by Holdfast from ${source}/${id};`
 
 /** Returns true if the schedule's note says that it was restored from this recovery point, for example by an earlier attempt. */

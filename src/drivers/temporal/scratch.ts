@@ -32,7 +32,10 @@ export function ensureScratch(job: TemporalScratchJob): Promise<void> {
   return ensureServer(job, { engine: 'Temporal', attempts: 3, start, probe: () => withScratch(job, isReady).catch(() => undefined) })
 }
 
-/** Runs `use` on the scratch namespace, `<namespace>-restored`. The server must be running. */
+/**
+ * Connects to the namespace `<namespace>-restored` on the scratch server and passes the session to the callback `use`. The server must be
+ * running.
+ */
 export async function withScratch<T>(job: TemporalScratchJob, use: (session: NamespaceSession) => Promise<T>): Promise<T> {
   const { config, dir, signal } = job
   const address = await readFile(addressPath(dir), 'utf8')

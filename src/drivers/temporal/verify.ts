@@ -26,7 +26,7 @@ import { contentsPath, type NamespaceContents } from './restore.ts'
 import { findSchedule, findSchedules, hashSchedule, isPaused, listSchedules, type ScheduleRecord, summarizeSchedules } from './schedules.ts'
 import { ensureScratch, withScratch } from './scratch.ts'
 
-/** A passing check which tells readers of the report that the histories were checked for structure only. */
+/** An entry for the verification report, which says that the histories were checked for structure but not replayed. It always passes. */
 const REPLAY_NOT_CONFIGURED: VerificationCheck = {
   name: 'replayability',
   ok: true,

@@ -66,6 +66,9 @@ export async function sendForeignSnapshot(vault: VaultClient, file: string, onAc
   await waitForRestore(vault, async () => (await vault.readSealStatus()).sealed)
 }
 
-/** The server responds before it restores, and may then reject all requests for several seconds. */
+/**
+ * Polls `isRestored` until Vault has applied an uploaded snapshot. Errors are ignored, because Vault responds to the upload before it
+ * restores, and may then reject all requests for several seconds.
+ */
 const waitForRestore = ({ url, timeouts, signal }: VaultClient, isRestored: () => Promise<boolean>) =>
   until(() => isRestored().catch(() => false), { timeoutMs: timeouts.snapshot, what: `${url} to restore the snapshot`, signal })

@@ -16,7 +16,7 @@ export type VaultClient = Awaited<ReturnType<typeof openVault>>
 /** A server, and the secret reference of a token for it. */
 export type VaultEndpoint = Pick<VaultSourceConfig, 'url' | 'token' | 'tls' | 'namespace'>
 
-/** The response of `sys/seal-status`. `t` is the threshold of key shares, and `n` their number. */
+/** The response of `sys/seal-status`. `t` is the threshold of key shares, and `n` is the total number of shares. */
 export interface SealStatus {
   type: string
   initialized: boolean
@@ -40,7 +40,7 @@ export interface LeaderStatus {
   raft_applied_index?: number
 }
 
-/** Creates a client for `endpoint`, which defaults to the source. It contacts nothing yet. */
+/** Creates a client for `endpoint`, which defaults to the source. No request is sent yet. */
 export async function openVault({ config, secret, signal }: VaultJob, endpoint: VaultEndpoint = config) {
   const { url, namespace } = endpoint
   const ca = await readCaFile(endpoint.tls)

@@ -16,7 +16,10 @@ import { validateSnapshotFile } from './snapshot-archive.ts'
 
 type CommitJob = ConfirmedJob<VaultSourceConfig>
 
-/** The staged value is the digest of the snapshot's SHA256SUMS file. */
+/**
+ * The steps of a Vault restore in place. Staging passes the digest of the snapshot's SHA256SUMS file to the commit, which uses it to detect
+ * a changed snapshot.
+ */
 export const inPlace: InPlace<VaultSourceConfig, string> = {
   restoreOptions: ['mode'],
   identify: async (job) => describeTarget(job.config, await readClusterId(await openVault(job))),
@@ -54,8 +57,8 @@ export const inPlace: InPlace<VaultSourceConfig, string> = {
 }
 
 /**
- * Records the node that is sent the snapshot of another cluster, and whether it accepted it. It is separate from the journal of the scratch
- * server, so that `cleanup` never seals a live server.
+ * Opens the journal file for restoring a snapshot from another cluster. The journal records which node received the snapshot and whether
+ * the node accepted it. The scratch server has a separate journal, so that `cleanup` never seals a live server.
  */
 export const openCommitJournal = (dir: string) => openJournal<{ url: string; accepted?: true }>(join(dir, 'commit.json'))
 
@@ -91,7 +94,10 @@ function describeUnsealKeys({ inventory = {} }: Manifest): string {
     : `the ORIGINAL ${type} key of the source${location}`
 }
 
-/** Detects a forced restore by an earlier attempt, which leaves the server sealed. A restart also seals it, so the journal must agree. */
+/**
+ * Returns true if an earlier attempt already restored a snapshot from another cluster, which leaves the server sealed. A restart also seals
+ * the server, so the journal must show that the snapshot was accepted.
+ */
 async function isSealedByEarlierAttempt(job: CommitJob): Promise<boolean> {
   const journal = await openCommitJournal(job.dir).read()
   if (!journal) return false
@@ -112,7 +118,10 @@ const forcedRestoreResult = (manifest: Manifest): InPlaceCommitResult => ({
   ],
 })
 
-/** Restores a snapshot of the same cluster, which leaves the server unsealed. It must be forced if the unseal keys have changed since. */
+/**
+ * Restores a snapshot of the same cluster, which leaves the server unsealed. If the unseal keys changed after the backup, the restore must
+ * be forced with `--mode replace`.
+ */
 async function restoreSameCluster(job: CommitJob, vault: VaultClient): Promise<InPlaceCommitResult> {
   const { manifest } = job
   const file = snapshotFilePath(job.dir)
@@ -179,7 +188,10 @@ async function listDifferences(job: CommitJob, vault: VaultClient): Promise<stri
   return differences
 }
 
-/** Not retryable: if the restore did happen, another attempt would discard the writes since then. */
+/**
+ * Builds the error for a restore whose outcome is unknown. Not retryable: if the restore did succeed, another attempt would discard all
+ * later writes.
+ */
 const unconfirmedRestoreError = ({ url }: VaultClient, reason: string): HoldfastError =>
   errors.verifyFailed(`Cannot confirm that ${url} restored the snapshot: ${reason}`, {
     object: url,

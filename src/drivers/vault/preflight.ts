@@ -4,7 +4,7 @@ import type { PreflightResult, SourcePreflightCheck } from '../job.ts'
 import { adviceCheck, requiredCheck } from '../kit/checks.ts'
 import { FORCE_SNAPSHOT_PATH, openVault, SNAPSHOT_PATH, type VaultClient, type VaultJob } from './client.ts'
 
-/** The API does not report the snapshot size in advance, so this is roughly the size of an empty snapshot. */
+/** The size estimate for a Vault backup: roughly the size of an empty snapshot. The API does not report the real size in advance. */
 const ESTIMATED_SNAPSHOT_BYTES = 64 * 1024
 
 export async function preflight(job: VaultJob): Promise<PreflightResult> {

@@ -34,7 +34,7 @@ export async function restore(job: RestoreJob<VaultSourceConfig>): Promise<Resto
   }
 }
 
-/** Seals the scratch server if this restore has used it. The restored data stays on it until the next restore replaces it. */
+/** Seals the scratch server if this restore has used it. The server keeps the restored data until the next restore replaces it. */
 export async function cleanup(job: ScratchJob<VaultSourceConfig>): Promise<void> {
   const { scratch } = job.config
   if (scratch && (await openScratchJournal(job.dir).read())?.url === scratch.url) await sealScratch(job, scratch)

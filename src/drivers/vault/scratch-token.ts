@@ -9,7 +9,7 @@ import type { ScratchServerConfig, VaultSourceConfig } from './config.ts'
 const HOUR_MS = 3_600_000
 const TOKEN_INVENTORY_KEY = 'scratch token'
 
-/** A token that never expires has only `creation_time`, in Unix seconds. */
+/** The fields that the driver reads from a Vault token lookup. A token that never expires has only `creation_time`, in Unix seconds. */
 interface TokenInfo {
   creation_time?: number
   issue_time?: string
@@ -19,12 +19,17 @@ interface TokenInfo {
 
 const restoredTokenReference = ({ config }: VaultJob): string => config.scratch?.restoredToken ?? config.token
 
-/** Returns the endpoint in the root namespace, with the source's token that is valid on the scratch server after a restore. */
+/**
+ * Returns connection settings that use the source's token and the root namespace. After a restore, the scratch server accepts only tokens
+ * of the source.
+ */
 export const withRestoredToken = (job: VaultJob, { url, tls }: VaultEndpoint) => ({ url, tls, token: restoredTokenReference(job) })
 
 /**
- * After a restore, the scratch server has the source's tokens as of the backup. A token that is newer or has expired could not seal it, and
- * the restored secrets would stay readable. Call this before unsealing.
+ * Checks that the configured token will be able to seal the scratch server after the restore. Call this function before unsealing.
+ *
+ * The restored server knows only the tokens that the source had at backup time. A newer or expired token could not seal the server, which
+ * would leave the restored secrets readable.
  *
  * @throws SOURCE_UNFIT if the token may not be valid after the restore.
  */
@@ -60,17 +65,26 @@ function findTokenProblem(token: TokenInfo | undefined, backupTime: number): str
   return Date.parse(last_renewal) > backupTime ? 'it was renewed after the backup, and expires earlier in the snapshot' : undefined
 }
 
-/** Returns the token's digest and expiry, for verifications while the source is down. A failed lookup does not fail the backup. */
+/**
+ * Returns an inventory entry with the digest and expiry of the token that seals the scratch server. A verification uses the entry if the
+ * source is down. A failed token lookup does not fail the backup.
+ */
 export async function recordToken(job: VaultJob): Promise<Inventory> {
   const token = job.config.scratch && (await lookUpToken(job).catch(() => undefined))
   if (!token) return {}
   return { [TOKEN_INVENTORY_KEY]: { digest: await digestToken(job), ...(token.expire_time && { ends: token.expire_time }) } }
 }
 
-/** Truncated to eight hex digits, which is enough to tell tokens apart, because manifests are not secret. */
+/**
+ * Returns the first eight hex digits of the token's SHA-256, enough to tell tokens apart. The digest is truncated because it is stored in
+ * the manifest, which is not secret.
+ */
 const digestToken = async (job: VaultJob): Promise<string> => hash('sha256', await job.secret(restoredTokenReference(job))).slice(0, 8)
 
-/** Returns undefined if the source rejects the token. */
+/**
+ * Asks the source for the creation and expiry times of the token that seals the scratch server. Returns undefined if the source rejects the
+ * token.
+ */
 async function lookUpToken(job: VaultJob): Promise<TokenInfo | undefined> {
   const vault = await openVault(job, withRestoredToken(job, job.config))
   const { status, body } = await vault.request<{ data?: TokenInfo }>('GET', 'auth/token/lookup-self', { accept: [403] })

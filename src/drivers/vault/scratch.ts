@@ -14,7 +14,10 @@ import { hasHttpStatus, openVault, type VaultClient, type VaultJob } from './cli
 import type { ScratchServerConfig, VaultSourceConfig } from './config.ts'
 import { withRestoredToken } from './scratch-token.ts'
 
-/** Records the scratch server that a restore uses. `damaged` is the error message if the server rejected the snapshot as damaged. */
+/**
+ * Opens the journal file that records which scratch server a restore uses. `damaged` is the error message if the server rejected the
+ * snapshot as damaged.
+ */
 export const openScratchJournal = (dir: string) => openJournal<{ url: string; damaged?: string }>(join(dir, 'vault.json'))
 
 /** Throws SOURCE_UNFIT if the scratch server is a node of the source, possibly under another address. A restore would overwrite it. */
@@ -55,7 +58,10 @@ export async function sealScratch(job: VaultJob, scratch: ScratchServerConfig): 
   )
 }
 
-/** Retries `sealScratch` until the request timeout. Right after a restore the server may still reject tokens, or seal itself. */
+/**
+ * Seals the scratch server, retrying until the request timeout. Right after a restore, the server may still reject tokens or may seal
+ * itself.
+ */
 export async function sealAfterRestore(job: VaultJob, scratch: ScratchServerConfig): Promise<void> {
   const trySeal = () =>
     sealScratch(job, scratch).then(
@@ -80,7 +86,10 @@ export async function ensureUnsealed(job: VaultJob, vault: VaultClient): Promise
   await until(isActive, { timeoutMs: timeouts.request, what: `the scratch ${url} to be active`, signal })
 }
 
-/** The list may hold several generations of keys with different thresholds, so every consecutive run of `threshold` keys is tried. */
+/**
+ * Unseals the scratch server with the keys in `scratch.unsealKeys`. The list may hold several generations of keys, so every group of
+ * `threshold` consecutive keys is tried.
+ */
 async function unseal({ config, secret }: VaultJob, vault: VaultClient, threshold: number): Promise<void> {
   const keys = await Promise.all((config.scratch?.unsealKeys ?? []).map((reference) => secret(reference)))
   let reason = 'it needs more unseal keys'

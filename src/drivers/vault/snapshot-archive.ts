@@ -7,7 +7,7 @@ import { errors, HoldfastError, messageOf } from '../../core/errors.ts'
 import { readChunks } from '../../process/watchdog.ts'
 import { readTar } from '../kit/tar-reader.ts'
 
-/** The manifest's inventory entry for a snapshot. `meta.json` and `state.bin` are the SHA-256 of these members. */
+/** The manifest's inventory entry for a snapshot. `meta.json` and `state.bin` hold the SHA-256 of the archive files with those names. */
 export type RaftSnapshotInfo = {
   index: number
   term: number
@@ -21,7 +21,7 @@ export type RaftSnapshotInfo = {
 }
 
 /**
- * Passes the stream through and calls `onValidated` at its end.
+ * Validates a snapshot archive while passing its bytes through unchanged. Calls `onValidated` with the snapshot's metadata at the end.
  *
  * @throws INTEGRITY if the snapshot is incomplete or damaged.
  */
@@ -60,7 +60,7 @@ export async function validateSnapshotFile(file: string): Promise<RaftSnapshotIn
 const TEXT_MEMBERS = ['meta.json', 'SHA256SUMS']
 const MAX_TEXT_BYTES = 1024 * 1024
 
-/** Returns the size and SHA-256 of each member, and the content of the small text members. */
+/** Reads a tar archive and returns the size and SHA-256 of each file, plus the text of `meta.json` and `SHA256SUMS`. */
 async function readMembers(tar: AsyncIterable<Buffer>) {
   const members = new Map<string, { size: number; sha256: string; text: string }>()
   let hash = createHash('sha256')

@@ -17,7 +17,7 @@ const CREATE_TABLE_SQL = `create schema if not exists holdfast;
 create table if not exists holdfast.canary (at timestamptz not null, epoch bigint not null, note text not null)`
 
 /**
- * Commits one row without waiting for a synchronous standby, and creates the table if it is missing.
+ * Commits one test row in `holdfast.canary` without waiting for a synchronous standby, and creates the table if it is missing.
  *
  * @returns The row, and the WAL position after the commit.
  * @throws SOURCE_UNFIT if an untrusted role has attached code to the table.
@@ -31,7 +31,7 @@ export async function writeCanary(site: Site, values: CanaryValues): Promise<Can
 }
 
 /**
- * Commits one row with the server's default `synchronous_commit`, so that it waits for the same standbys as any client.
+ * Commits one test row with the server's default `synchronous_commit`, so that the commit waits for the same standbys as a client's commit.
  *
  * @throws CHECK_FAILED if the commit takes longer than `timeoutMs`. The session is then terminated, and the row may exist.
  */
@@ -46,15 +46,18 @@ export async function writeCanaryAsClient(site: Site, values: CanaryValues, time
   })
 }
 
-/** Creates the table if it is missing. Sets `synchronous_commit = local`, because there may be no standby after a failover. */
+/**
+ * Creates the table `holdfast.canary` if it is missing. Sets `synchronous_commit = local`, because a standby may not exist after a
+ * failover.
+ */
 async function ensureCanaryTable(client: Client): Promise<void> {
   await client.query('set synchronous_commit = local')
   if (!(await hasSafeCanaryTable(client))) await client.query(CREATE_TABLE_SQL)
 }
 
 /**
- * `plain` is true if the owner is trusted, or if reading and inserting rows cannot run the owner's code. OIDs of user-defined types start
- * at 16384.
+ * A query that checks whether `holdfast.canary` is safe to use. Its column `plain` is true if the table's owner is trusted, or if reading
+ * and inserting rows cannot run the owner's code. OIDs of user-defined types start at 16384.
  */
 const INSPECT_TABLE_SQL = `select o.rolname as owner, o.rolsuper or o.rolname = current_user or (
     c.relkind = 'r'
@@ -66,7 +69,7 @@ const INSPECT_TABLE_SQL = `select o.rolname as owner, o.rolsuper or o.rolname = 
   where n.nspname = 'holdfast' and c.relname = 'canary'`
 
 /**
- * Returns true if the table exists.
+ * Returns true if the table `holdfast.canary` exists.
  * @throws SOURCE_UNFIT if another role, such as the database owner, owns the table and has attached code that would run with this role's
  *   privileges.
  */
@@ -99,7 +102,7 @@ async function terminateBlockedWrite(site: Site, pid: number, timeoutMs: number)
   })
 }
 
-/** Returns the newest row, or undefined if there is none. Also works on a standby. */
+/** Returns the newest test row in `holdfast.canary`, or undefined if no row exists. Also works on a standby. */
 export async function readCanary(site: Site): Promise<CanaryRow | undefined> {
   return withSite(site, async (client) => {
     if (!(await hasSafeCanaryTable(client))) return undefined
@@ -110,7 +113,7 @@ export async function readCanary(site: Site): Promise<CanaryRow | undefined> {
 }
 
 /**
- * Returns true if the site has exactly this row. Comparing with the newest row is unreliable, because the clocks of the sites may differ.
+ * Returns true if the site has the given test row. The newest row is not a reliable substitute, because the clocks of the sites may differ.
  */
 export async function hasCanary(site: Site, { at, epoch, note }: CanaryRow): Promise<boolean> {
   return withSite(site, async (client) => {

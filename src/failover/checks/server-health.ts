@@ -19,14 +19,17 @@ export async function checkServerHealth(site: Site): Promise<HealthCheckResult[]
 interface ArchiverRow {
   mode: string
   configured: boolean
-  /** False for a standby with `archive_mode = on`. It archives nothing, and its statistics date from its time as a primary. */
+  /**
+   * True if the server archives WAL in its current role. A standby with `archive_mode = on` archives nothing, and its archiver statistics
+   * date from its time as a primary.
+   */
   sends: boolean
   failing: boolean
   failedWal: string | null
   failedAt: Date | null
   count: number
   seconds: number
-  /** True if the failing segment belongs to an earlier timeline. */
+  /** True if the segment that cannot be archived belongs to an earlier timeline. */
   old: boolean
 }
 
@@ -42,7 +45,10 @@ const ARCHIVER_SQL = `
     select count(*)::int as count, coalesce(extract(epoch from clock_timestamp() - min(modification)), 0)::int as seconds
     from pg_ls_archive_statusdir() where name like '%.ready') as waiting`
 
-/** A busy server always has a segment waiting. The archiver counts as behind only if a segment has waited longer than this. */
+/**
+ * How long a WAL segment may wait before the archiver counts as behind. Some delay is normal, because a busy server always has a segment
+ * waiting.
+ */
 const MAX_ARCHIVE_DELAY_SECONDS = 60
 
 export async function checkSiteArchiver(site: Site): Promise<HealthCheckResult> {

@@ -55,7 +55,7 @@ async function runProbe(check: CheckConfig, options: ServiceCheckOptions, signal
   return timeout.aborted && !outcome.ok ? { ok: false, detail: `no answer within ${timeoutMs / 1000} s` } : outcome
 }
 
-/** Strips credentials and the query string, because check names appear in workflow histories and reports. */
+/** Removes the credentials and the query string from a URL, because the URL appears in workflow histories and reports. */
 function withoutSecrets(url: string): string {
   const { origin, pathname } = new URL(url)
   return `${origin}${pathname}`

@@ -32,7 +32,10 @@ export async function listAuthoritativeServers(primary: string, zone: string, si
   return [primary, ...[...addresses].map((address) => formatNameServer(address, 53))]
 }
 
-/** Prefers the zone's own records, because the system resolver may be down during a disaster. */
+/**
+ * Resolves the host name of a name server to IPv4 addresses. Asks the zone's primary server first, because the system resolver may be down
+ * during a disaster.
+ */
 async function resolveNameServer(primary: string, name: string, signal: AbortSignal): Promise<string[]> {
   const inZone = await queryValues(primary, name, 'A', signal).catch(() => [])
   if (inZone.length > 0) return inZone
@@ -41,8 +44,8 @@ async function resolveNameServer(primary: string, name: string, signal: AbortSig
 }
 
 /**
- * Polls the servers until each returns `target`. Skips a server that is down unless it is `required`, because it cannot direct clients to
- * the old site and may have failed with that site.
+ * Polls the name servers until each returns the record state `target`. An unreachable server is skipped unless it is listed in `required`.
+ * Such a server may have failed with the old site, and cannot direct clients to that site.
  *
  * @throws TRAFFIC_UNCONFIRMED after `timeoutMs`.
  */

@@ -12,9 +12,9 @@ export interface DnsRecordSet {
   type: string
   /** TTL in seconds. Missing for a Route 53 alias. */
   ttl?: number
-  /** Sorted. */
+  /** The values of the records, in sorted order. */
   values: string[]
-  /** The provider's own representation, if it has additional attributes. */
+  /** The record set in the provider's own format, if that format has additional attributes such as a routing policy. */
   exact?: Record<string, unknown>
 }
 
@@ -69,8 +69,8 @@ export interface DnsProvider {
   /** Checks whether the record could be changed, without changing it. Failures are returned as results. */
   precheck(options: { signal: AbortSignal }): Promise<HealthCheckResult[]>
   /**
-   * Points the record to the site and waits for the authoritative servers. With `previous`, only if the record still has that state. Other
-   * record types of the name stay unchanged. Idempotent.
+   * Points the record to a site, and waits until the authoritative servers return the new value. If `previous` is set, changes the record
+   * only if it still has that state. Other record types of the name are not changed. Idempotent.
    */
   move(to: DnsDestination, options: DnsWaitOptions & { previous?: DnsRecordState }): Promise<DnsChangeReport>
 }
@@ -81,13 +81,13 @@ export function isSameRecordState(a: DnsRecordState, b: DnsRecordState): boolean
   return text(a) === text(b)
 }
 
-/** Formats a state for messages, such as `A 10.0.0.1 (30 s)`. */
+/** Formats the state of a DNS record for messages, such as `A 10.0.0.1 (30 s)`. */
 export function describeRecordState({ sets }: DnsRecordState): string {
   if (sets.length === 0) return 'nothing'
   return sets.map(({ type, ttl, values }) => `${type} ${values.join(' ')}${ttl === undefined ? '' : ` (${ttl} s)`}`).join(', ')
 }
 
-/** An alias takes the TTL of its target, which Route 53 keeps at 60 s. */
+/** The TTL in seconds that is assumed for a Route 53 alias. An alias uses the TTL of its target, which Route 53 keeps at 60 s. */
 const ALIAS_TTL = 60
 
 export function oldAnswersUntil(previous: DnsRecordState, changed: boolean): string {
@@ -103,7 +103,7 @@ export function recordConflictError(name: string, expected: DnsRecordState, foun
   )
 }
 
-/** Runs one precheck and turns its result or error into a check result. Only a cancellation is rethrown. */
+/** Runs one read-only test of a DNS provider, and converts its result or error to a check result. Only a cancellation is rethrown. */
 export async function runPrecheck(name: string, probe: () => Promise<string>): Promise<HealthCheckResult> {
   try {
     return { name, ok: true, detail: await probe() }

@@ -107,7 +107,9 @@ export interface UpdateServer {
   key: { name: string; algorithm: string; secret: string }
 }
 
-/** Atomically replaces the record sets if they still equal `from`. Returns `lost` and changes nothing if they differ. */
+/**
+ * Atomically replaces the record sets if they still equal `from`. Returns `lost` and changes nothing if another update has changed them.
+ */
 export async function compareAndSetRecords(
   target: UpdateServer,
   from: DnsRecordState,

@@ -81,8 +81,8 @@ export function createRoute53(config: Route53Config): DnsProvider {
 }
 
 /**
- * Returns the zone's public name servers that can confirm `target`. There are none for a private zone or a custom endpoint, and none for
- * aliases and sets with a routing policy, because their DNS answers can differ from the set.
+ * Returns the public name servers on which a record change can be confirmed. The list is empty for a private zone or a custom endpoint. The
+ * list is also empty for aliases and routing policies, because their DNS answers can differ from the stored record set.
  */
 async function listPublicServers(config: Route53Config, target: AddressSet[], abortSignal: AbortSignal): Promise<string[]> {
   const isPlain = config.recordType !== 'ALIAS' && config.setIdentifier === undefined && target.every(({ TTL }) => TTL !== undefined)
@@ -112,7 +112,7 @@ function toRecordSet(set: AddressSet): DnsRecordSet {
   return { type: set.Type, ttl: set.TTL === undefined ? undefined : Number(set.TTL), values: values.sort(), exact }
 }
 
-/** Returns true if both lists are equivalent, regardless of order and the spelling of names. */
+/** Returns true if two lists of record sets are equivalent, regardless of order and the spelling of names. */
 function areSetsEqual(a: AddressSet[], b: AddressSet[]): boolean {
   const text = (sets: AddressSet[]) => JSON.stringify(sets.map(canonicalizeSet).sort())
   return text(a) === text(b)
@@ -180,7 +180,10 @@ function buildChangeBatch(from: AddressSet[], to: AddressSet[]): Change[] {
   ]
 }
 
-/** Creates a new client for each call, because the credentials may be rotated between calls. */
+/**
+ * Calls `send` with a new Route 53 client, and converts errors to Holdfast errors. Clients are not reused, because the credentials may be
+ * rotated between calls.
+ */
 async function withRoute53Client<T>(config: Route53Config, send: (client: Route53Client) => Promise<T>): Promise<T> {
   const { accessKeyId, secretAccessKey, region, endpoint } = config
   const credentials =

@@ -6,7 +6,7 @@ import { until } from '../../process/wait.ts'
 
 export interface CommandFence {
   isolate: string[]
-  /** Exits 0 only while the host is isolated. */
+  /** The command that verifies the isolation. It must exit with 0 only while the host is isolated. */
   readBack: string[]
   release?: string[]
   timeoutMs?: number
@@ -20,11 +20,12 @@ export interface CommandFenceReport {
   seconds: number
 }
 
-/** Accepts every exit code, for a caller that evaluates the result itself. */
+/** All exit codes from 0 to 255. Pass this list as the accepted codes of a command if the caller evaluates the exit code itself. */
 export const ALL_EXIT_CODES = Array.from({ length: 256 }, (_, code) => code)
 
 /**
- * Runs `isolate` unless `readBack` shows that the host is already isolated, and then polls `readBack`.
+ * Isolates a host with the `isolate` command, and polls the `readBack` command until it confirms the isolation. Skips `isolate` if the host
+ * is already isolated.
  *
  * @throws FENCE_UNVERIFIED if `readBack` does not exit with 0 within `timeoutMs` (default: 60 s) after `isolate` has ended.
  */

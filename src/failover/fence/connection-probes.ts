@@ -5,15 +5,15 @@ import { type Client, closeSession, connect as openSession, queryColumn } from '
 import { querySite, type Site, siteConnectionString } from '../site.ts'
 
 /**
- * Two connections that are opened before a stop and must be dead afterwards: an authenticated session, and a socket that has not sent its
- * startup packet. The socket could still log in under the old access rules if only those rules were changed.
+ * Two test connections that are opened before a server is stopped, and must be closed by the stop. One is an authenticated session. The
+ * other is a socket that has not sent its startup packet, and could still log in if only the access rules had changed.
  */
 export interface ConnectionProbes {
   session: 'open' | 'none'
   socket: 'open' | 'none'
   /** IDs of the prepared transactions, or undefined if the server could not be queried. */
   prepared: string[] | undefined
-  /** Describes the connections that are still alive. A fence requires an empty result. */
+  /** Returns a description of each test connection that is still alive. A fence is verified only if the list is empty. */
   survivors(timeoutMs: number): Promise<string[]>
   close(): void
 }
@@ -73,8 +73,8 @@ async function respondsToQuery(session: Client): Promise<boolean> {
 }
 
 /**
- * Sends a startup packet, and resolves to true on a reply or false when the connection closes. A shutdown message does not count as a
- * reply. A backend sends it when its postmaster dies, and it may still be unread.
+ * Sends a PostgreSQL startup packet. Resolves to true on a reply, and to false if the connection closes. A shutdown message does not count
+ * as a reply, because a backend may have sent that message earlier, when its postmaster died.
  */
 function respondsToStartup(socket: Socket): Promise<boolean> {
   if (socket.destroyed || socket.readableEnded) return Promise.resolve(false)
@@ -85,14 +85,17 @@ function respondsToStartup(socket: Socket): Promise<boolean> {
   })
 }
 
-/** A connection that neither answers nor closes counts as alive, because its server may only be suspended. */
+/**
+ * Returns the result of a connection probe, or true after `timeoutMs`. A connection that neither answers nor closes counts as alive,
+ * because its server may only be suspended.
+ */
 async function isAlive(answer: Promise<boolean>, timeoutMs: number): Promise<boolean> {
   return (await awaitWithTimeout(answer, timeoutMs)) ?? true
 }
 
 /**
- * Returns true if the site's port accepts a connection and then answers or stays silent, as a suspended server would. Returns false if the
- * connection fails or is closed.
+ * Returns true if a server listens on the site's port. A server that accepts the connection but never replies also counts, because it may
+ * be suspended. Returns false if the connection fails or is closed.
  */
 export async function isListening(site: Site): Promise<boolean> {
   const socket = await openSocket(site)
@@ -135,8 +138,8 @@ export async function probePort(site: Site, timeoutMs = 3_000): Promise<'refused
 }
 
 /**
- * Tests an operator's claim that the old primary is down, to avoid a failover that leaves two primaries. Returns evidence to the contrary:
- * its server answers, or the standby still receives its WAL.
+ * Tests an operator's claim that the old primary is down, to avoid a failover that leaves two primaries. Returns any evidence that the old
+ * primary is alive: its server answers, or the standby still receives its WAL.
  *
  * Can take about 35 s, because a cut connection shows only as silence. `brief` watches the standby for only a second, for use after a fence
  * command has confirmed the isolation.

@@ -50,15 +50,15 @@ export interface FenceReport {
   lsn: string
   timeline: number
   systemId: string
-  /** Undefined if the site could not be queried before the stop. */
+  /** IDs of the site's prepared transactions, or undefined if the site could not be queried before the stop. */
   preparedTransactions: string[] | undefined
   pinned: true
-  /** Result of the test start through the supervisor. */
+  /** Exit code and output of the supervisor's start command, which the fence runs to verify that the server cannot start. */
   startRefused: { exitCode: number; message: string }
 }
 
 /**
- * Fences the site. Idempotent: on a fenced or partly fenced site, it repeats all checks.
+ * Fences the site. Idempotent: all checks are repeated on a site that is already fenced or partly fenced.
  *
  * @throws FENCE_UNVERIFIED if the fence cannot be verified. An operator must then decide how to continue.
  * @throws EPOCH_STALE if a newer run owns the failover group.
@@ -161,7 +161,7 @@ async function verifyStopped(site: Site, probes: ConnectionProbes, segment: Shar
 }
 
 /**
- * Blocks starts and then checks for processes again.
+ * Blocks server starts by renaming the control file, and then checks again for server processes.
  *
  * A server changes into its data directory before it reads the control file. The second check therefore finds any server that read the file
  * before the rename, even if the supervisor began a start just before the mask.
@@ -176,8 +176,8 @@ async function blockStartAndRecheck(site: Site, { epoch, mode }: FenceOptions, s
 }
 
 /**
- * Verifies that the missing control file alone prevents a start: unmasks the service, runs its start command and masks it again. If the
- * worker dies in between, the site is unmasked but still cannot start, and the next call masks it.
+ * Verifies that the server cannot start without its control file: unmasks the service, runs the start command, and masks the service again.
+ * If the worker dies in between, the server still cannot start, and the next fence masks the service.
  */
 async function verifyStartFails(site: Site, epoch: number): Promise<{ exitCode: number; message: string }> {
   await runSupervisorCommand(site, epoch, 'unmask')
@@ -231,7 +231,7 @@ async function blockStart(site: Site, epoch: number): Promise<void> {
     })
 }
 
-/** Renames the control file back. Requires the site's current epoch. Idempotent. */
+/** Restores the original name of the control file, so that the server can start again. Requires the site's current epoch. Idempotent. */
 export async function unblockStart(site: Site, epoch: number): Promise<void> {
   if (await isStartBlocked(site)) await runUnderEpoch(site, epoch, durableRenameCommand(blockedControlFile(site), controlFile(site)))
 }

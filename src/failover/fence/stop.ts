@@ -104,7 +104,10 @@ async function stopTimeoutError(site: Site, timeoutMs: number): Promise<Holdfast
 }
 
 const ARCHIVER_TITLE = /^postgres: (.*: )?archiver\b/
-/** Processes that exit when their own work is done. All others wait for a client or a standby, possibly forever. */
+/**
+ * Matches the titles of server processes that exit on their own during a shutdown. Other processes may wait forever for a client or a
+ * standby.
+ */
 const SELF_TERMINATING_TITLE = /^postgres: (.*: )?(archiver|checkpointer|background writer|walwriter|logger|stats collector|io worker)\b/
 
 /** Lists the site's processes with their titles, such as `postgres: east: archiver archiving 00000001…`. */
@@ -121,7 +124,8 @@ async function isCleanlyShutDown(site: Site): Promise<boolean> {
 }
 
 /**
- * The title of a WAL sender includes its position. If the title does not change for this long, the sender is waiting for a hung standby.
+ * Time after which a server process with an unchanged title counts as stalled. A WAL sender's title includes its position, so an unchanged
+ * title means that the sender is waiting for a hung standby.
  */
 const STALLED_AFTER_MS = 3_000
 
@@ -143,8 +147,9 @@ async function awaitServerExit(site: Site, timeoutMs: number): Promise<void> {
 /**
  * Terminates the archiver after the shutdown checkpoint, in the background until `end` is called.
  *
- * A stopping server would otherwise archive its whole backlog while clients wait. The archiver finishes its current segment, and the rest
- * is drained once the other site serves clients. Does nothing if the site has no `archive_command` for Holdfast to drain with.
+ * A stopping server would otherwise archive its whole backlog while clients wait. The archiver finishes its current segment, and Holdfast
+ * archives the rest once the other site serves clients. Does nothing if the site has no `archive_command`, because Holdfast needs that
+ * command.
  */
 function stopArchiverEarly(site: Site, epoch: number): { end(): Promise<void> } {
   const stopped = new AbortController()
@@ -187,7 +192,8 @@ export async function readPidFile(site: { dataDir: string }): Promise<{ pid: num
 }
 
 /**
- * Returns the number of attached processes, or 0 if the segment no longer exists. The key must match too, because segment IDs are reused.
+ * Returns the number of processes attached to a shared memory segment, or 0 if the segment no longer exists. Compares the segment's key as
+ * well as its ID, because IDs are reused.
  */
 export async function countAttachedProcesses(segment: SharedMemorySegment): Promise<number> {
   const table = await readFile('/proc/sysvipc/shm', 'utf8')
@@ -198,7 +204,7 @@ export async function countAttachedProcesses(segment: SharedMemorySegment): Prom
   return 0
 }
 
-/** Removes the segment of a killed postmaster if no process is attached. */
+/** Removes the shared memory segment of a killed postmaster if no process is attached. */
 export async function removeSharedMemory(segment: SharedMemorySegment): Promise<void> {
   if ((await countAttachedProcesses(segment)) === 0) await run({ program: 'ipcrm', args: ['-m', segment.id] }, { accept: [0, 1] })
 }

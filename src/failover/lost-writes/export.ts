@@ -31,7 +31,7 @@ export interface LostWrites extends LostRows {
 export type LostWritesReport = LostWrites | { unknown: true; why: string }
 
 export interface LostWritesExportRequest {
-  /** The old primary. It must be stopped, and may be fenced. */
+  /** The site of the old primary. Its server must be stopped, and may be fenced. */
   old: Site
   fork: DivergencePoint
   sink: RowSink

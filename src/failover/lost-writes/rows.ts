@@ -1,4 +1,7 @@
-/** Exports the surviving rows that lost transactions wrote in one database, and reports their schema changes. */
+/**
+ * Exports the rows that lost transactions wrote in one database, and reports their schema changes. Lost transactions were committed on the
+ * old primary and never reached the new primary.
+ */
 import { join } from 'node:path'
 import { type Client, queryColumn, queryRows, queryValue } from '../../postgres/client.ts'
 import { longRunningEnvironment } from '../../postgres/session.ts'
@@ -38,11 +41,11 @@ export interface LossQuery {
   connection: string
   binDir: string
   database: { oid: number; name: string }
-  /** Transaction ids, subtransactions included, as an array literal. */
+  /** IDs of the lost transactions and their subtransactions, as a PostgreSQL array literal. */
   xids: string
-  /** Change counts by `<database oid>/<file node>`. */
+  /** Numbers of rows that the lost transactions inserted, updated and deleted, keyed by `<database oid>/<file node>`. */
   changes: ReadonlyMap<string, RowChangeCounts>
-  /** False if the WAL does not show all changes. Every table is scanned then. */
+  /** False if the available WAL may lack some changes of the lost transactions. The export then scans every table. */
   complete: boolean
   sink: RowSink
 }
@@ -97,7 +100,7 @@ async function exportTable(query: LossQuery, relation: Relation, deletes: number
   loss.bytes += stored.plainBytes ?? stored.storedBytes
 }
 
-/** Returns the change counts of the catalogs that hold definitions, by name instead of by file node. */
+/** Returns the row change counts of the system catalogs that hold schema definitions, keyed by catalog name. */
 function selectSchemaCatalogChanges(catalogs: Relation[], touched: Map<string, RowChangeCounts>): [string, RowChangeCounts][] {
   return catalogs.flatMap(({ name, file }) => {
     const changes = touched.get(file ?? '')
@@ -123,11 +126,11 @@ function buildExportWarnings({ database, complete }: LossQuery, unmatched: [stri
 
 const MAX_LISTED_NAMES = 10
 
-/** Lists the first ten names and counts the rest. */
+/** Formats a list of names for a message. Shows the first ten names, followed by the number of remaining names. */
 const formatNameList = (names: string[]): string =>
   [...names.slice(0, MAX_LISTED_NAMES), ...(names.length > MAX_LISTED_NAMES ? [`${names.length - MAX_LISTED_NAMES} more`] : [])].join(', ')
 
-/** Catalogs that hold no definitions: statistics, dependencies, and contents that are exported as rows. */
+/** System catalogs whose changes are not schema changes: statistics, dependencies, and large objects, which are exported as rows. */
 const NON_SCHEMA_CATALOGS = [
   'pg_statistic',
   'pg_statistic_ext_data',
@@ -142,7 +145,10 @@ const changedRelationsSql = (catalog: string, column: string) =>
    where x.xmin = any($1::xid[]) and c.relpersistence <> 't' and c.relkind <> 't'`
 const NOT_TEMP_SCHEMA = `nspname !~ '^pg_(toast_)?temp_'`
 
-/** Catalogs that temporary tables also change, each with a query for the changed objects that are not temporary. */
+/**
+ * Queries that list the permanent objects that given transactions changed, by system catalog. Temporary tables also change these catalogs,
+ * and the queries exclude them.
+ */
 const PERMANENT_OBJECTS_SQL: Readonly<Record<string, string>> = {
   pg_class: changedRelationsSql('pg_class', 'oid'),
   pg_attribute: changedRelationsSql('pg_attribute', 'attrelid'),

@@ -21,22 +21,22 @@ import {
 
 export interface WalScanRequest extends WalSegmentSource {
   binDir: string
-  /** Segment size from the control file. By default it is read from the segments. */
+  /** The WAL segment size in bytes, from the control file. If omitted, the size is read from a segment header. */
   segmentBytes?: number
-  /** Commits at or after this position count. */
+  /** The LSN at which the search starts. Commits at or after this position are reported. */
   from: string
-  /** Private directory for links and messages. It is removed at the end. */
+  /** A temporary directory for links to WAL segments and for pg_waldump's messages. The scan removes the directory when it ends. */
   workDir: string
   signal?: AbortSignal
 }
 
 export interface WalScanResult {
   commits: WalCommit[]
-  /** Changes of those transactions by `<database oid>/<file node>`. */
+  /** Row change counts of the transactions in `commits`, keyed by `<database oid>/<file node>`. */
   changesByTable: Map<string, RowChangeCounts>
-  /** LSN of the last record, or the end of the last segment if that is full. Never lower than `from`. */
+  /** LSN of the last WAL record, or the end of the last segment if that segment is full. Never lower than the requested start LSN. */
   end: string
-  /** True if every transaction was read from its start. Otherwise deletions before `from` may be missing. */
+  /** True if the scanned WAL includes the start of every reported transaction. Otherwise deletions before the start LSN may be missing. */
   complete: boolean
   /** Reason why the WAL cannot be read to its end. If set, ignore the other fields. */
   unreadable?: string
@@ -45,7 +45,7 @@ export interface WalScanResult {
 /** Size in bytes of the first page header of a segment. No record starts before this offset. */
 const FIRST_PAGE_HEADER = 40n
 
-/** A request with its segment size, and the consecutive segments that it reads. */
+/** A WAL scan request, extended with the segment size and the consecutive segments to read. */
 interface WalScan extends WalScanRequest {
   segmentBytes: number
   segments: CollectedSegments
@@ -61,7 +61,7 @@ export async function scanCommitsAfter(request: WalScanRequest): Promise<WalScan
   }
 }
 
-/** Returns the result, or the reason why the WAL cannot be read to its end. */
+/** Scans the WAL for commits. Returns the scan result, or a message that explains why the WAL cannot be read to its end. */
 async function scanWal(request: WalScanRequest): Promise<WalScanResult | string> {
   const segmentBytes = request.segmentBytes ?? (await readSegmentBytes(request.walDir).catch(() => undefined))
   if (segmentBytes === undefined) return `${request.walDir} cannot be read, or has no WAL`
@@ -84,7 +84,10 @@ async function scanWal(request: WalScanRequest): Promise<WalScanResult | string>
   return { commits: tally.commits, end: end < from ? request.from : formatLsn(end), ...(await findAllChanges(scan, tally)) }
 }
 
-/** Rescans from ever earlier segments, until the scanned range includes the start of every committed transaction. */
+/**
+ * Collects all row changes of the reported transactions. Repeats the scan from earlier segments until the scanned WAL includes the start of
+ * every such transaction, or no earlier segment exists.
+ */
 async function findAllChanges(scan: WalScan, firstTally: CommitTally): Promise<Pick<WalScanResult, 'changesByTable' | 'complete'>> {
   const { segmentBytes, segments } = scan
   let first = segments.begin
@@ -103,7 +106,9 @@ async function findAllChanges(scan: WalScan, firstTally: CommitTally): Promise<P
   return { changesByTable: tally.changes, complete: true }
 }
 
-/** Returns true if the timeline began in or after the segment at `position`, so that it has no earlier transactions. */
+/**
+ * Returns true if the timeline began in or after the segment at `position`. Earlier segments then contain no transactions of that timeline.
+ */
 async function isTimelineStart({ walDir, timeline, segmentBytes }: WalScan, position: bigint): Promise<boolean> {
   if (timeline === 1) return position <= BigInt(segmentBytes)
   const start = findBranchLsn(await readHistoryFile(walDir, timeline), timeline - 1)
@@ -113,8 +118,9 @@ async function isTimelineStart({ walDir, timeline, segmentBytes }: WalScan, posi
 const CAPTURE_EXIT_SCRIPT = 'messages=$1; shift; "$@" 2>"$messages"; echo "exit $?"'
 
 /**
- * Runs pg_waldump from `start`, and returns the tally of its records and its stderr. pg_waldump exits with 1 at the normal end of the WAL,
- * which would fail the pipeline. A shell wrapper therefore reports the exit code on stdout and writes stderr to a file.
+ * Runs pg_waldump from `start`, and returns the commits and row changes found, with the program's stderr. pg_waldump exits with 1 at the
+ * normal end of the WAL, which would fail the pipeline. A shell wrapper therefore reports the exit code on stdout and writes stderr to a
+ * file.
  */
 async function runWaldump(scan: WalScan, start: bigint): Promise<{ tally: CommitTally; message: string }> {
   const { folder, end } = scan.segments
@@ -151,8 +157,8 @@ async function* readLineBatches(stream: Readable): AsyncGenerator<string[]> {
 }
 
 /**
- * Returns the resource manager filters. Before version 15, pg_waldump accepts only one filter and silently ignores the others, so none is
- * used.
+ * Returns the pg_waldump arguments that limit its output to the relevant resource managers. Returns no arguments before version 15, which
+ * accepts only one such filter and silently ignores the others.
  */
 async function resourceManagerFilters(program: string): Promise<string[]> {
   if (parseMajorVersion(await readProgramVersion(program)) < 15) return []
@@ -238,13 +244,15 @@ function parseNextXid(record: WalRecord): number | undefined {
 
 export interface CommitTally {
   add(line: string): void
-  /** How many records were read. */
+  /** Number of WAL records read so far. */
   records: number
-  /** Commits at or after `from`, in WAL order. */
+  /** The commits at or after the start LSN, in WAL order. */
   commits: WalCommit[]
-  /** Changes of those transactions by `<database oid>/<file node>`. */
+  /** Row change counts of the transactions in `commits`, keyed by `<database oid>/<file node>`. */
   changes: Map<string, RowChangeCounts>
-  /** Returns true if every counted transaction began within the WAL that was read. */
+  /**
+   * Returns true if the WAL read so far includes the start of every transaction in `commits`, so that none of their row changes is missing.
+   */
   coversAll(): boolean
 }
 

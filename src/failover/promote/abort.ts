@@ -17,8 +17,9 @@ export interface RevokeResult {
 }
 
 /**
- * Raises the standby's epoch to `to`, so that no older attempt can promote it, and reports whether it was already promoted. Kills a stale
- * attempt that holds the lock. If a promotion may be pending, restarts the standby, which discards the request.
+ * Revokes a pending promotion, and reports whether the standby was already promoted. Raises the standby's epoch to `to`, so that no older
+ * attempt can promote the standby, and kills any stale attempt that holds the epoch lock. If a promotion request may be pending, restarts
+ * the standby to discard the request.
  *
  * @throws EPOCH_STALE if the standby already has a higher epoch.
  * @throws STANDBY_UNHEALTHY if the standby runs but does not answer.
@@ -48,8 +49,8 @@ async function restart(site: Site, epoch: number): Promise<void> {
 }
 
 /**
- * Unblocks, unmasks and starts a fenced site, and waits until it answers. Call it only with a new epoch, after the standby's promotion has
- * been revoked. Idempotent.
+ * Lifts the fence of a site: restores its control file, unmasks and starts its service, and waits until the server answers. Call this
+ * function only with a new epoch, after the standby's promotion has been revoked. Idempotent.
  *
  * @throws EPOCH_STALE if a newer run owns the site.
  */

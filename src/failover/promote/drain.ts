@@ -42,8 +42,9 @@ export interface DrainResult {
 /** Options of `drainArchive`. */
 export interface DrainOptions {
   /**
-   * True if the promoted site has received all WAL, and so has the partly filled last segment on its own timeline. That segment is then
-   * skipped. Archiving it would make the old timeline appear to continue, and the latest state would be ambiguous.
+   * True if the promoted site has received all WAL. The partly filled last segment is then not archived, because the promoted site
+   * continues that segment on its own timeline. Archiving the segment would make the old timeline appear to continue, and the latest state
+   * would be ambiguous.
    */
   arrived?: boolean
 }
@@ -81,7 +82,7 @@ export async function archiveReadyFiles(site: Site, push: ArchivePush): Promise<
   return names
 }
 
-/** After this many failures, the archive is assumed to be at fault rather than single files. */
+/** Number of failed files after which archiving stops. So many failures indicate a fault of the archive rather than of single files. */
 const MAX_ARCHIVE_FAILURES = 3
 
 /** Archives the files in order. Continues after a rejected file, and throws the first error at the end. */
@@ -124,8 +125,8 @@ async function findRemainingWal(site: Site, walDir: string, links: string) {
 }
 
 /**
- * Returns the LSN of the last record. At the end of the WAL, pg_waldump exits with 1 and names the last readable record. It does not if the
- * WAL ends with a full segment, so the fallback reads the last line of its output.
+ * Returns the LSN of the last WAL record. pg_waldump normally names that record in its error message at the end of the WAL. If the WAL ends
+ * with a full segment, pg_waldump prints no such message, and the LSN is read from the last line of output.
  */
 async function findLastRecordLsn(site: Site, folder: string, written: string[], control: SiteControlData): Promise<string> {
   const waldump = [join(site.binDir, 'pg_waldump'), '-p', folder, '-t', String(control.timeline)]
@@ -191,14 +192,14 @@ async function readReplayPosition(standby: Site): Promise<ReplayEnd> {
 }
 
 /**
- * The search stops after finding this many archived segments. One is not enough, because pgBackRest archives in parallel and a crash can
- * leave gaps.
+ * Number of already archived segments at which the backward search for unarchived WAL stops. One segment is not enough, because pgBackRest
+ * archives in parallel and a crash can leave gaps.
  */
 const ARCHIVED_SEGMENTS_TO_FIND = 4
 
 /**
- * Archives the segments that the promoted site received from the failed primary and that are missing from the archive. Without them,
- * point-in-time recovery cannot cross the failover. The server never archives them, because a standby marks all received segments as
+ * Archives the WAL segments that the promoted site received from the failed primary, if they are missing from the archive. Point-in-time
+ * recovery needs these segments to cross the failover. PostgreSQL never archives them, because a standby marks all received segments as
  * archived.
  *
  * @returns The names of the segments, oldest first.
@@ -224,7 +225,7 @@ export async function archiveInheritedWal(site: Site, archive: { push: ArchivePu
   return missing
 }
 
-/** A busy server always has its latest finished segment waiting to be archived. */
+/** Number of unarchived segments at which the archiver still counts as caught up. A busy server always has its latest segment waiting. */
 const ALLOWED_UNARCHIVED_SEGMENTS = 1
 
 const LAGGING_STANDBY_SQL = `select from pg_stat_replication r join pg_replication_slots s on s.active_pid = r.pid

@@ -37,16 +37,20 @@ export interface PromoteReport {
   seconds: number
 }
 
-/** Name of the intent file, which is written before the promotion is sent. It lets a retry recognize its own promotion. */
+/**
+ * Returns the name of the intent file, which records that a promotion is about to be requested. A retry uses this file to recognize its own
+ * promotion.
+ */
 const intentFileName = (epoch: number) => `promote-${epoch}.json`
 
-/** Lists the intent files in the site's epoch directory. */
+/** Lists the site's intent files. Each file records that a run was about to promote the site. */
 export async function listPromotionIntents(site: Site): Promise<string[]> {
   return (await readdir(epochFolder(site))).filter((name) => /^promote-\d+\.json$/.test(name))
 }
 
 /**
- * Removes the intent files of epochs lower than `before`, once their outcome is known. The intent of the current epoch stays for retries.
+ * Removes the intent files (records of attempted promotions) of epochs lower than `before`. Call this function once the outcome of those
+ * promotions is known. The file of the current epoch is kept for retries.
  */
 export async function removePromotionIntents(site: Site, before: number): Promise<void> {
   for (const name of await listPromotionIntents(site))
@@ -59,7 +63,7 @@ interface PromotionIntent {
 }
 
 /**
- * Promotes the standby and, unless `canary` is false, writes a canary row. Idempotent within an epoch.
+ * Promotes the standby and, unless `canary` is false, writes a test row. Idempotent within an epoch.
  *
  * @throws EPOCH_STALE if a newer run owns the site.
  * @throws LAG_TOO_LARGE if the standby does not replay past `mustReach` within `timeoutMs` (default: 60 s).
@@ -186,7 +190,8 @@ async function readIntent(site: Site, epoch: number): Promise<PromotionIntent | 
 }
 
 /**
- * Returns the parent timeline and the branch position from the history file. The timeline that a standby reports can lag behind its replay.
+ * Reads a timeline's parent and branch position from its history file. The history file is used because the timeline that a standby reports
+ * can lag behind its replay.
  */
 export async function readTimelineBranchPoint(site: Site, timeline: number): Promise<{ timeline: number; lsn: string }> {
   const path = join(site.dataDir, 'pg_wal', historyFileName(timeline))

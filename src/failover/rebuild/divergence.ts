@@ -48,8 +48,8 @@ export async function findDivergence(old: Site, primary: Site): Promise<Divergen
 }
 
 /**
- * Like `findDivergence`, but returns undefined if the site can only be recloned: its data is missing or unrelated, or it is a standby on
- * the primary's timeline.
+ * Finds the WAL position at which a site diverged from the primary. Returns undefined if the site cannot be rewound and must be cloned: its
+ * data is missing or unrelated, or the site is a standby on the primary's timeline.
  */
 export async function tryFindDivergence(old: Site, primary: Site): Promise<DivergencePoint | undefined> {
   const standby = await pathExists(standbySignalPath(old.dataDir))
@@ -57,7 +57,10 @@ export async function tryFindDivergence(old: Site, primary: Site): Promise<Diver
   return standby ? divergence.catch(ignoreErrorCodes('NOT_READY')) : divergence
 }
 
-/** Compares the system identifiers. A cluster that a package created on a new host is also on timeline 1, but is unrelated. */
+/**
+ * Throws TARGET_AMBIGUOUS if the two sites have different system identifiers. Timelines alone are not conclusive: an unrelated cluster that
+ * a package installation created is also on timeline 1.
+ */
 async function requireSameSystem(client: Client, old: Site, primary: Site): Promise<void> {
   // A rebuild may have moved the data away. The timeline then comes from the record of the old data directory.
   const control = await readSiteControlData(old).catch(ignoreErrorCodes('NOT_FOUND'))
@@ -78,8 +81,8 @@ export async function hasDiverged(site: Site, primary: Site): Promise<boolean> {
 }
 
 /**
- * Returns the site's newest timeline. After a promotion the history file exists immediately, but the control file is updated only by the
- * first checkpoint.
+ * Returns the site's newest timeline, from its control file and history files. After a promotion the history file exists immediately, but
+ * only the first checkpoint updates the control file.
  */
 async function readLatestTimeline(site: Site): Promise<number> {
   const control = await readSiteControlData(site)

@@ -35,7 +35,7 @@ export async function ensureOldDataCopy(site: Site, fork: DivergencePoint, isDis
 }
 
 /**
- * Returns true if a complete copy exists for this divergence point.
+ * Returns true if a complete copy of the old data directory exists for this divergence point.
  * @throws SOURCE_UNFIT if the existing copy belongs to another divergence point.
  */
 export async function hasOldDataCopy(paths: RebuildPaths, fork: DivergencePoint | undefined): Promise<boolean> {
@@ -53,7 +53,8 @@ export async function hasOldDataCopy(paths: RebuildPaths, fork: DivergencePoint 
 export const standbySignalPath = (dataDir: string): string => join(dataDir, 'standby.signal')
 
 /**
- * Returns undefined unless a copy exists whose lost writes have not all been exported. `note` is the record of that copy, if it has one.
+ * Finds a copy of the old data directory whose lost writes were not all exported. Returns undefined if no such copy exists. In the result,
+ * `note` is the copy's metadata record, if any.
  */
 export async function findUnexportedCopy(paths: RebuildPaths): Promise<{ note: OldDataRecord | undefined } | undefined> {
   if (!(await pathExists(paths.kept))) return undefined
@@ -62,7 +63,8 @@ export async function findUnexportedCopy(paths: RebuildPaths): Promise<{ note: O
 }
 
 /**
- * Removes the copy if all its lost writes were exported, and otherwise returns its path. Call it only after the site is streaming again.
+ * Removes the copy of the old data directory if all its lost writes were exported. Otherwise keeps the copy and returns its path. Call this
+ * function only after the site is streaming again.
  */
 export async function removeOldDataIfExported(site: { dataDir: string }): Promise<string | undefined> {
   const paths = getRebuildPaths(site.dataDir)
@@ -71,7 +73,10 @@ export async function removeOldDataIfExported(site: { dataDir: string }): Promis
   return undefined
 }
 
-/** Removes the copy regardless of its export status. Call it only after the site is streaming again. Idempotent. */
+/**
+ * Removes the copy of the old data directory, even if its lost writes were not exported. Call this function only after the site is
+ * streaming again. Idempotent.
+ */
 export async function removeOldDataCopy(site: { dataDir: string }): Promise<void> {
   const paths = getRebuildPaths(site.dataDir)
   // Rename first, so that an interrupted removal cannot leave a partial copy under the name of a complete copy.
@@ -145,13 +150,16 @@ async function measureDirectoryBytes(folder: string): Promise<number> {
   return Number.parseInt(stdout, 10) * 1024
 }
 
-/** The record that is stored next to the copy. It survives an interrupted failback. */
+/**
+ * The metadata of a copy of the old data directory. The metadata is stored in a file next to the copy, and survives an interrupted
+ * failback.
+ */
 export interface OldDataRecord extends DivergencePoint {
   /** True if all lost writes were exported, so that the copy can be deleted once the site is streaming. */
   exported?: boolean
 }
 
-/** Placeholder for a copy whose divergence point is unknown. */
+/** The value that is recorded for a copy of the old data directory if its divergence point is unknown. */
 const UNKNOWN_DIVERGENCE: DivergencePoint = { timeline: 0, lsn: 'unknown' }
 
 export const isDivergenceKnown = (fork: DivergencePoint): boolean => fork.timeline !== UNKNOWN_DIVERGENCE.timeline
@@ -164,8 +172,8 @@ export async function writeOldDataRecord(paths: RebuildPaths, fork = UNKNOWN_DIV
 }
 
 /**
- * Returns true if a rebuild has emptied the data directory or put a standby there. The divergence point must then be read from the record.
- * Before that, the record may belong to an earlier failback.
+ * Returns true if a rebuild has emptied the data directory or replaced it with a standby. The divergence point must then be read from the
+ * metadata of the old data's copy. Until then, that metadata may belong to an earlier failback.
  */
 export async function isDataDirReplaced(paths: RebuildPaths): Promise<boolean> {
   if (await pathExists(standbySignalPath(paths.data))) return true

@@ -37,7 +37,7 @@ export async function reclone(request: RebuildRequest): Promise<RebuildResult> {
 type OldDataLocation = 'none' | 'kept' | 'only here'
 
 /**
- * Returns where the old data is stored.
+ * Reports whether the site's old data is missing (`none`), already copied (`kept`), or only in the data directory (`only here`).
  * @throws SOURCE_UNFIT if the data directory is in use, or the existing copy belongs to another divergence point.
  */
 async function locateOldData({ site, fork }: RebuildRequest, paths: RebuildPaths): Promise<OldDataLocation> {
@@ -53,8 +53,8 @@ async function locateOldData({ site, fork }: RebuildRequest, paths: RebuildPaths
 }
 
 /**
- * Empties the data directory without losing data. Its content becomes the preserved copy, or is deleted if a copy for this divergence point
- * exists.
+ * Empties the data directory without losing data. If a copy for this divergence point exists, deletes the directory's content. Otherwise
+ * renames the directory, which becomes that copy.
  */
 async function vacateDataDir({ fork, isDisposable }: RebuildRequest, paths: RebuildPaths, old: OldDataLocation): Promise<void> {
   if (old === 'kept') {

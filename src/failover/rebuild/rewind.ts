@@ -78,7 +78,9 @@ async function runRewind(request: RewindRequest, fork: DivergencePoint, target: 
   if (/no rewind required/.test(stdout + stderr)) await requireAncestor(site, fork, target)
 }
 
-/** Validates a "no rewind required" result. It is correct only if the site shut down cleanly before the divergence point. */
+/**
+ * Checks pg_rewind's claim that no rewind is required. Throws REWIND_FAILED unless the site shut down cleanly before the divergence point.
+ */
 async function requireAncestor(site: Site, fork: DivergencePoint, target: string): Promise<void> {
   const control = await readSiteControlData({ ...site, dataDir: target })
   if (isShutDownBefore(control, fork.lsn)) return
@@ -89,8 +91,9 @@ async function requireAncestor(site: Site, fork: DivergencePoint, target: string
 }
 
 /**
- * A configuration in `configDir` sets `data_directory` to the real path. Writes a file that includes that configuration and overrides the
- * path with `target`, and returns its name.
+ * Writes a configuration file that points `data_directory` at `target`, the directory being rewound. The file is needed if the site has a
+ * separate `configDir`, whose configuration names the original data directory. Returns a list with the file's path, or an empty list if no
+ * file is needed.
  */
 async function writeTargetConfig(site: Site, target: string): Promise<string[]> {
   if (!site.configDir) return []

@@ -39,8 +39,8 @@ export async function startStandby(site: Site, epoch: number): Promise<void> {
 }
 
 /**
- * The data on a site: `nothing`, a `standby` on the primary's timeline, or its `own` data, which may include writes that exist nowhere
- * else.
+ * The kind of data on a site. `nothing` means no data, and `standby` means a standby on the primary's timeline. `own` means that the site
+ * may have writes that exist nowhere else.
  */
 export type SiteDataKind = 'nothing' | 'standby' | 'own'
 
@@ -102,7 +102,9 @@ async function requireCleanStopBeforeDivergence(site: Site, primary: Site): Prom
   )
 }
 
-/** Top-level entries of a data directory that PostgreSQL or Holdfast manages. All other entries are the site's own configuration. */
+/**
+ * Matches the top-level entries of a data directory that PostgreSQL or Holdfast manages. Other entries are the site's own configuration.
+ */
 const MANAGED_ENTRY =
   /^(base|global|log|pg_log|PG_VERSION|postgresql\.auto\.conf|postmaster\.(pid|opts)|(backup_label|tablespace_map)(\.old)?|(standby|recovery)\.(signal|conf|done)|backup_manifest|current_logfiles|holdfast.*)$/
 const PG_FOLDER = /^pg_(?!hba|ident)/
@@ -141,8 +143,8 @@ export async function configureStandby(site: Site, primary: Site, dir: string, c
 }
 
 /**
- * Restores the site's configuration files. pg_rewind and pg_basebackup copy the primary's port, addresses, archive command and access
- * rules.
+ * Restores the site's own configuration files after a rebuild. pg_rewind and pg_basebackup replace those files with the primary's,
+ * including its port, addresses, archive command and access rules.
  */
 async function restoreSiteConfig(from: string, dir: string): Promise<void> {
   for (const name of (await readdir(from)).filter((entry) => !MANAGED_ENTRY.test(entry) && !PG_FOLDER.test(entry))) {
@@ -170,8 +172,8 @@ export function formatSetting(name: string, value: string): string {
 const HISTORY_PROBE_FILE = 'holdfast.history'
 
 /**
- * Returns true if the archive has the timeline after the primary's, as left by a site that was promoted by hand and abandoned. By default a
- * standby follows the newest timeline, so it would fail to start.
+ * Returns true if the archive contains the timeline that follows the primary's timeline. A site that was promoted by hand and then
+ * abandoned leaves such a timeline. By default a standby follows the newest timeline, so the standby would fail to start.
  *
  * `site.dataDir` is the stopped standby. A failed fetch counts as a missing file, as it does for PostgreSQL.
  */
@@ -192,7 +194,7 @@ async function hasStrayTimeline(site: Site, timeline: number): Promise<boolean> 
 }
 
 /**
- * Waits until the standby streams through the group's slot and a new canary row has reached it.
+ * Waits until the standby streams through the group's slot and has received a new test row from the primary.
  *
  * @throws STANDBY_UNHEALTHY after `timeoutMs`, with the condition that was not met.
  */

@@ -10,13 +10,15 @@ export interface RebuildPaths {
   data: string
   /** Copy of the data directory as it was after fencing. It is kept at least until the standby is streaming. */
   kept: string
-  /** The `OldDataRecord` of that copy. */
+  /** The metadata file of the old data directory's copy. The file records the divergence point and the export status. */
   keptNote: string
-  /** A copy that is being created or removed. It must never be read. */
+  /**
+   * Temporary path of the old data directory's copy while the copy is created or removed. Its content is incomplete and must never be read.
+   */
   partial: string
   /** The new data directory while it is incomplete. The supervisor cannot start it under this name. */
   rebuild: string
-  /** The `RebuildProgress` file. */
+  /** The file that records the progress of the rebuild, so that a retry can resume. */
   mark: string
   /** Password file of the replication user, for `primary_conninfo`. */
   passfile: string

@@ -1,6 +1,6 @@
 /**
- * Steps shared by rewind and reclone: claim the site, resume an earlier attempt, move the new data directory into place and start the
- * standby.
+ * The steps that both methods of rebuilding a standby (pg_rewind and pg_basebackup) share: raise the site's epoch, resume an earlier
+ * attempt, move the new data directory into place and start the standby.
  */
 import { mkdir } from 'node:fs/promises'
 import { join } from 'node:path'
@@ -33,7 +33,7 @@ export interface RebuildRequest {
   /** The site to rebuild. It must be fenced. */
   site: Site
   primary: Site
-  /** Undefined if the site has no data that can be rewound. */
+  /** The WAL position at which the site diverged from the primary. Undefined if the site has no data that can be rewound. */
   fork?: DivergencePoint
   epoch: number
   onProgress?: (phase: string) => void
@@ -42,7 +42,7 @@ export interface RebuildRequest {
 }
 
 /**
- * Claims the site, copies the data unless an earlier attempt has completed the copy, and starts the site as a standby.
+ * Rebuilds a site as a standby: raises its epoch, copies the data and starts the server. Skips the copy if an earlier attempt completed it.
  *
  * @param copyData - Fills the rebuild directory, and returns the result of its call to `markRebuildBegun`.
  */
@@ -105,7 +105,10 @@ async function moveIntoPlace({ site, primary, epoch, fork }: RebuildRequest, pat
   await runUnderEpoch(site, epoch, { program: 'sh', args, cwd: '/' }, { waitMs: 30_000 })
 }
 
-/** Creates an empty data directory if none exists. It cannot be started, and a rename replaces it atomically. */
+/**
+ * Creates an empty data directory as a placeholder if the directory is missing. No server can start in the placeholder, and a rename
+ * replaces it atomically.
+ */
 export async function ensurePlaceholderDir(paths: RebuildPaths): Promise<void> {
   await mkdir(paths.data, { mode: 0o700 }).catch(ignoreErrno('EEXIST'))
 }

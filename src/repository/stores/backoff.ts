@@ -12,17 +12,17 @@ export interface BackoffOptions {
 
 const MAX_PAUSE_MS = 10_000
 
-/** Tracks the failures of one request, or of one stream since it last made progress. */
+/** The retry state of one request or stream. For a stream, the failure count is reset whenever data arrives. */
 export interface Backoff {
   /** Waits before the next attempt. Throws if the error is not transient or no attempts remain. */
   failed(error: unknown): Promise<void>
   progressed(): void
 }
 
-/** Starts a backoff for one operation. `operation` describes it in the final error, such as `read <key>`. */
+/** Creates the retry state for one operation. `operation` is a description for the final error, such as `read <key>`. */
 export type BackoffFactory = (operation: string, signal?: AbortSignal) => Backoff
 
-/** Returns a factory of backoffs for operations on the store named `store`. */
+/** Returns a function that creates the retry state for each operation on a store. `store` is the store's name in error messages. */
 export function createBackoffFactory(store: string, { attempts = 6, firstPauseMs = 200 }: BackoffOptions = {}): BackoffFactory {
   return (operation, signal) => {
     let failures: string[] = []

@@ -10,7 +10,7 @@ export async function syncFolder(path: string): Promise<void> {
 }
 
 /**
- * Writes a file and calls fsync on it. The directory entry is durable only after `syncFolder`. With the flag `wx`, it throws EEXIST if the
+ * Writes a file and calls fsync on it. To make the directory entry durable too, call `syncFolder`. With the flag `wx`, throws EEXIST if the
  * file exists.
  */
 export async function writeSynced(path: string, body: Buffer | string, mode: number, flags: 'w' | 'wx' = 'w'): Promise<void> {
@@ -45,8 +45,8 @@ export async function readJson<T>(path: string): Promise<T | undefined> {
 }
 
 /**
- * Opens a JSON file that records the progress of a commit, so that a retry or a rollback can continue after a crash. `read` returns
- * undefined if there is no journal.
+ * Opens a journal: a JSON file that records the progress of a commit, so that a retry or a rollback can continue after a crash. `read`
+ * returns undefined if the file is missing.
  */
 export const openJournal = <T>(path: string) => ({
   read: () => readJson<T>(path),

@@ -26,7 +26,9 @@ import {
 } from './store.ts'
 import { ifMissing } from './missing-files.ts'
 
-/** Opens the store. The directory must exist, so that an unmounted disk is not silently replaced by a new, empty repository. */
+/**
+ * Opens a store in a local directory. The directory must exist, so that an unmounted disk is not silently replaced by an empty repository.
+ */
 export async function createFolderStore(path: string): Promise<Store> {
   const root = resolve(path)
   const name = `folder:${root}`
@@ -107,12 +109,12 @@ export function toFolderStoreError(error: unknown, action: string, object: strin
   return new HoldfastError(code, `Cannot ${action} ${object}: ${messageOf(error)}`, { object, next, cause: error })
 }
 
-/** Returns a rejection handler that throws the result of `toFolderStoreError`. */
+/** Returns a rejection handler that converts a file system error to a store error and throws the result. */
 const failedTo = (action: string, object: string, next?: string) => (error: unknown) => {
   throw toFolderStoreError(error, action, object, next)
 }
 
-/** A directory with more entries is listed with `find`, which needs a tenth of the CPU time that Node needs. */
+/** Number of directory entries above which a listing uses the `find` program, which needs a tenth of the CPU time that Node needs. */
 const FIND_THRESHOLD = 64
 const MAX_FIND_OUTPUT_BYTES = 256 * 1024 * 1024
 
@@ -164,12 +166,12 @@ function parseFindLine(line: string): ObjectInfo {
   return { key: line.slice(afterTime + './ '.length), size: Number(line.slice(0, afterSize)), modified }
 }
 
-/** The staging directory in the root. It cannot collide with an object, because keys cannot start with a dot. */
+/** Name of the staging directory in the repository's root. The name cannot collide with an object, because keys cannot start with a dot. */
 const STAGING_DIR = '.uploads'
 const STAGING_FILE_PREFIX = 'put-'
 const STALE_MS = 24 * 3600 * 1000
 
-/** Writes the bytes to a staging file and publishes that file. */
+/** Writes an object atomically, by writing a staging file and then moving that file to the target path. */
 async function putFile(root: string, target: string, body: Buffer, ifAbsent: boolean): Promise<'created' | 'exists'> {
   await mkdir(join(root, STAGING_DIR), { recursive: true })
   const file = join(root, STAGING_DIR, `${STAGING_FILE_PREFIX}${randomBytes(8).toString('hex')}`)
@@ -182,8 +184,8 @@ async function putFile(root: string, target: string, body: Buffer, ifAbsent: boo
 }
 
 /**
- * Gives a synced staging file its final path, atomically and durably. With `ifAbsent`, it uses a hard link, so an existing target is kept
- * and the staging path remains.
+ * Publishes a synced staging file under its final path, atomically and durably. With `ifAbsent`, creates a hard link instead of renaming,
+ * so an existing target is kept and the staging file remains.
  */
 async function publishFile(root: string, file: string, target: string, ifAbsent: boolean): Promise<'created' | 'exists'> {
   for (;;) {
@@ -220,7 +222,7 @@ async function abortUpload(root: string, id: string): Promise<void> {
   if (UPLOAD_ID_PATTERN.test(id)) await rm(join(root, STAGING_DIR, id), { recursive: true, force: true })
 }
 
-/** Also removes staging files older than a day, which crashed writers left behind. */
+/** Lists the incomplete multipart uploads. Also removes staging files that are older than a day, because their writers have crashed. */
 async function* listPendingUploads(root: string, prefix: string): AsyncIterable<PendingUpload> {
   const stagingDir = join(root, STAGING_DIR)
   const names = (await readdir(stagingDir).catch(ignoreErrno('ENOENT')).catch(failedTo('list uploads of', prefix))) ?? []
@@ -296,8 +298,8 @@ async function startUpload(root: string, store: string, key: string, target: str
 }
 
 /**
- * Concatenates the parts and deletes each one once appended, so that the disk never holds the object twice. Returns the size and CRC32 as
- * read back from the file.
+ * Concatenates the part files of an upload. Each part is deleted after it is appended, so the disk never holds the object twice. Returns
+ * the size and CRC32 as read back from the resulting file.
  */
 async function joinParts(files: string[], whole: string): Promise<{ size: number; crc32: string }> {
   const [first, ...rest] = files

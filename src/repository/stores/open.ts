@@ -70,7 +70,10 @@ export async function findRepositoryId(config: RepositoryConfig): Promise<string
   return store && readRepositoryId(store).finally(() => store.close())
 }
 
-/** Bypasses the store, which would create a staging directory and a file that only the current user can use. `wal push` runs as another user. */
+/**
+ * Creates the directory of a `folder` repository and writes its ID file, readable by all users. The store API is bypassed, because it would
+ * create files that only the current user can use, and `wal push` runs as another user.
+ */
 async function initFolder(path: string, id: string): Promise<void> {
   const file = join(path, REPOSITORY_ID_KEY)
   try {

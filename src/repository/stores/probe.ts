@@ -12,7 +12,7 @@ interface Probe {
 interface ProbeOutcome {
   ok: boolean
   detail: string
-  /** Overrides the probe's default hint. */
+  /** Advice for fixing this failure. Replaces the default advice of the probe. */
   next?: string
 }
 
@@ -106,8 +106,8 @@ const PROBES: Probe[] = [
 ]
 
 /**
- * Runs every probe with temporary objects below `holdfast/probe/`, and deletes them afterwards. An error in a probe is returned as a failed
- * check.
+ * Tests the store with temporary objects below `holdfast/probe/`, and deletes the objects afterwards. Returns one check per test. An error
+ * in a test is returned as a failed check.
  */
 export async function probeStore(store: Store): Promise<HealthCheckResult[]> {
   const folder = `holdfast/probe/${Date.now()}-${randomBytes(4).toString('hex')}`

@@ -7,20 +7,23 @@
 import { errors, type HoldfastError, ignoreErrorCodes } from '../../core/errors.ts'
 import { type StoreReader, readObject, type Store, type MultipartUpload } from './store.ts'
 
-/** The key is at the top level, so that writing it creates no directory that another user could not write to. */
+/**
+ * The key of the object that holds the repository ID. The key has no directory part, because a directory created by one user might not be
+ * writable for other users.
+ */
 export const REPOSITORY_ID_KEY = 'holdfast-repository.json'
 
 /** The repository that a writer expects to find in a store. */
 export interface ExpectedRepository {
-  /** Its name under `repositories` in the configuration. */
+  /** The name of the repository under `repositories` in the configuration. */
   name: string
-  /** Undefined if the configuration has no ID. Every write is then refused. */
+  /** The repository ID from the configuration. If undefined, every write is refused. */
   id: string | undefined
-  /** True for a file system, which can be unmounted between the check and the write. Completed writes are then checked too. */
+  /** True if the store is on a file system, which can be unmounted at any time. The repository ID is then also checked after each write. */
   canBeUnmounted: boolean
 }
 
-/** Returns the content of the object at {@link REPOSITORY_ID_KEY}. */
+/** Encodes a repository ID as the JSON content of the object {@link REPOSITORY_ID_KEY}. */
 export const encodeRepositoryId = (id: string): Buffer =>
   Buffer.from(`${JSON.stringify({ format: 'holdfast/v1', type: 'repository', id, createdAt: new Date().toISOString() })}\n`)
 
@@ -41,8 +44,8 @@ export async function readRepositoryId(store: StoreReader & Pick<Store, 'name'>)
 }
 
 /**
- * Wraps a store so that every change first compares the repository ID. The result is never cached, because a disk can be
- * unmounted or swapped while a worker runs. Reads are passed through.
+ * Wraps a store so that every write or deletion first checks the repository ID. The check is never cached, because a disk can be unmounted
+ * or swapped while a worker runs. Reads are not checked.
  *
  * @returns A store whose writes, deletions and `checkId` throw REPOSITORY_MISMATCH if the ID is missing or different.
  */

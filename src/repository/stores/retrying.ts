@@ -5,7 +5,10 @@ import { allowSilence, watchRequest } from '../../process/watchdog.ts'
 import { measureStream, type MultipartUpload, type ObjectInfo, readObject, type Store } from './store.ts'
 import { type BackoffFactory, createBackoffFactory, type BackoffOptions, type Backoff } from './backoff.ts'
 
-/** Extra time allowed for completing an upload, at 10 MB/s. A store may read the whole object again without reporting progress. */
+/**
+ * The assumed speed (10 MB/s) at which a store completes an upload. The stall timeout is extended accordingly, because a store may read the
+ * whole object again without reporting progress.
+ */
 const COMPLETE_BYTES_PER_MS = 10_000
 
 export function createRetryingStore(store: Store, retryOptions: BackoffOptions = {}): Store {
@@ -63,7 +66,7 @@ export function createRetryingStore(store: Store, retryOptions: BackoffOptions =
 /** Repeats a request with backoff. `operation` describes it in the final error, and attempts are numbered from 1. */
 type Retry = <T>(operation: string, request: (attempt: number) => Promise<T>, signal?: AbortSignal) => Promise<T>
 
-/** Restarts a listing after a failure and skips the items that it has already yielded. */
+/** Yields the items of a listing. After a failure, restarts the listing and skips the items that were already yielded. */
 async function* retryListing<T>(startBackoff: BackoffFactory, operation: string, open: () => AsyncIterable<T>, idField: keyof T) {
   const backoff = startBackoff(operation)
   const yielded = new Set<unknown>()

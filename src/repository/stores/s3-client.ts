@@ -10,9 +10,12 @@ export interface S3Context {
   client: S3Client
   bucket: string
   storageClass: string | undefined
-  /** If true, the signature omits the part's data, so the part can be sent as a stream. */
+  /** If true, the request signature does not cover the data of an upload part, so the part can be sent as a stream. */
   hasUnsignedParts: boolean
-  /** If true, create-only writes do not rely on `If-None-Match` alone. */
+  /**
+   * If true, a write that must not overwrite an object also checks for the object with HEAD requests, because some stores ignore
+   * `If-None-Match`.
+   */
   checksCreateOnly: boolean
   name: string
   full(key: string): string
@@ -26,18 +29,21 @@ export interface S3Options {
   endpoint?: string
   prefix: string
   caFile?: string
-  /** If absent, the SDK uses its default chain: environment, profile, instance role. */
+  /** The access keys for the bucket. If absent, the SDK uses its default chain: environment, profile, instance role. */
   credentials?: { accessKeyId: string; secretAccessKey: string }
   storageClass?: string
   /** If false, no checksum headers are sent, and the request signature covers the data instead. True by default. */
   checksums?: boolean
-  /** `native` sends `If-None-Match`, `emulated` checks before and after a create-only write, and `auto`, the default, does both. */
+  /**
+   * The method that prevents overwriting an existing object. `native` sends `If-None-Match`, `emulated` checks the object before and after
+   * the write, and `auto` (the default) does both.
+   */
   conditionalWrites?: 'auto' | 'native' | 'emulated'
   /** Number of concurrent part uploads; 4 by default. The pool has 12 more sockets for small requests. */
   uploads?: number
   /** Socket idle timeout; 60 s by default. */
   idleMs?: number
-  /** Larger objects change their storage class in parts of this size; 512 MiB by default. */
+  /** Part size for the server-side copy that changes the storage class of a large object; 512 MiB by default. */
   copyPartBytes?: number
 }
 
@@ -70,13 +76,13 @@ export function createS3Client(options: S3Options): S3Client {
   return client
 }
 
-/** True if the signature of a part omits its data, which requires both TLS and a checksum. */
+/** Returns true if upload parts can be sent without signing their data. This requires both TLS and checksums. */
 export const hasUnsignedParts = ({ endpoint, checksums }: Pick<S3Options, 'endpoint' | 'checksums'>): boolean =>
   checksums !== false && (!endpoint || endpoint.startsWith('https:'))
 
 /**
- * Omits part data from request signatures. TLS and the CRC32 already protect it, and SHA-256 would cost more CPU than BLAKE3 and CRC32
- * together.
+ * Excludes the data of upload parts from request signatures. TLS and the CRC32 already protect the data, and the signature's SHA-256 would
+ * cost more CPU than BLAKE3 and CRC32 together.
  */
 function leaveBodiesUnsigned(client: S3Client): void {
   client.middlewareStack.add(
@@ -173,13 +179,16 @@ const FEATURES: S3Feature[] = [
 ]
 
 const UNSUPPORTED = /not ?(implemented|supported)|unsupported|unrecognized|unknown header/i
-/** A store that reports a wrong checksum does support checksums. */
+/** Matches errors about a checksum mismatch. Such an error does not mean that the store lacks support for checksums. */
 const WRONG_CHECKSUM = /digest|mismatch|(not|n't) match|InvalidPart/i
 const INVALID_REQUEST = /^(InvalidArgument|InvalidRequest|BadRequest)$/
 
 type CommandInput = Record<string, unknown>
 
-/** Applies `checksums` and `conditionalWrites` to every request of the client. A rejected feature throws STORE_UNSUPPORTED. */
+/**
+ * Removes the headers of disabled S3 features (settings `checksums` and `conditionalWrites`) from every request of the client. If the store
+ * rejects an enabled feature, the request throws STORE_UNSUPPORTED.
+ */
 export function applyFeatureSettings(client: S3Client, options: S3Options, storeName: string): void {
   const disabled = FEATURES.filter((feature) => !feature.isEnabled(options))
   client.middlewareStack.add(
@@ -214,7 +223,10 @@ function omitFields(input: CommandInput, features: S3Feature[]): CommandInput {
   return Parts ? { ...kept, MultipartUpload: { Parts: Parts.map((part) => omitFields(part, features)) } } : kept
 }
 
-/** Returns the features that the server's error names. If it rejects the request without naming one, returns all that the request used. */
+/**
+ * Returns the optional S3 features that may have caused the server to reject a request. If the error names no feature, returns all features
+ * that the request used. The result is empty for an unrelated error.
+ */
 function findRejectedFeatures(error: unknown, commandName: string, input: CommandInput): S3Feature[] {
   const { name, message, status = 0 } = parseS3Error(error)
   const text = `${name} ${message}`
@@ -254,7 +266,10 @@ export function toObjectInfo(key: string, found: HeadObjectCommandOutput): Objec
   }
 }
 
-/** Omits the STANDARD class, because S3 reports it in listings but not in HEAD responses. */
+/**
+ * Returns the `storageClass` field of an object's metadata. STANDARD is omitted, because S3 reports it in listings but not in HEAD
+ * responses.
+ */
 export const toStorageClassField = (storageClass: string | undefined): Pick<ObjectInfo, 'storageClass'> =>
   storageClass && storageClass !== 'STANDARD' ? { storageClass } : {}
 

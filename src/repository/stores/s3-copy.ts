@@ -17,7 +17,7 @@ export const MAX_S3_PARTS = 10_000
 /** The destination of a multipart upload, and how its requests are sent. */
 export interface MultipartOptions {
   client: S3Client
-  /** The destination and its metadata. */
+  /** The bucket, key and metadata of the object to create. */
   create: CreateMultipartUploadCommandInput
   /** Size and checksum of the whole object, if known. */
   complete?: Pick<CompleteMultipartUploadCommandInput, 'ChecksumType' | 'MpuObjectSize' | 'ChecksumCRC32'>
@@ -29,7 +29,7 @@ export interface MultipartOptions {
 export interface MultipartCopyOptions extends MultipartOptions {
   source: { CopySource: string; CopySourceIfMatch?: string | undefined }
   size: number
-  /** Part size. It is increased if the copy would exceed `MAX_S3_PARTS`. */
+  /** The size of each part in bytes. A larger size is used if the copy would exceed S3's limit of 10,000 parts. */
   partBytes: number
   /** Called with the size of each copied part. */
   onBytes?(bytes: number): void
@@ -41,7 +41,7 @@ export function formatCopySource(bucket: string, key: string, version?: string):
   return version === undefined ? path : `${path}?versionId=${encodeURIComponent(version)}`
 }
 
-/** Starts an upload, lets `sendParts` fill it, and completes it. On failure, it aborts the upload and rethrows the error. */
+/** Runs a multipart upload, whose parts the callback `sendParts` sends. On failure, aborts the upload and rethrows the error. */
 export async function runMultipartUpload(
   { client, create, complete, signal, call = (_, request) => request() }: MultipartOptions,
   sendParts: (upload: Pick<CompleteMultipartUploadCommandInput, 'Bucket' | 'Key' | 'UploadId'>) => Promise<CompletedPart[]>,

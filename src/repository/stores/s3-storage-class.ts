@@ -17,7 +17,7 @@ import { copyInParts, formatCopySource } from './s3-copy.ts'
 import { parseS3Error, headS3Object, toObjectInfo, isLocked, type S3Context } from './s3-client.ts'
 import type { ObjectInfo, StorageClassOperations } from './store.ts'
 
-/** S3 can copy 5 GB in one request, but smaller parts keep each request from reaching the idle timeout. */
+/** Default part size for server-side copies. S3 can copy 5 GB in one request, but such a request could exceed the idle timeout. */
 const PART_BYTES = 512 * 1024 * 1024
 
 interface ClassChange {
@@ -98,7 +98,10 @@ async function copyParts(context: S3Context, { key, found, StorageClass, partByt
   })
 }
 
-/** Aborts the uploads of killed attempts. No other writer uploads to the key of an existing artifact. */
+/**
+ * Aborts the multipart uploads that killed attempts left for this key. This is safe, because no other writer uploads to an existing
+ * artifact.
+ */
 async function abortStaleUploads({ client, bucket, full }: S3Context, key: string): Promise<void> {
   const { Uploads = [] } = await client.send(new ListMultipartUploadsCommand({ Bucket: bucket, Prefix: full(key) }))
   for (const { Key, UploadId } of Uploads)
@@ -118,8 +121,8 @@ function requireUnchangedContent({ name }: S3Context, was: ObjectInfo, is: Objec
 }
 
 /**
- * In a versioned bucket, deletes the older versions that a class change replaced. A version is deleted only if this attempt copied it or
- * its checksum matches, because an older version may be the intact original of an overwritten object.
+ * Deletes the old versions of an object after a change of storage class in a versioned bucket. Only the version that this attempt copied
+ * and versions with the same checksum are deleted. Any other version may be the intact original of an overwritten object.
  */
 async function deleteReplacedVersions(context: S3Context, key: string, now: HeadObjectCommandOutput, copied?: string): Promise<void> {
   if (now.VersionId === undefined) return

@@ -1,4 +1,4 @@
-/** Multipart uploads to S3, which complete only if the key is free and the object's size and CRC32 match. */
+/** Multipart uploads to S3. An upload succeeds only if no object exists at the key, and the stored size and CRC32 match the sent data. */
 import {
   AbortMultipartUploadCommand,
   CompleteMultipartUploadCommand,
@@ -49,8 +49,8 @@ function createS3Upload(context: S3Context, key: string, id: string): MultipartU
   const parts = new Map<number, CompletedPart>()
   const at = { Bucket: bucket, Key: full(key), UploadId: id }
   /**
-   * For an unknown upload, a server may close the connection mid-part, and its response is lost. A request without a body reveals the
-   * cause.
+   * Returns true if a part failed because its multipart upload no longer exists. In that case a server may close the connection before its
+   * error response arrives, so a separate ListParts request checks the upload.
    */
   const isDisconnectFromMissingUpload = async (error: unknown): Promise<boolean> => {
     const { name, status } = parseS3Error(error)
@@ -96,7 +96,7 @@ function createS3Upload(context: S3Context, key: string, id: string): MultipartU
 
 const SLICE_BYTES = 256 * 1024
 
-/** TLS encrypts each write as a whole and retains the buffer. Small slices keep that extra memory low. */
+/** Splits an upload part into small slices to save memory. TLS encrypts each write as a whole and retains a buffer of that size. */
 function* splitIntoSlices(body: Buffer): Generator<Buffer> {
   for (let at = 0; at < body.length; at += SLICE_BYTES) yield body.subarray(at, at + SLICE_BYTES)
 }
@@ -127,7 +127,9 @@ function toCompletionError(context: S3Context, key: string, error: unknown): unk
   return context.problem(error, 'complete the upload of', key)
 }
 
-/** Aborts an upload repeatedly until the store no longer lists it, because a part still in flight can revive it. */
+/**
+ * Aborts a multipart upload. Repeats the abort until the store no longer lists the upload, because a part in flight can revive the upload.
+ */
 export async function abortS3Upload({ client, bucket, full, problem }: S3Context, key: string, id: string): Promise<void> {
   const at = { Bucket: bucket, Key: full(key), UploadId: id }
   // SeaweedFS 4.18 answers ListParts for a missing upload with an empty list instead of an error.

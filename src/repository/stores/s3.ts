@@ -144,7 +144,10 @@ function enforceContentLength(body: Readable, announced: number | undefined, pro
   return body.pipe(checked)
 }
 
-/** Deletes the current version by its ID. Without the ID, a versioned bucket would add a delete marker and keep the data. */
+/**
+ * Deletes the current version of an object by its version ID. Without the ID, a versioned bucket would add a delete marker and keep the
+ * data.
+ */
 async function deleteCurrentVersion(context: S3Context, key: string): Promise<'deleted' | 'absent' | 'locked'> {
   const found = await headS3Object(context, key)
   if (!found) return 'absent'
@@ -159,7 +162,7 @@ async function deleteCurrentVersion(context: S3Context, key: string): Promise<'d
   }
 }
 
-/** Returns true if another writer has replaced the object that was just written with `body`, for which the store returned `etag`. */
+/** Returns true if another writer has replaced an object just after it was written. `body` and `etag` describe this worker's write. */
 async function isOverwritten(context: S3Context, key: string, body: Buffer, etag: string | undefined): Promise<boolean> {
   const found = await headWithoutChecksum(context, key)
   if (!found || (etag !== undefined && found.ETag === etag)) return false
@@ -168,7 +171,9 @@ async function isOverwritten(context: S3Context, key: string, body: Buffer, etag
   return !body.equals((await Body?.transformToByteArray()) ?? Buffer.alloc(0))
 }
 
-/** Sends HEAD without requesting a checksum. A HEAD response has no body, so a store could not explain that it rejects the header. */
+/**
+ * Sends a HEAD request without the checksum header. Some stores reject that header, and a HEAD response has no body to explain the error.
+ */
 function headWithoutChecksum({ client, bucket, full, problem }: S3Context, key: string) {
   return client.send(new HeadObjectCommand({ Bucket: bucket, Key: full(key) })).catch((error: unknown) => {
     if (parseS3Error(error).status === 404) return undefined

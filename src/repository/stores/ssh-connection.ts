@@ -22,11 +22,14 @@ interface ControlMaster {
   stop(): Promise<void>
 }
 
-/** sshd allows 10 sessions per connection by default. This limit leaves some for downloads and listings. */
+/**
+ * Maximum number of short scripts that run at once. sshd allows 10 sessions per connection by default, and the remaining sessions are
+ * reserved for downloads and listings.
+ */
 const MAX_CONCURRENT_CALLS = 6
 const CONNECT_SECONDS = 15
 
-/** Creates the connection of the store `name`. Every script gets the repository's root as its first argument, followed by `args`. */
+/** Creates the SSH connection for a store. Every remote script receives the repository's root directory as its first argument. */
 export function createSshConnection(config: SshRepositoryConfig, name: string) {
   const limit = createLimiter(MAX_CONCURRENT_CALLS)
   let master: Promise<ControlMaster> | undefined
@@ -60,8 +63,8 @@ export function createSshConnection(config: SshRepositoryConfig, name: string) {
   return {
     name,
     /**
-     * Runs a script. `action` and `key` describe it in an error. The codes in `EXIT_CODES` are returned, except `noRoot`, which
-     * throws.
+     * Runs a shell script on the remote host. `action` and `key` describe the operation in error messages. An exit code from `EXIT_CODES`
+     * is returned to the caller, but a missing repository directory throws.
      */
     call(action: string, key: string, script: string, args: readonly string[], { body, signal }: ScriptInput = {}) {
       return limit(async () => {
@@ -100,7 +103,9 @@ function buildSshArgs({ port, user, identityFile, knownHostsFile }: SshRepositor
   return ['-T', ...Object.entries(options).flatMap(([key, value]) => ['-o', `${key}=${value}`])]
 }
 
-/** Opens the shared master connection. If it is lost, ssh connects separately for each command until it is reopened. */
+/**
+ * Opens the shared SSH master connection. If that connection is lost, ssh connects separately for each command until a new master is open.
+ */
 async function openMaster(config: SshRepositoryConfig, name: string, onLost: () => void): Promise<ControlMaster> {
   const dir = await mkdtemp(join(tmpdir(), 'holdfast-ssh-'))
   const [socket, logFile] = [join(dir, 's'), join(dir, 'log')]

@@ -10,16 +10,19 @@ export const EXIT_CODES = { noRoot: 40, notFound: 44, mismatch: 45, conflict: 46
 const STAGING_DIR = '.uploads'
 const PREAMBLE = `set -eu; umask 027; cd -- "$1" || exit ${EXIT_CODES.noRoot}`
 
-/** Fails if a path test was false only because a parent directory is not accessible. */
+/** A script fragment that exits with an error if permission to the path is denied, so that the path is not reported as missing. */
 const FAIL_IF_DENIED = `case $(LC_ALL=C stat -L -- "./$2" 2>&1) in *': Permission denied') echo "$2: Permission denied" >&2; exit 1 ;; esac`
 
-/** Writes standard input to a file and checks its SHA-256, because a broken connection is indistinguishable from the end of input. */
+/**
+ * Returns a script fragment that writes standard input to a file and checks its SHA-256. Without the check, a broken connection would be
+ * indistinguishable from the end of the input.
+ */
 const receiveFileScript = (file: string, digest: string) => `cat > ${file}
 echo ${digest}"  "${file} | sha256sum -c --status - || exit ${EXIT_CODES.mismatch}`
 
 /**
- * Publishes "$file" as "$key". In `keep` mode it uses a hard link, which fails if the key exists. It retries because a concurrent delete
- * can remove the empty parent directory, and syncs all parents to make the entry durable.
+ * A script fragment that moves the staging file "$file" to its final path "$key". Mode `keep` uses a hard link, which fails if the key
+ * exists. The move is retried, because a concurrent delete can remove the empty parent directory. All parent directories are then synced.
  */
 const PUBLISH_FILE = `sync -- "$file"
 set --; dir=./$key
@@ -34,7 +37,10 @@ for try in 1 2 3; do
 done
 [ -n "\${placed:-}" ]`
 
-/** Arguments: root, key, SHA-256, `keep` or `replace`, unique suffix. Prints `created` or `exists`. */
+/**
+ * The script that writes a small object from standard input. Arguments: root, key, SHA-256, `keep` or `replace`, unique suffix. Prints
+ * `created` or `exists`.
+ */
 export const PUT = `${PREAMBLE}
 key=$2; mode=$4; file=${STAGING_DIR}/put-$5
 mkdir -p ${STAGING_DIR}
@@ -44,43 +50,49 @@ ${receiveFileScript('"$file"', '"$3"')}
 ${PUBLISH_FILE}
 echo "$placed"`
 
-/** Arguments: root, key. Prints the size and modification time. */
+/** The script that reads the metadata of an object. Arguments: root, key. Prints the size and modification time. */
 export const HEAD = `${PREAMBLE}
 [ -f "./$2" ] || { ${FAIL_IF_DENIED}; exit ${EXIT_CODES.notFound}; }
 stat -c '%s %.Y' -- "./$2"`
 
-/** Arguments: root, key, first byte (from 1). Prints a marker byte to confirm that the object exists, followed by its content. */
+/**
+ * The script that reads an object. Arguments: root, key, first byte (from 1). Prints a marker byte to confirm that the object exists,
+ * followed by its content.
+ */
 export const GET = `${PREAMBLE}
 [ -f "./$2" ] || { ${FAIL_IF_DENIED}; exit ${EXIT_CODES.notFound}; }
 printf +
 tail -c "+$3" -- "./$2"`
 
-/** Arguments: root, directory. Prints the path, size and modification time of each file below the directory. */
+/**
+ * The script that lists objects. Arguments: root, directory. Prints the path, size and modification time of each file below the directory.
+ */
 export const LIST = `${PREAMBLE}
 [ -d "./$2" ] || { ${FAIL_IF_DENIED}; exit 0; }
 find "./$2" -ignore_readdir_race -path ./${STAGING_DIR} -prune -o -type f -printf '%p\\t%s\\t%T@\\n'`
 
-/** Arguments: root, key. Prints `deleted` or `absent`. */
+/** The script that deletes an object. Arguments: root, key. Prints `deleted` or `absent`. */
 export const DELETE = `${PREAMBLE}
 [ -f "./$2" ] || { ${FAIL_IF_DENIED}; echo absent; exit 0; }
 rm -f -- "./$2"
 case $2 in */*) rmdir -p --ignore-fail-on-non-empty -- "\${2%/*}" || : ;; esac
 echo deleted`
 
-/** Arguments: root, upload ID, key. */
+/** The script that starts a multipart upload. Arguments: root, upload ID, key. */
 export const START_UPLOAD = `${PREAMBLE}
 mkdir -p -- "${STAGING_DIR}/$2"
 printf %s "$3" > "${STAGING_DIR}/$2/key.new"
 mv -f -- "${STAGING_DIR}/$2/key.new" "${STAGING_DIR}/$2/key"`
 
-/** Arguments: root, upload ID, part number, SHA-256, unique suffix. */
+/** The script that stores one part of an upload from standard input. Arguments: root, upload ID, part number, SHA-256, unique suffix. */
 export const UPLOAD_PART = `${PREAMBLE}
 cd -- "${STAGING_DIR}/$2" || exit ${EXIT_CODES.notFound}
 ${receiveFileScript('"part-$3.$5"', '"$4"')}
 mv -f -- "part-$3.$5" "part-$3"`
 
 /**
- * Arguments: root, upload ID, key, size, CRC32, part numbers. Prints the size and modification time.
+ * The script that completes a multipart upload. Arguments: root, upload ID, key, size, CRC32, part numbers. Prints the size and
+ * modification time.
  *
  * The CRC32 of the concatenated file is taken from a gzip trailer. The parts are kept until the object is published, so the script can be
  * retried.
@@ -99,7 +111,10 @@ ${PUBLISH_FILE}
 rm -rf -- "$up"
 stat -c '%s %.Y' -- "./$key"`
 
-/** Argument: root. Prints the ID and key of each upload. Also deletes staging files older than a day, which crashed writers left behind. */
+/**
+ * The script that prints the ID and key of each incomplete upload. Argument: root. It also deletes staging files that are older than a day,
+ * because their writers have crashed.
+ */
 export const LIST_UPLOADS = `${PREAMBLE}
 [ -d ${STAGING_DIR} ] || exit 0
 find ${STAGING_DIR} -ignore_readdir_race -maxdepth 1 -name 'put-*' -mmin +1440 -delete
@@ -108,6 +123,6 @@ for up in ${STAGING_DIR}/*-*; do
   printf '%s\\t%s\\n' "\${up##*/}" "$(cat -- "$up/key" 2>/dev/null || :)"
 done`
 
-/** Arguments: root, upload ID. */
+/** The script that aborts a multipart upload. Arguments: root, upload ID. */
 export const ABORT_UPLOAD = `${PREAMBLE}
 rm -rf -- "${STAGING_DIR}/$2"`

@@ -126,12 +126,15 @@ function parseStatOutput(key: string, printed: string): ObjectInfo {
   return { key, size: size ?? 0, modified: new Date((modified ?? 0) * 1000) }
 }
 
-/** Creates the error for a SHA-256 mismatch. It is reported as STORE_UNREACHABLE, because a broken connection truncates the input. */
+/**
+ * Creates the error for data that arrived with a wrong SHA-256. The code is STORE_UNREACHABLE, because the usual cause is a broken
+ * connection that truncated the data.
+ */
 function truncatedTransferError(key: string, body: Buffer): HoldfastError {
   return errors.storeUnreachable(`${key} arrived damaged: ${body.length} bytes were sent`, { object: key })
 }
 
-/** An upload ID consists of the start time in milliseconds and a random suffix. */
+/** Matches an upload ID, which consists of the start time in milliseconds and a random suffix. */
 const UPLOAD_ID_PATTERN = /^([0-9]{13})-[0-9a-f]{16}$/
 
 async function abortUpload(ssh: SshConnection, id: string): Promise<void> {

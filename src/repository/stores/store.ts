@@ -15,7 +15,7 @@ export interface ObjectInfo {
   /** The store's own CRC32 of the whole object (big-endian, base64), if it keeps one. */
   crc32?: string
   retainUntil?: Date
-  /** Set only if the object is not in the store's default storage class. */
+  /** The storage class of the object. Absent for the store's default class. */
   storageClass?: string
   /** Retrieval state of an object in an archive storage class: not requested, requested, or readable. Only `head` sets it. */
   retrieve?: 'none' | 'asked' | 'readable'
@@ -25,12 +25,15 @@ export type ReadOptions = { signal?: AbortSignal; start?: number }
 
 /** Read-only access to a store. Prefer it to `Store` in code that does not write. */
 export interface StoreReader {
-  /** Yields each object whose key starts with the prefix once, in key order. Includes every acknowledged write. */
+  /**
+   * Lists the objects whose keys start with the prefix, in key order and without duplicates. The listing includes every completed write.
+   */
   list(prefix: string): AsyncIterable<ObjectInfo>
   /** Returns the object's metadata, or undefined if the object is missing. */
   head(key: string): Promise<ObjectInfo | undefined>
   /**
-   * Streams the object from the byte offset `start`. Throws NOT_FOUND. A lost connection fails the stream and never causes a short read.
+   * Streams the object from the byte offset `start`. Throws NOT_FOUND if the object is missing. After a lost connection, the stream fails
+   * instead of ending early.
    */
   get(key: string, options?: ReadOptions): Promise<Readable>
 }
@@ -79,24 +82,24 @@ export interface StorageClassOperations {
 /** Read and write access to the objects of one repository. Call `close` to release its connections. */
 export interface Store extends StoreReader {
   /**
-   * Writes a small object atomically. With `ifAbsent`, an existing object is kept and `exists` is returned. A retry that finds its own
-   * bytes after a lost response returns `created`.
+   * Writes a small object atomically. With `ifAbsent`, keeps an existing object and returns `exists`. If a response is lost and the retry
+   * finds the same bytes already stored, the result is `created`.
    */
   put(key: string, body: Buffer, options: { ifAbsent: boolean }): Promise<'created' | 'exists'>
   startUpload(key: string): Promise<MultipartUpload>
-  /** The minimum size of every part except the last. */
+  /** The minimum size in bytes of every part of a multipart upload except the last. */
   readonly minPartBytes: number
   pendingUploads(prefix: string): AsyncIterable<PendingUpload>
   abortUpload(upload: { key: string; id: string }): Promise<void>
-  /** Returns `locked` for an object under object lock and `absent` for a missing object, instead of throwing. */
+  /** Deletes an object. Returns `locked` for an object under object lock and `absent` for a missing object, instead of throwing. */
   delete(key: string): Promise<'deleted' | 'absent' | 'locked'>
-  /** Present only if the store has storage classes. */
+  /** The operations on storage classes. Absent if the store has no storage classes. */
   readonly classes?: StorageClassOperations
-  /** A name for messages, without secrets: `s3://bucket/prefix`, `folder:/path` or `memory`. */
+  /** The name of the store in messages, without secrets: `s3://bucket/prefix`, `folder:/path` or `memory`. */
   readonly name: string
   /**
-   * Throws REPOSITORY_MISMATCH unless the store has the configured repository ID. Every write does this check. Call it directly
-   * only if an operation could succeed without a write, because it found nothing to do in the wrong repository.
+   * Throws REPOSITORY_MISMATCH unless the store has the configured repository ID. Every write runs this check automatically. Call it
+   * directly in an operation that may write nothing, which would otherwise report success for the wrong repository.
    */
   checkId?(): Promise<void>
   close(): void
@@ -115,7 +118,7 @@ export async function readObject(store: StoreReader, key: string): Promise<Buffe
 /** Returns the objects whose keys start with the prefix, in key order. */
 export const listObjects = (store: StoreReader, prefix: string): Promise<ObjectInfo[]> => Array.fromAsync(store.list(prefix))
 
-/** Writes a small object unless the key exists. Idempotent: returns false only if the key has different content, which is kept. */
+/** Writes a small object unless the key exists. Returns false only if the existing object has different content; that object is kept. */
 export async function putOnce(store: Store, key: string, body: Buffer): Promise<boolean> {
   return (await store.put(key, body, { ifAbsent: true })) === 'created' || (await readObject(store, key)).equals(body)
 }

@@ -25,7 +25,7 @@ import type { StoreReader } from '../stores/store.ts'
 const VERSION_LINE = 'age-encryption.org/v1\n'
 const X25519_HKDF_INFO = 'age-encryption.org/v1/X25519'
 const FILE_KEY_BYTES = 16
-/** Enough for several hundred recipients. A stream whose header has not ended by then is treated as having none. */
+/** Maximum size of an age header, enough for several hundred recipients. A stream with a longer header is not treated as an age file. */
 const MAX_HEADER_BYTES = 64 * 1024
 const NONCE = Buffer.alloc(12)
 const AEAD_OPTIONS = { authTagLength: 16 } as const
@@ -37,7 +37,10 @@ export function findHeaderLength(bytes: Buffer): number | undefined {
   return end < 0 ? undefined : end + 1
 }
 
-/** Consumes the header from a stream. `rest` has the extra bytes that were read. `header` is undefined if the stream is not an age file. */
+/**
+ * Reads the age header from the start of a stream. `rest` holds the bytes that were read beyond the header. `header` is undefined if the
+ * stream is not an age file.
+ */
 export async function takeHeader(chunks: AsyncIterator<Buffer>): Promise<{ header: Buffer | undefined; rest: Buffer }> {
   let taken = Buffer.alloc(0)
   while (taken.length < MAX_HEADER_BYTES) {
@@ -73,7 +76,7 @@ export async function readAgeHeader(store: StoreReader, key: string): Promise<Bu
 }
 
 /**
- * Returns the file key, or undefined if no identity can decrypt it. `object` names the file in error messages.
+ * Decrypts the file key in an age header. Returns undefined if none of the identities matches. `object` names the file in error messages.
  *
  * @throws INTEGRITY if the header's MAC is wrong.
  */
@@ -111,7 +114,9 @@ interface Stanza {
   body: Buffer
 }
 
-/** Returns the X25519 stanzas of a header. Their bodies always fit on one line. */
+/**
+ * Returns the X25519 stanzas of an age header. Each stanza holds the file key, encrypted for one recipient, and its body fits on one line.
+ */
 function parseX25519Stanzas(header: Buffer): Stanza[] {
   const found = header.toString('latin1').matchAll(/^-> X25519 ([A-Za-z0-9+/]{43})\n([A-Za-z0-9+/]{43})$/gm)
   return [...found].map(([, share = '', body = '']) => ({ share: Buffer.from(share, 'base64'), body: Buffer.from(body, 'base64') }))
@@ -136,7 +141,7 @@ const computeHeaderMac = (fileKey: Buffer, signed: Buffer): Buffer =>
     .update(signed)
     .digest()
 
-/** Returns the offset just after `---`, where the text covered by the MAC ends. */
+/** Returns the length of the part of an age header that the MAC covers. That part ends just after `---`. */
 const findMacOffset = (header: Buffer): number => header.lastIndexOf('\n--- ') + '\n---'.length
 
 /** Returns the MAC in the header. A MAC of the wrong length is replaced by zeros, so that the comparison fails instead of throwing. */

@@ -13,7 +13,9 @@ import { run } from '../../process/run.ts'
 
 /** Stores the parts of a backup. The pipeline compresses, encrypts, digests and uploads each part. */
 export interface ArtifactSink {
-  /** Stores the output of a chain of programs, but only if all exit with 0. `onStderr` receives their stderr even on success. */
+  /**
+   * Stores the output of a pipeline of programs, but only if all programs exit with 0. `onStderr` receives their stderr even on success.
+   */
   store(part: PartDescription & { stages: Command[]; onStderr?(text: string): void }): Promise<Artifact>
   /** Stores a local file. zstd reads the file directly, so the artifact has no content digest. */
   storeFile(part: PartDescription & { file: string }): Promise<Artifact>
@@ -24,16 +26,16 @@ export interface ArtifactSink {
 
 export interface SinkOptions {
   store: Store
-  /** `holdfast/v1/<source>/<id>/data/`. */
+  /** The key prefix of the artifacts: `holdfast/v1/<source>/<id>/data/`. */
   prefix: string
   /** Attempt number, from 1. Later attempts use different keys, so that a stale attempt cannot interfere with their objects. */
   attempt: number
-  /** age recipients. If empty, the data is not encrypted. */
+  /** The age public keys to encrypt for. If the list is empty, the data is not encrypted. */
   recipients: readonly string[]
   compressionLevel?: number
   signal?: AbortSignal
   onProgress?(progress: Progress): void
-  /** Shared by all uploads to this repository. */
+  /** The bandwidth limiter that all uploads to this repository share. */
   bandwidth?: BandwidthLimiter
   /** Overrides the size of the first upload part, in bytes. */
   firstPartBytes?: number
@@ -43,8 +45,8 @@ type PartDescription = Pick<Artifact, 'part' | 'role' | 'required'>
 type StoreRequest = PartDescription & { stages: Command[]; stdin?: Readable; file?: string; onStderr?(text: string): void }
 
 /**
- * Creates a sink that compresses, encrypts and uploads each part below `options.prefix`. A part becomes visible only if all of its programs
- * succeed.
+ * Creates a writer that compresses, encrypts and uploads each part of a backup below `options.prefix`. A part becomes visible in the
+ * repository only if all programs in its pipeline succeed.
  */
 export function createArtifactSink(options: SinkOptions): ArtifactSink {
   const encryption = options.recipients.length > 0 ? 'age' : 'none'
@@ -116,7 +118,10 @@ export function createArtifactSink(options: SinkOptions): ArtifactSink {
   }
 }
 
-/** Returns the zstd and age commands. zstd reads `file` if given, and otherwise its standard input. It adds frame checksums by default. */
+/**
+ * Returns the zstd and age commands that compress and encrypt an artifact. zstd reads `file` if given, and otherwise its standard input.
+ * zstd adds frame checksums by default.
+ */
 function buildEncodeCommands({ recipients, compressionLevel = 3 }: SinkOptions, file?: string): Command[] {
   const zstd: Command = { program: 'zstd', args: ['-q', `-${compressionLevel}`, '-T1', '-c', ...(file ? ['-f', '--', file] : [])] }
   const age: Command = { program: 'age', args: ['-e', ...recipients.flatMap((recipient) => ['-r', recipient])] }

@@ -12,9 +12,9 @@ import { type RotatedHeaderLookup, substituteDecryptableHeader, WRONG_KEY_PATTER
 
 /** Downloads, decrypts and decompresses artifacts. A read fails at its end if the BLAKE3 does not match. */
 export interface ArtifactSource {
-  /** Pipes the content to the command's stdin. Resolves after all programs have exited with 0 and the digest has matched. */
+  /** Pipes the artifact's content to a command's stdin. Resolves after all programs have exited with 0 and the digest has matched. */
   feed(artifact: Artifact, into: Command): Promise<void>
-  /** Writes the content to a new file. */
+  /** Writes the artifact's decrypted and decompressed content to a new file. */
   toFile(artifact: Artifact, path: string): Promise<void>
   read(artifact: Artifact): Promise<Readable>
 }
@@ -24,12 +24,12 @@ export interface ArtifactSourceOptions extends DownloadOptions {
   store: StoreReader
   /** Path of the age identity file. Required for encrypted artifacts. */
   identityFile?: string
-  /** Finds headers added by key rotation. Without it, only the original recipients can decrypt. */
+  /** Finds the age headers that key rotations added for an artifact. If absent, only the artifact's original keys can decrypt it. */
   headersOf?: RotatedHeaderLookup
 }
 
 /**
- * Creates a source that passes the plaintext of an artifact to a command, a file or a stream. Its methods throw INTEGRITY, KEY_WRONG,
+ * Creates a reader that passes the plaintext of an artifact to a command, a file or a stream. Its methods throw INTEGRITY, KEY_WRONG,
  * KEY_MISSING or a store error.
  */
 export function createArtifactSource(options: ArtifactSourceOptions): ArtifactSource {
@@ -58,7 +58,7 @@ async function pipeToCommands(options: ArtifactSourceOptions, artifact: Artifact
   return Buffer.concat(printed).toString('utf8')
 }
 
-/** Starts the download and the programs, and returns the output of the last program. */
+/** Downloads an artifact and pipes it through decryption, decompression and the commands `into`. Returns the output of the last program. */
 async function startReadPipeline(options: ArtifactSourceOptions, artifact: Artifact, into: Command[]): Promise<AsyncIterable<Buffer>> {
   const stages = [...(await buildDecodeCommands(options, artifact)), ...into]
   await requireStoredObject(options.store, artifact)
@@ -100,7 +100,7 @@ async function buildDecodeCommands({ identityFile }: ArtifactSourceOptions, arti
   return [{ program: 'age', args: ['-d', '-i', identityFile] }, ...zstd]
 }
 
-/** Diagnosing a failure takes a second download, so it is done only for artifacts up to this size. */
+/** Maximum size of an artifact that is downloaded again after a failed read, to check for corruption. */
 const MAX_RECHECK_BYTES = 256 * 1024 * 1024
 
 /**
@@ -130,14 +130,17 @@ interface StageExit {
   stderr: string
 }
 
-/** The error of a program whose downstream process has exited. The processes are connected by sockets, hence "connection reset". */
+/**
+ * Matches the error that a program prints if the next program in the pipeline has exited. Node's pipes are sockets, so the error may be
+ * "connection reset".
+ */
 const BROKEN_PIPE = /broken pipe|connection reset/i
-/** age prints this error only after the identity has decrypted the header, so it indicates corruption. */
+/** Matches the error of age for a corrupt payload. age prints this error only after decrypting the header, so the key is not the cause. */
 const DAMAGED_PAYLOAD = /failed to decrypt and authenticate payload/
 
 /**
- * Maps the output of age, zstd and dd to an error code. Inspects all stages, because one failure makes its neighbors fail too, in arbitrary
- * order.
+ * Converts the error messages of age, zstd and dd to a specific Holdfast error. All programs of the pipeline are inspected, because one
+ * failure makes the adjacent programs fail too, in arbitrary order.
  */
 function classifyStageErrors(artifact: Artifact, error: HoldfastError): HoldfastError {
   const stages = (error.details['stages'] ?? []) as StageExit[]
@@ -158,7 +161,7 @@ function isPrimaryFailure({ ended, stderr }: StageExit): boolean {
   return /^exited with [1-9]/.test(ended) && !BROKEN_PIPE.test(stderr)
 }
 
-/** Returns an error for the last stage that failed for a reason other than a broken pipe. */
+/** Returns an error that names the last program in the pipeline that failed for a reason other than a broken pipe. */
 function attributeToFailedStage(stages: StageExit[], error: HoldfastError): HoldfastError {
   const culprit = stages.findLast(isPrimaryFailure)
   if (!culprit) return error
@@ -170,7 +173,7 @@ function attributeToFailedStage(stages: StageExit[], error: HoldfastError): Hold
   })
 }
 
-/** Artifacts up to this size can be read completely within seconds. */
+/** Default size limit for reading an artifact completely in a decryption check. A read of this size takes only seconds. */
 const DEFAULT_FULL_READ_BYTES = 64 * 1024 * 1024
 
 export interface DecryptionCheckOptions extends ArtifactSourceOptions {

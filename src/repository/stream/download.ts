@@ -14,7 +14,7 @@ export interface DownloadOptions {
 
 export interface ArtifactDownload {
   stream: Readable
-  /** Returns the integrity error, once the download has detected one. */
+  /** Returns the INTEGRITY error if the download has detected a wrong size or digest, and otherwise undefined. */
   problem(): HoldfastError | undefined
 }
 

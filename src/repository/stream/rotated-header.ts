@@ -6,8 +6,8 @@ import { run } from '../../process/run.ts'
 import { takeHeader } from './age-header.ts'
 
 /**
- * Returns one lazy header loader per key rotation of the artifact's recovery point, newest first. A loader returns undefined if its
- * rotation has no header for the artifact.
+ * Finds the age headers that key rotations added for an artifact. Returns one loader function per rotation, newest first. A loader returns
+ * undefined if its rotation has no header for the artifact.
  */
 export type RotatedHeaderLookup = (artifact: Pick<Artifact, 'key'>) => Promise<readonly (() => Promise<string | undefined>)[]>
 
@@ -21,8 +21,8 @@ interface DecryptionOptions {
 }
 
 /**
- * Returns the payload with a header that the identity can decrypt. If none matches, it keeps the original header so that age reports the
- * error.
+ * Returns the encrypted stream with an age header that the identity can decrypt, using a header from a key rotation if necessary. If no
+ * header matches, the original header is kept, so that age reports the error.
  */
 export async function substituteDecryptableHeader(
   stream: Readable,
@@ -41,8 +41,8 @@ export async function substituteDecryptableHeader(
 }
 
 /**
- * Returns the first rotated header that the identity can decrypt. An invalid annotation throws only if no valid header matches. Otherwise,
- * anyone with write access could block a restore by adding one.
+ * Returns the first header from a key rotation that the identity can decrypt. A corrupt rotation record causes an error only if no other
+ * header matches. Otherwise, anyone with write access could block a restore by adding a corrupt record.
  */
 async function findDecryptableHeader(
   rotatedHeaders: Awaited<ReturnType<RotatedHeaderLookup>>,
@@ -63,8 +63,8 @@ async function findDecryptableHeader(
 }
 
 /**
- * Tests the header with the age program, which supports every identity type. age always fails without a payload, but a wrong key causes a
- * distinct error.
+ * Returns true if the identity can decrypt an age header. The test runs the age program, which supports every identity type. age always
+ * fails without a payload, but a wrong key causes a distinct error.
  */
 async function canDecryptHeader(identityFile: string, header: Buffer, signal: AbortSignal | undefined): Promise<boolean> {
   const { stderr } = await run({ program: 'age', args: ['-d', '-i', identityFile], stdin: header }, { accept: [0, 1], signal })

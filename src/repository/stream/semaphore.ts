@@ -1,4 +1,4 @@
-/** A semaphore with priorities that reports the running tasks to the waiting tasks. */
+/** A semaphore with task priorities. Each waiting task receives the names of the running tasks. */
 import { allowSilence, unlessAbandoned } from '../../process/watchdog.ts'
 /** Limits how many tasks run concurrently. */
 export interface Semaphore {
@@ -11,7 +11,7 @@ export interface SemaphoreTaskOptions {
   signal?: AbortSignal
   /** The task name that is reported to waiting tasks. */
   name?: string
-  /** From 1 (highest) to 5 (lowest), as in Temporal. Tasks of equal priority run in arrival order. */
+  /** The priority of the task, from 1 (highest) to 5 (lowest), as in Temporal. Tasks of equal priority run in arrival order. */
   priority?: number
   /** Called with the names of the running tasks when this task starts to wait, and again as tasks arrive or finish. */
   onWait?(behind: string[]): void

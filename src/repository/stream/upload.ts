@@ -109,7 +109,7 @@ function createPartUploader(store: Store, key: string, options: UploadOptions) {
       if (failure) throw failure
     },
 
-    /** Returns the store's own CRC32, if it keeps one. */
+    /** Completes the upload. Returns the CRC32 that the store recorded for the object, if the store keeps checksums. */
     async finish(whole: { size: number; crc32: string }) {
       if (!upload) return putSinglePart(store, key, buffer?.subarray(0, filled) ?? Buffer.alloc(0), options)
       await flush()
@@ -139,12 +139,12 @@ async function putSinglePart(store: Store, key: string, body: Buffer, options: U
 
 /** A limit on bytes per second that several uploads share. */
 export interface BandwidthLimiter {
-  /** Resolves when the bytes may be sent. */
+  /** Waits until the bandwidth limit allows sending this number of bytes. */
   take(bytes: number, signal?: AbortSignal): Promise<void>
 }
 
 /**
- * Creates a limiter that paces callers evenly and allows no burst after an idle period.
+ * Creates a bandwidth limiter that spaces uploads evenly, and allows no burst after an idle period.
  *
  * @param limit - Bytes per second. A function is evaluated for every request and may return undefined for no limit.
  * @param now - A clock in milliseconds.
@@ -169,7 +169,7 @@ export function createBandwidthLimiter(
 
 const MIB = 1024 * 1024
 const FIRST_PART_BYTES = 8 * MIB
-/** Memory limit for all parts in flight. A larger part is uploaded alone. */
+/** Memory limit for all parts that one upload sends at once. A part that exceeds the limit is sent alone. */
 const MAX_IN_FLIGHT_BYTES = 64 * MIB
 const MAX_PARTS_IN_FLIGHT = 4
 

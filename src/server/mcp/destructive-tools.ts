@@ -28,7 +28,10 @@ const requestFields = {
 export function addDestructiveTools(addTool: AddTool, context: McpContext): void {
   const { config, person, pageUrl } = context
 
-  /** A run that failed for lack of confirmation serves as the pending request. Its page offers the confirmation button. */
+  /**
+   * Converts a run that failed for lack of confirmation into a "pending" tool result. The result links to the page of the run, where a
+   * person can confirm. Returns undefined for any other run.
+   */
   function toPendingRequest({ run, failure }: ToolRun<unknown>, command = failure?.next) {
     if (failure?.code !== 'CONFIRM_MISMATCH') return undefined
     const pending = { why: failure.message, confirm_on_page: pageUrl && `${pageUrl}${runPagePath(run)}`, confirm_by_command: command }

@@ -25,7 +25,7 @@ interface Tool<Input extends z.ZodRawShape> {
   /** Defaults to any object. */
   output?: z.ZodObject
   annotations?: ToolAnnotations
-  /** Set if the tool needs the role operator: a verb phrase for the error message, such as `take a backup`. */
+  /** The tool's action as a verb phrase for the permission error, such as `take a backup`. If set, the tool requires the operator role. */
   operatorAction?: string
   handle(input: z.output<z.ZodObject<Input>>): Promise<object>
 }
@@ -33,7 +33,10 @@ interface Tool<Input extends z.ZodRawShape> {
 /** Registers a tool. */
 export type AddTool = <Input extends z.ZodRawShape>(name: string, tool: Tool<Input>) => void
 
-/** Returns a function that registers tools. It checks the role, and turns an exception into an error result with a hint for the agent. */
+/**
+ * Returns a function that registers MCP tools. Each registered tool checks the caller's role, and turns an exception into an error result
+ * with a hint for the agent.
+ */
 export function createToolRegistrar(server: McpServer, person: Principal): AddTool {
   return (name, { description, input, output = z.looseObject({}), annotations, operatorAction, handle }) => {
     const inputSchema: z.ZodObject = z.object(input)
@@ -52,7 +55,7 @@ export function createToolRegistrar(server: McpServer, person: Principal): AddTo
 /** The annotations of a tool that changes nothing. */
 export const READ_ONLY = { readOnlyHint: true }
 
-/** The `source` parameter, which {@link resolveSourceName} resolves. */
+/** The schema of the optional `source` parameter of MCP tools. {@link resolveSourceName} supplies the default. */
 export const sourceParameter = z.string().optional().describe('the source; required if there are several')
 
 /**
@@ -68,17 +71,17 @@ export function resolveSourceName({ sources }: Config, source: string | undefine
   throw errors.notFound(problem, { next: `give "source": one of ${names.join(', ') || 'none, because none is configured'}` })
 }
 
-/** MCP clients time out after one minute, so tools respond earlier. */
+/** The longest time that a tool waits for a run. MCP clients time out after one minute, so tools must respond earlier. */
 export const MAX_WAIT_MS = 45_000
 
 export interface ToolRun<T> {
   run: string
-  /** Absent if the run failed or is still in progress. The `recovery.status` tool reports later outcomes. */
+  /** The result of the run. Absent if the run failed or is still in progress; the `recovery.status` tool reports a later outcome. */
   result?: T
   failure?: Failure
 }
 
-/** Starts a workflow and waits for its result until `timeout` aborts. */
+/** Starts a workflow and waits for its result. If the `timeout` signal fires first, returns only the run ID, and the run continues. */
 export async function startAndWait<T extends WorkflowType>(
   { client }: McpContext,
   type: T,

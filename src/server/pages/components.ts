@@ -118,7 +118,7 @@ export interface PageOptions {
   at?: string
   /** The current user. Absent before sign-in. */
   person?: Principal | undefined
-  /** The URL of the event stream that triggers reloads. Without JavaScript, such a page reloads every 10 seconds. */
+  /** The URL of the event stream that tells the page to reload. Without JavaScript, the page reloads every 10 seconds instead. */
   events?: string
 }
 

@@ -6,7 +6,9 @@ import { toKebabCase, runPagePath } from '../urls.ts'
 
 export interface FormContext {
   person: Principal
-  /** The timestamp of the rendered page. It is part of the idempotency key, so a double click starts only one run. */
+  /**
+   * The time at which the page was rendered. Forms send this time as part of the idempotency key, so a double click starts only one run.
+   */
   once: string
 }
 

@@ -30,7 +30,7 @@ export function groupFigures(group: GroupOverview): string {
   ])
 }
 
-/** Returns the readiness label of a group. A check from before the last switch does not count. */
+/** Returns the readiness label of a failover group. Ignores a readiness check from before the last failover or failback. */
 export function getReadinessLabel(group: GroupOverview): { health: Health; label: string } {
   const ready = isGroupReady(group)
   if (ready === undefined) return { health: 'unknown', label: group.checked ? 'Not checked since the last switch' : 'Not checked' }

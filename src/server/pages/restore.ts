@@ -10,15 +10,15 @@ import { renderPage } from './components.ts'
 /** The data that the restore page shows. */
 export interface RestorePageData {
   source: string
-  /** Newest first. */
+  /** The recovery points of the source, newest first. */
   points: readonly PointSummary[]
-  /** Set if the driver can restore individual parts of a recovery point: what these parts are. */
+  /** A description of the parts of a recovery point that can be restored individually. Absent if the driver cannot restore parts. */
   partsHint?: string
   /** True if tables can be restored and copied back. */
   hasTables?: boolean
   /** The point-in-time recovery windows, if the source archives WAL. */
   windows?: RecoveryWindows | undefined
-  /** The error message if the windows could not be read. */
+  /** The error message if the point-in-time recovery windows could not be read. */
   windowProblem?: string | undefined
 }
 

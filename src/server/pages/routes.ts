@@ -83,7 +83,7 @@ const notFoundError = (kind: string, name: string) =>
 type FormFields = Record<string, string>
 type FormRequest = { Body: FormFields; Params: { run: string } }
 
-/** Registers the form handlers. They start or update a run like the API does, and then redirect to the page of the run. */
+/** Registers the form handlers. Each handler starts or updates a run, and then redirects to the page of that run. */
 export function addFormRoutes(server: FastifyInstance, { client, config }: Pick<WebContext, 'client' | 'config'>): void {
   for (const type of Object.keys(WORKFLOWS) as WorkflowType[])
     server.post<FormRequest>(`/start/${toKebabCase(type)}`, { config: { role: roleToStart(type) } }, async ({ body, person }, reply) => {
@@ -130,8 +130,8 @@ const FREE_TEXT_FIELDS = ['reason', 'description']
 const LOCAL_TIME = /^\d{4}-\d\d-\d\dT\d\d:\d\d(:\d\d)?$/
 
 /**
- * A time without an offset is in the server's time zone, which the page displays. JSON values come from hidden fields that repeat an
- * earlier input.
+ * Converts the text of a form field to a boolean, a time, a JSON value or a string. A time without an offset is in the server's time zone,
+ * which the page displays. JSON values come from hidden fields that repeat the input of an earlier run.
  */
 function parseFieldValue(name: string, text: string): unknown {
   if (text === 'true' || text === 'false') return text === 'true'

@@ -80,8 +80,8 @@ function renderPendingDecision(run: string, view: View, act: FormContext): strin
 }
 
 /**
- * Renders a failure. A restore in place or a deletion first fails with a description of its effect, and this section offers the form to
- * confirm it.
+ * Renders the error of a failed run. A restore in place or a deletion that lacks confirmation fails with a description of its effect. In
+ * that case, renders that description and a confirmation form.
  */
 function renderFailure({ type, input, failure }: RunDescription, act: FormContext): string {
   if (!failure) return ''
@@ -98,7 +98,10 @@ function renderFailure({ type, input, failure }: RunDescription, act: FormContex
 const toFormFields = ({ requestedBy: _, ...input }: Record<string, unknown>): Record<string, string> =>
   Object.fromEntries(Object.entries(input).map(([key, value]) => [key, typeof value === 'string' ? value : JSON.stringify(value)]))
 
-/** Renders the copy-back form. It appears above the result, because the run succeeded but the live database does not have the rows yet. */
+/**
+ * Renders the form that copies restored tables into the live database. The form appears above the result, because the restore has succeeded
+ * but the live database does not have the rows yet.
+ */
 function renderCopyBackForm(result: unknown, act: FormContext): string {
   const { source, instance, tables = [] } = (result ?? {}) as Partial<RestoreReport>
   const names = listTablesToCopyBack(tables)
@@ -109,14 +112,14 @@ function renderCopyBackForm(result: unknown, act: FormContext): string {
   return html`<section class="waiting confirm"><h2>This run has not changed the live database</h2><ul>!${lines}</ul>!${form}</section>`
 }
 
-/** Renders the discard button. A restored instance keeps running until it is discarded. */
+/** Renders the button that removes a restored instance, which otherwise keeps running. */
 function renderDiscardForm(result: unknown, act: FormContext): string {
   const { source, instance, target } = (result ?? {}) as Partial<RestoreReport>
   if (source === undefined || instance === undefined || target === 'in-place') return ''
   return startForm(act, 'discardInstance', 'Discard the new instance', { source, instance })
 }
 
-/** Renders a result line. A command in it, as in `connect: psql …`, can be selected with one click. */
+/** Renders one line of a run's result. A command in the line, as in `connect: psql …`, can be selected with one click. */
 function renderResultLine(line: string): string {
   const [, before, code] = /^([^:"]+: )?((?:psql|pg_dump|redis-cli|nats|holdfast) .+)$/s.exec(line) ?? []
   return code === undefined ? html`<p>${line}</p>` : html`<p>${before ?? ''}!${commandSnippet(code)}</p>`

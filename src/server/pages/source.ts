@@ -77,7 +77,10 @@ function renderWithObjective(value: string, objective: number | undefined, isMis
   return html`!${isMissed ? html`<b class="over">${value}</b>` : value} <span class="quiet">(goal ${formatDuration(objective)})</span>`
 }
 
-/** One line per reason. The worst has a button if the user may start its remedy; the others show their command. */
+/**
+ * Renders one line per health problem, with the command that fixes it. The most severe problem has a button instead, if the user may start
+ * the fix.
+ */
 export function renderReasons(reasons: readonly HealthReason[], act: FormContext): string[] {
   return reasons.map(({ text, detail, command: next, remedy }, index) => {
     const label = remedy?.type === 'backup' ? 'Back up now' : 'Verify now'

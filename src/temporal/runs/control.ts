@@ -110,8 +110,8 @@ export async function listMissingSearchAttributes(client: Client): Promise<strin
 }
 
 /**
- * Checks the search attributes before a start, because a run that sets an unregistered attribute stalls without an error. Passes if the
- * server does not list them.
+ * Checks that the namespace has Holdfast's search attributes, because a run that sets an unregistered attribute stalls without an error.
+ * The check is skipped if the request to list the attributes fails.
  *
  * @throws NOT_READY if attributes are missing.
  */
@@ -125,7 +125,7 @@ async function requireSearchAttributes(client: Client): Promise<void> {
   })
 }
 
-/** Sends an update to a run and returns its answer. Throws the workflow's error if it rejects the update. */
+/** Sends an update, such as `approve`, to a run and returns the response. Throws the workflow's error if the update is rejected. */
 export async function updateRun(client: Client, run: string, update: keyof typeof UPDATES, input: object): Promise<UpdateResponse> {
   const handle = client.workflow.getHandle(run)
   requireHoldfastRun((await handle.describe()).type, run)
@@ -156,7 +156,7 @@ export async function cancelRun(client: Client, run: string): Promise<void> {
 }
 
 /**
- * Rejects internal lock workflows and workflows of other applications in the namespace.
+ * Checks that a workflow is a Holdfast run. Rejects internal lock workflows and workflows of other applications in the namespace.
  *
  * @throws NOT_FOUND if `type` is not a public Holdfast workflow.
  */

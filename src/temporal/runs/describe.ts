@@ -14,7 +14,7 @@ export interface RunListing {
   type: string
   /** The current phase, or the last phase that the run reached. */
   phase?: string
-  /** Source or failover group. */
+  /** The name of the source or failover group that the run works on. */
   subject?: string
   startedAt: string
   endedAt?: string
@@ -33,15 +33,18 @@ export interface RunDescription extends Pick<RunListing, 'workflowId' | 'type' |
   /** The progress of the running activities. */
   progress?: ActivityProgress[]
   view?: RunView
-  /** The error of the query if `view` is missing, usually because no worker answered. */
+  /** The reason why the run's steps (`view`) could not be queried. Usually no worker answered. */
   viewProblem?: string
 }
 
-/** A running worker answers a query quickly. Without a worker, the server would hold the request for 30 seconds. */
+/**
+ * The timeout of a workflow query. A running worker answers a query quickly. Without a worker, the server would hold the request for 30
+ * seconds.
+ */
 const QUERY_TIMEOUT_MS = 10_000
 
 /**
- * Returns the state of the run with this workflow ID. Works without a worker, but then omits `view`.
+ * Returns the state of the run with this workflow ID. If no worker answers, the result lacks the run's steps (`view`).
  *
  * @throws NOT_FOUND if the workflow is not a Holdfast run.
  * @throws WorkflowNotFoundError if the ID is unknown.
@@ -96,7 +99,7 @@ export function readActivityProgress({ raw }: Pick<WorkflowExecutionDescription,
   })
 }
 
-/** Formats the phase, the processed bytes and the runs that an activity waits behind. */
+/** Formats the progress of an activity: its phase, the processed bytes, and any other runs that it is waiting for. */
 export function formatProgress({ phase, bytes, totalBytes, behind }: ActivityProgress): string {
   const total = totalBytes ? ` of about ${formatBytes(totalBytes)}` : ''
   const amount = bytes === undefined ? '' : `${formatBytes(bytes)}${total}`

@@ -85,7 +85,10 @@ function formatRestoreReport(result: RestoreReport): Lines {
   ]
 }
 
-/** Suggests a single copy-back command for all tables, so that they are copied in one transaction. */
+/**
+ * Formats the restored tables and the command that copies them into the live database. One command covers all tables, so that they are
+ * copied in one transaction.
+ */
 function formatRestoredTables({ source, instance, tables = [] }: Pick<RestoreReport, 'source' | 'instance' | 'tables'>): string[] {
   if (tables.length === 0) return []
   const changedTables = listTablesToCopyBack(tables)
@@ -95,11 +98,11 @@ function formatRestoredTables({ source, instance, tables = [] }: Pick<RestoreRep
   ]
 }
 
-/** Returns the names of the restored tables that have a copy-back preview. */
+/** Returns the names of the restored tables that have a preview of the changes from copying them into the live database. */
 export const listTablesToCopyBack = (tables: readonly RestoredTable[] = []): string[] =>
   tables.filter(({ changes }) => changes?.length).map(({ name }) => name)
 
-/** Formats the result of a copy-back. */
+/** Formats the result of copying restored tables into the live database. */
 export const formatCopyBackResult = ({ tables, warnings }: CopyBackResult): string[] => [
   ...tables.map(({ way, target, rows }) =>
     way === 'merge' ? `inserted ${plural(rows, 'missing row')} into ${target}` : `created ${target} with ${plural(rows, 'row')}`,

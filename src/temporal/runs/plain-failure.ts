@@ -11,7 +11,7 @@ export interface Failure {
   /** The name of the affected object, or null. */
   object: string | null
   exitCode: number
-  /** Set if the run requires confirmation: the value that the user must pass to confirm. */
+  /** The value that the user must pass with `--confirm`. Only set if the run failed for lack of confirmation. */
   fingerprint?: string
 }
 

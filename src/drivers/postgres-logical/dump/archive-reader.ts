@@ -11,16 +11,16 @@ import { blankAttverOptions } from '../../../postgres/sql.ts'
 export interface DumpStats {
   /** SHA-256 of the definitions, stable across a dump and restore. Empty for a data-only archive. */
   schema: string
-  /** Sequence state by SQL name. */
+  /** The last value and `is_called` flag of each sequence, keyed by SQL name. */
   sequences: Record<string, { last: string; called: boolean }>
-  /** Sequence increments by SQL name. They come from the definitions, not from the data. */
+  /** The increment of each sequence, keyed by SQL name. Increments are read from the definitions in the dump, not from its data. */
   increments: Record<string, string>
   /** SQL names of the tables that use INHERITS. A restore may move the inherited columns to the front. */
   heirs: string[]
-  /** Keyed by SQL name. `columns` is the SQL column list in the order of the dumped rows. */
+  /** The row count and digest of each table, keyed by SQL name. `columns` is the SQL column list in the order of the dumped rows. */
   tables: Record<string, { rows: number; digest: string; columns: string }>
   largeObjects: { count: number; digest: string }
-  /** Size of the archive. */
+  /** Size of the archive in bytes. */
   bytes: number
 }
 
@@ -35,14 +35,15 @@ const BLOCK_LARGE_OBJECTS = 3
 /** Receives the raw bytes of the archive, section by section. Buffers are reused, so a visitor must copy the bytes that it keeps. */
 export interface ArchiveVisitor {
   contents(bytes: Buffer): void
-  /** Starts the data block of an entry. The block's kind and id are not repeated in `data`. */
+  /** Called at the start of an entry's data block. The block header with `kind` and `id` is not passed to the `data` method. */
   begin(kind: number, id: number): void
   data(bytes: Buffer): void
   end(): void
 }
 
 /**
- * Creates a streaming reader for the custom format. `onContents` is called with the TOC before any data, when pg_dump holds all its locks.
+ * Creates a streaming reader for a pg_dump archive in the custom format. The reader passes the table of contents to `onContents` before any
+ * data. By then pg_dump holds all its locks.
  */
 export function createArchiveReader(onContents: (entries: readonly TocEntry[]) => void = () => {}, visitor?: ArchiveVisitor) {
   const head = createTocParser(blankAttverOptions)
@@ -55,7 +56,7 @@ export function createArchiveReader(onContents: (entries: readonly TocEntry[]) =
   let table = new RowDigest()
   /** Bytes remaining in the current data chunk. */
   let remaining = 0
-  /** Buffers an integer that is split across two pushes. */
+  /** Buffer for an integer that is split across two input chunks. */
   const number = new Uint8Array(NUMBER_BYTES)
   const numberView = new DataView(number.buffer)
   let digits = 0
@@ -124,7 +125,10 @@ export function createArchiveReader(onContents: (entries: readonly TocEntry[]) =
   }
 
   return {
-    /** Parses a chunk and returns the patched bytes to pass on. TOC bytes may be held back until their entry is complete. */
+    /**
+     * Parses a chunk of the archive and returns the patched bytes for the next stage. Bytes of the table of contents may be held back until
+     * their entry is complete.
+     */
     push(chunk: Buffer): Buffer {
       bytes += chunk.length
       if (!isInToc) {
@@ -148,15 +152,15 @@ export function createArchiveReader(onContents: (entries: readonly TocEntry[]) =
   }
 }
 
-/** An OID of 2^31 or more is stored as a negative number. */
+/** Reads an archive integer as an unsigned 32-bit value. pg_dump stores an OID of 2^31 or more as a negative number. */
 function readArchiveNumber(view: DataView, at: number): number {
   const value = view.getUint32(at + 1, true)
   return view.getUint8(at) === 0 ? value : 2 ** 32 - value
 }
 
 /**
- * Returns the statistics by table name, including empty tables. Partitions that are hashed on an enum are loaded through their parent,
- * because enum values hash differently in each database. They are counted as one table.
+ * Returns the row count and digest of each table, including empty tables. Partitions that are hashed on an enum count as one table. pg_dump
+ * loads such partitions through their parent, because enum values hash differently in each database.
  */
 function groupDigestsByTable(entries: readonly TocEntry[], digests: ReadonlyMap<number, RowDigest>): DumpStats['tables'] {
   const found = new Map<string, { columns: string; digest: RowDigest }>()
@@ -258,8 +262,9 @@ const CHECK_INSIDE = /,\n {4}(CONSTRAINT (?:"(?:[^"]|"")+"|\S+) CHECK [\s\S]*?)(
 const CHECK_ADDED = /^ALTER TABLE (.+)\n {4}ADD (CONSTRAINT [\s\S]*) NOT VALID;\n$/
 
 /**
- * Splits CHECK constraints into separate definitions. A constraint that existing rows violate is restored as NOT VALID, and pg_dump then
- * prints it after its table instead of inside it.
+ * Splits the CHECK constraints of a table into separate definitions, so that the schema hash ignores where pg_dump prints them. If existing
+ * rows violate a constraint, the constraint is restored as NOT VALID. pg_dump then prints the constraint after CREATE TABLE instead of
+ * inside.
  */
 function splitCheckConstraints(definition: Definition): Definition[] {
   const { kind, sql } = definition
@@ -287,7 +292,10 @@ const NON_DEFINITION_KINDS = new Set([
   'BLOB METADATA',
 ])
 
-/** Excludes the database itself, which may be restored under another name, and large objects, which count as data. */
+/**
+ * Returns true if an archive entry counts toward the schema hash. The database itself does not count, because a restore may use another
+ * name. Large objects count as data.
+ */
 function isDefinition({ kind, name }: TocEntry): boolean {
   return (
     !NON_DEFINITION_KINDS.has(kind) &&
@@ -323,5 +331,5 @@ function parseSequenceIncrements(entries: readonly TocEntry[]): DumpStats['incre
   return Object.fromEntries(matches.flatMap((match) => (match ? [match.slice(1, 3)] : [])))
 }
 
-/** Matches a standalone sequence or the sequence of an identity column. */
+/** Captures the name and increment from the definition of a standalone sequence or an identity column. */
 const SEQUENCE_DEFINITION = /^(?:CREATE (?:UNLOGGED )?SEQUENCE|\s+SEQUENCE NAME) (.+)$[\s\S]*?^\s+INCREMENT BY (-?\d+)$/m

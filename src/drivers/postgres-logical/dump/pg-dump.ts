@@ -25,25 +25,27 @@ import { DEFAULT_SPLIT_SIZES, type ReusablePieces, storePieces } from './split-a
 export interface PgDumpOptions extends Pick<Job<LogicalSourceConfig>, 'config' | 'connection'> {
   binDir: string
   info: DatabaseInfo
-  /** If omitted, pg_dump takes its own snapshot. */
+  /** ID of the exported snapshot to dump from. If omitted, pg_dump takes its own snapshot. */
   snapshot?: string
-  /** Identifies the sessions of this attempt, so that they can be found and terminated. */
+  /** The `application_name` by which the sessions of this backup attempt can be found and terminated. */
   applicationName: string
 }
 
-/** A backup attempt with its snapshot. */
+/** The context of the dumps that one backup attempt takes from one snapshot. */
 export interface DumpJob extends BackupJob<LogicalSourceConfig>, PgDumpOptions {
   /** An existing folder for statistics files, archive pieces and directory-format dumps. */
   folder: string
-  /** Objects of the base recovery point that need not be uploaded again. */
+  /** Repository objects of an earlier recovery point. Identical content does not need to be uploaded again. */
   reusable: ReusablePieces
   onWarning(warning: string): void
 }
 
 export interface RunningDump {
-  /** Resolves to the OIDs of the dumped tables once pg_dump has locked them all. Nothing is stored until `release` is called. */
+  /**
+   * Resolves to the OIDs of the dumped tables once pg_dump has locked them all. The dump is not stored until the caller invokes `release`.
+   */
   locked(): Promise<readonly number[]>
-  /** Lets the dump be stored if `shouldStore` is true, and aborts it otherwise. */
+  /** Lets the paused dump continue into the repository if `shouldStore` is true. Otherwise aborts the dump. */
   release(shouldStore: boolean): Promise<void>
   finished: Promise<{ artifacts: Artifact[]; stats: DumpStats }>
 }
@@ -156,11 +158,17 @@ export function storeGlobals(job: DumpJob): Promise<Artifact> {
   return job.sink.store({ part: 'globals', role: 'globals', required: true, stages, onStderr: (stderr) => reportWarnings(job, stderr) })
 }
 
-/** Always dumps a custom-format archive, because only archives can be measured while streaming. */
+/**
+ * Builds the pg_dump command for one part of a backup. The output always has the custom format, because only that format can be measured
+ * while streaming.
+ */
 export const archiveCommand = (part: ArchivePart, options: PgDumpOptions, selection?: TableSelection): Command =>
   pgDumpCommand(options, ['--format=custom', ...ARGS_BY_PART[part]], selection)
 
-/** The dump is not compressed, because zstd compresses it later with a better ratio. */
+/**
+ * Builds a pg_dump command for the given format and table selection. Compression is off, because zstd compresses the dump later with a
+ * better ratio.
+ */
 function pgDumpCommand(options: PgDumpOptions, formatArgs: string[], selection: TableSelection = options.config): Command {
   const args = [...formatArgs, '--compress=0', ...selectionArguments(selection)]
   if (options.snapshot) args.push(`--snapshot=${options.snapshot}`)
@@ -169,7 +177,10 @@ function pgDumpCommand(options: PgDumpOptions, formatArgs: string[], selection: 
   return dumpProgramCommand(options, 'pg_dump', args)
 }
 
-/** Runs with no statement timeout, prompt detection of a dead client, and a fixed output format. The password is never in argv. */
+/**
+ * Builds a pg_dump or pg_dumpall command. Its session has no statement timeout, detects a dead client promptly, and prints values in a
+ * fixed format. The password is never in the arguments.
+ */
 function dumpProgramCommand({ config, connection, binDir, info, applicationName }: PgDumpOptions, name: string, args: string[]): Command {
   const settings = {
     timezone: 'UTC',
@@ -187,7 +198,7 @@ function dumpProgramCommand({ config, connection, binDir, info, applicationName 
   }
 }
 
-/** Prints the rows of a table in pg_dump's text format, with the given column order. */
+/** Builds a psql command that prints the rows of a table in pg_dump's text format, with the given column order. */
 export function copyRowsCommand(table: string, columns: string, { binDir, connection }: PgDumpOptions): Command {
   const settings = { timezone: 'UTC', bytea_output: 'hex', extra_float_digits: '3', IntervalStyle: 'postgres' }
   const args = ['-X', '-q', '-w', '-v', 'ON_ERROR_STOP=1', '-c', `copy (select ${columns} from only ${table}) to stdout`]

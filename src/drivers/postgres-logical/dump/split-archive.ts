@@ -27,7 +27,10 @@ export const DEFAULT_SPLIT_SIZES: SplitSizes = { own: 4 * 1024 ** 2, object: 64 
 /** A piece of the archive in a temporary file, which is deleted after it is stored. */
 interface ArchivePiece {
   file: string
-  /** `archive` is an entire small archive, `contents` is the TOC, and `data` is table or large object data. */
+  /**
+   * The kind of content in the piece: an entire small archive (`archive`), the table of contents (`contents`), or table and large object
+   * data (`data`).
+   */
   holds: 'archive' | 'contents' | 'data'
   bytes: number
   blake3: string
@@ -67,7 +70,7 @@ export function createSplitter(
     small = []
     smallBytes = 0
   }
-  /** Only the first object of a table records its block kind and id. Later objects are continuations. */
+  /** Closes and reports the open piece of a large table. Only the first piece of a table records the block kind and entry id. */
   const closeLarge = (): void => {
     if (!open) return
     onPiece(open.close('data', [{ ...(hasObjects ? {} : block), bytes: open.bytes }]))
@@ -157,17 +160,20 @@ function openPiece(folder: string, number: number) {
   return piece
 }
 
-/** Artifact roles of a split archive. A small archive is a single artifact with the role `database`. */
+/** Artifact roles for the table of contents and the data of a split archive. A small archive is not split, and has the role `database`. */
 const TOC_ROLE = 'archive'
 const DATA_ROLE = 'archive-data'
 
 /** Number of objects to upload or download concurrently. */
 const TRANSFER_CONCURRENCY = 3
 
-/** Reusable objects of the base recovery point, keyed by the BLAKE3 of their content. */
+/** The objects of an earlier recovery point that a backup can reuse, keyed by the BLAKE3 of their content. */
 export type ReusablePieces = ReadonlyMap<string, Artifact>
 
-/** Objects older than this are stored again even if unchanged. Reuse prevents pruning of the recovery point that owns the object. */
+/**
+ * Maximum age of an object that a backup reuses. Older objects are stored again even if unchanged, because reuse prevents pruning of the
+ * recovery point that owns the object.
+ */
 const MAX_REUSE_AGE_MS = 7 * 86_400_000
 
 export function findReusablePieces(base: Manifest | undefined, now: Date): ReusablePieces {
@@ -179,8 +185,8 @@ export function findReusablePieces(base: Manifest | undefined, now: Date): Reusa
 }
 
 /**
- * Runs `stages`, whose last stage splits an archive into `folder`, and stores each piece that is not reusable. Returns the artifacts and
- * the stderr of the first stage.
+ * Runs a pipeline that splits a pg_dump archive into files in `folder`, and uploads each file unless an identical object can be reused.
+ * Returns the artifacts and the stderr of the pipeline's first program.
  */
 export async function storePieces({ sink, signal }: BackupJob<unknown>, stages: Command[], folder: string, reusable: ReusablePieces) {
   await mkdir(folder)
@@ -225,7 +231,7 @@ interface AssembleOptions {
   file: string
   /** Returns the ids of the entries whose data is needed. Defaults to all entries. */
   choose?: (entries: readonly TocEntry[]) => ReadonlySet<number>
-  /** Unused bytes to leave after the TOC. If not zero, pg_restore cannot read the file from a pipe. */
+  /** Number of unused bytes to leave after the table of contents. With a gap, pg_restore cannot read the file from a pipe. */
   gap?: number
 }
 
@@ -277,7 +283,7 @@ export async function assembleArchive({ contents, data }: SplitArchive, { source
 export const readTocEntries = async ({ contents }: SplitArchive, source: ArtifactSource): Promise<TocEntry[]> =>
   parseToc(await readArtifact(source, contents))
 
-/** Maps each entry id to the number of bytes that the entry has in each of its objects. */
+/** Maps each archive entry id to a list of sizes in bytes, one for each repository object that holds data of the entry. */
 export function sizesByEntry(data: readonly Artifact[]): Map<number, number[]> {
   const found = new Map<number, number[]>()
   let current = 0
@@ -289,7 +295,9 @@ export function sizesByEntry(data: readonly Artifact[]): Map<number, number[]> {
   return found
 }
 
-/** Returns the entries of a complete TOC. With `findDataOffset`, also writes the data offsets into `bytes`. */
+/**
+ * Parses a complete table of contents and returns its entries. If `findDataOffset` is given, also writes the data offsets into the buffer.
+ */
 function parseToc(bytes: Buffer, findDataOffset?: DataOffsetLookup): TocEntry[] {
   const parser = createTocParser(() => {}, findDataOffset)
   parser.take(bytes)
@@ -297,10 +305,10 @@ function parseToc(bytes: Buffer, findDataOffset?: DataOffsetLookup): TocEntry[] 
 }
 
 interface Slice {
-  /** Offset in the object. */
+  /** Byte offset of the slice in the repository object. */
   from: number
   bytes: number
-  /** Offset in the assembled file. */
+  /** Byte offset of the slice in the assembled archive file. */
   at: number
   before: Buffer | undefined
 }

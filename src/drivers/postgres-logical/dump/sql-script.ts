@@ -25,13 +25,16 @@ export interface ScriptSummary {
   filled: number
   /** Schemas that contain tables of the script, but that the script does not create. */
   missingSchemas: string[]
-  /** The first statement that drops an object and would fail in an empty database. */
+  /** The first DROP statement without IF EXISTS. Such a statement would fail in an empty database. */
   drops?: string
   /** The first psql meta-command other than `\restrict` and `\unrestrict`, for example `\connect`. */
   command?: string
 }
 
-/** Long enough for the statements of interest. Lines are truncated because a row can be a gigabyte long. */
+/**
+ * Number of bytes to keep from each line of a script. Lines are truncated because a row can be a gigabyte long. The statements that are
+ * inspected fit within this limit.
+ */
 const MAX_LINE_PREFIX_BYTES = 16 * 1024
 const NEWLINE = 10
 const END_OF_ROWS = Buffer.from('\\.')
@@ -133,7 +136,9 @@ function recordNames(seen: ScriptNames, line: string): void {
 const HEADING =
   /^-- (?:Data for )?Name: (?<name>.*); Type: (?<kind>[A-Z ]+); Schema: (?<schema>.*); Owner: (?<owner>.*?)(?:; Tablespace: .*)?$/
 const SETTING = /^(?:(?:RE)?SET \w+|SELECT pg_catalog\.set_config)/
-/** pg_dump indents statements inside a rule or function, so only an unindented line starts a statement. */
+/**
+ * Matches a line that starts a statement. Such a line is never indented, whereas pg_dump indents the statements inside a rule or function.
+ */
 const BEGINS_STATEMENT = /^(?!END;)[a-z]/i
 
 /** Moves forward through a script line by line, and tracks the settings that a new session needs to resume at that position. */
@@ -141,7 +146,7 @@ export class ScriptCursor {
   /** Number of lines and bytes read so far. */
   line = 0
   offset = 0
-  /** The object and statement that the last line belongs to, and the statement's byte offset. */
+  /** The dumped object and the SQL statement of the line that was read last, and the byte offset where that statement starts. */
   entry: TocEntry | undefined
   statement = ''
   start = 0
@@ -155,7 +160,10 @@ export class ScriptCursor {
     this.#lines = readLinePrefixes(chunks, () => (this.#within === 'rows' ? 3 : Infinity))
   }
 
-  /** Reads lines until `isDone` or the end of the file. Never stops within the rows of a COPY, which psql would then run as SQL. */
+  /**
+   * Reads lines until `isDone` returns true or the file ends. Never stops within the rows of a COPY, because psql would run the remaining
+   * rows as SQL.
+   */
   async moveUntil(isDone: () => boolean): Promise<void> {
     while (this.#within === 'rows' || !isDone()) {
       const { done, value } = await this.#lines.next()
@@ -192,7 +200,7 @@ export class ScriptCursor {
     if (name) this.#settings.set(name.replace(/^RE/, ''), this.statement)
   }
 
-  /** False within a statement or its rows. */
+  /** True if the cursor is between two statements, and not inside a statement or its COPY rows. */
   get isBetweenStatements(): boolean {
     return this.#within === 'nothing'
   }

@@ -1,4 +1,7 @@
-/** Backs up an event store from one exported snapshot: a logical dump, plus SQL scripts of the event log, the watermarks and each lens. */
+/**
+ * Backs up an event store from one exported snapshot. In addition to the logical dump, stores SQL scripts of the event log, the projector
+ * watermarks and each lens (a schema that a projector fills).
+ */
 import { messageOf } from '../../../core/errors.ts'
 import type { Artifact, Inventory } from '../../../core/records.ts'
 import type { Client } from '../../../postgres/client.ts'

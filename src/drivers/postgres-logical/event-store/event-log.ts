@@ -1,4 +1,4 @@
-/** Determines how far the event log is complete and how far each projector has read it, and records both in the manifest. */
+/** Determines up to which event number the event log is complete, and the position of each projector. Records both in the manifest. */
 import { setTimeout as delay } from 'node:timers/promises'
 import { errors } from '../../../core/errors.ts'
 import type { Inventory, Manifest } from '../../../core/records.ts'
@@ -15,8 +15,8 @@ interface EventGap {
 }
 
 /**
- * Reads the state of the log. Every event up to `settled` is in the snapshot or will never be committed. `inFlight` has the gaps below
- * `max` that transactions may fill after the snapshot.
+ * Reads the size of the event log and determines how far the log is complete. In the result, every event up to the number `settled` is in
+ * the snapshot or will never be committed. `inFlight` lists the gaps that open transactions may still fill.
  */
 export async function readEventLog(client: Client, events: EventsConfig, boundary: SettledSequence) {
   const { count, max } = await readLogSize(client, events)
@@ -36,7 +36,7 @@ export async function countEventsUpTo(client: Client, { table, sequence }: Event
   return Number(await queryValue(client, sql, String(to)))
 }
 
-/** Lists the gaps between `from` and the highest event number. */
+/** Lists the ranges of event numbers that are missing from the log, between `from` and the highest event number. */
 async function listGaps(client: Client, { table, sequence }: EventsConfig, from: bigint): Promise<EventGap[]> {
   const column = quoteQualifiedName(sequence)
   const { rows } = await client.query<{ from: string; to: string }>(
@@ -52,7 +52,10 @@ async function listGaps(client: Client, { table, sequence }: EventsConfig, from:
 const LOG_INVENTORY_KEY = 'event log'
 const MAX_LISTED_GAPS = 50
 
-/** Returns the manifest entry for the log. It lists only the first gaps, since the lowest gap determines the settled number. */
+/**
+ * Returns the manifest entry that describes the event log. The entry lists only the first gaps in the event numbers, because the lowest gap
+ * determines how far the log is complete.
+ */
 export function describeLog({ events, max, settled, settledEvents, inFlight }: Awaited<ReturnType<typeof readEventLog>>): Inventory {
   const shown = inFlight.slice(0, MAX_LISTED_GAPS).map(({ from, to }) => (from === to ? `${from}` : `${from}-${to}`))
   return {
@@ -92,9 +95,9 @@ export function readRecordedLog(manifest: Manifest) {
  * boundary.
  */
 export interface SettledSequence {
-  /** Every lower number is committed or permanently unused, so only gaps from here on are in flight. */
+  /** The lowest event number that an open transaction may still commit. Every lower number is committed or permanently unused. */
   firstOpen: bigint
-  /** The reason why no boundary could be determined. If set, any gap in the log may still be filled. */
+  /** The reason why Holdfast cannot tell which event numbers are final. If set, any gap in the event log may still be filled. */
   unsure?: string
 }
 
@@ -105,7 +108,9 @@ interface EventSequence {
   start: string
 }
 
-/** Finds the sequence that numbers the events. The column either owns it or names it in its default. */
+/**
+ * Finds the SQL sequence that numbers the events. The sequence is either owned by the event number column or named in the column's default.
+ */
 export async function findEventSequence(client: Client, { table, sequence }: EventsConfig): Promise<EventSequence | undefined> {
   const { rows } = await client.query<EventSequence>(
     `select s.seqrelid::text as oid, s.seqcache::text as cache, s.seqincrement::text as increment, s.seqstart::text as start
@@ -121,7 +126,7 @@ export async function findEventSequence(client: Client, { table, sequence }: Eve
 }
 
 /**
- * Determines the settled event number. Call it before taking the snapshot.
+ * Determines the event number up to which no transaction can still add an event. Call this function before taking the snapshot.
  *
  * A transaction that calls `nextval` holds a lock on the sequence until it ends. This reads the last value, then waits for the transactions
  * that hold the lock. After that, each number up to that value is committed or permanently unused.
@@ -150,7 +155,10 @@ export async function waitForSettledSequence({ connection, config, signal }: Job
   })
 }
 
-/** Lists the transactions that use the sequence or write to the log. The latter may insert an explicit number. */
+/**
+ * Lists the open transactions that use the event sequence or write to the event log. Writers count too, because they may insert an explicit
+ * event number.
+ */
 function listEventWriters(client: Client, sequence: string, { table }: EventsConfig): Promise<{ id: string; label: string }[]> {
   return queryRows(
     client,
@@ -164,7 +172,7 @@ function listEventWriters(client: Client, sequence: string, { table }: EventsCon
   )
 }
 
-/** Returns the lowest and highest watermark of each projector, which may have one watermark per world. */
+/** Returns the lowest and highest watermark (last processed event number) of each projector. A projector can have several watermarks. */
 export async function readWatermarks(client: Client, { watermarks }: EventsConfig): Promise<Inventory> {
   const { table, projector, sequence } = watermarks
   const { rows } = await client.query<{ projector: string; rows: string; least: string; most: string }>(
@@ -176,7 +184,7 @@ export async function readWatermarks(client: Client, { watermarks }: EventsConfi
 
 const watermarkKey = (projector: string) => `watermark ${projector}`
 
-/** Returns a projector's highest watermark at backup time, or undefined if it had none. */
+/** Returns the highest event number that a projector had processed at backup time, or undefined if the projector had no watermark. */
 export function readRecordedWatermark(manifest: Manifest, projector: string): bigint | undefined {
   const most = manifest.inventory?.[watermarkKey(projector)]?.['most']
   return most === undefined ? undefined : BigInt(most)

@@ -1,4 +1,7 @@
-/** Restores an event store in place: the whole database through a staging database, optionally up to an event, or individual lenses. */
+/**
+ * Restores an event store in place. Replaces either the whole database, optionally rewound to an event, or individual lenses (schemas that
+ * projectors fill).
+ */
 import { errors } from '../../../core/errors.ts'
 import { withClient } from '../../../postgres/client.ts'
 import type { ConfirmedJob, InPlace } from '../../driver.ts'
@@ -19,7 +22,10 @@ import {
 import { describeRewind, requireSettled, rewindToEvent } from './restore.ts'
 import { listBaselineCommands, runCheckCommand } from './verify.ts'
 
-/** The staged value is the OID of the staging database. Lenses need none, because they are loaded in a single transaction. */
+/**
+ * The steps that restore an event store in place. The stage step passes the OID of the staging database to the commit step. A restore of
+ * single lenses needs no staging database, because they are loaded in one transaction.
+ */
 export const eventStoreInPlace: InPlace<EventStoreConfig, string> = {
   restoreOptions: ['parts', 'mode', 'toSequence'],
   identify: databaseInPlace.identify,
@@ -71,7 +77,7 @@ function requireValidOptions({ parts, mode, toSequence }: DriverRestoreOptions):
     refuse('toSequence', 'Cannot restore a lens up to an event', 'leave out --to-sequence, or rebuild the lens from the events')
 }
 
-/** Loads the selected lenses, and returns a note for each. */
+/** Loads the selected lenses (projector schemas) into the live database, and returns a note for the operator about each lens. */
 async function commitLenses(job: ConfirmedJob<EventStoreConfig>): Promise<string[]> {
   const binDir = await findLoadBinDir(job)
   await job.requireConfirmed()

@@ -1,4 +1,7 @@
-/** Validates the selected lenses of a recovery point, and loads them with their watermarks into the live database in one transaction. */
+/**
+ * Restores lenses, which are the schemas that projectors build from the event log. Validates the selected lenses, then loads their rows and
+ * watermarks into the live database in one transaction.
+ */
 import { errors } from '../../../core/errors.ts'
 import type { Artifact, Manifest } from '../../../core/records.ts'
 import { type Client, queryColumn, queryRows, withClient } from '../../../postgres/client.ts'
@@ -41,7 +44,7 @@ export interface SelectedLens {
 }
 
 /**
- * Resolves lens names to their artifacts and live tables.
+ * Finds the artifact and the live tables of each lens (projector schema) that the user selected.
  *
  * @throws INPUT_INVALID if a lens is not configured.
  * @throws SOURCE_UNFIT if the recovery point lacks the lens, or the live database lacks its tables.
@@ -79,7 +82,7 @@ async function selectLens(client: Client, { config, manifest }: LensJob, lens: s
 }
 
 /**
- * Checks that the lenses can be loaded in the selected mode.
+ * Checks that the lenses (projector schemas) can be loaded in the selected mode: `empty`, `replace` or `upsert`.
  *
  * @throws SOURCE_UNFIT if the live tables do not allow the mode, or a lens is ahead of the live event log.
  */
@@ -117,8 +120,8 @@ export interface LensLoad extends LensJob {
 const EMPTY_TABLE = { rows: 0, digest: new RowDigest().digest() }
 
 /**
- * Detects that an earlier attempt committed the load but its result was lost: the tables have rows, and their digests match the recovery
- * point.
+ * Returns true if the live tables have rows and their digests match the recovery point. In that case an earlier attempt has already
+ * committed the load.
  */
 export async function isAlreadyLoaded(load: LensLoad): Promise<boolean> {
   let [isEqual, hasRows] = [true, false]
@@ -164,7 +167,7 @@ function checkSql(condition: string, message: string): string {
   return `do $holdfast$ begin if not (${condition}) then raise exception using message = ${quoteLiteral(message)}; end if; end $holdfast$;\n`
 }
 
-/** Copies rows directly into their table, and records each table's column list in `columns`. */
+/** Returns load hooks that copy rows directly into their table. The hooks record each table's column list in `columns`. */
 const directCopyHooks = (columns: Map<string, string>): CopyHooks => ({
   into: (table) => table,
   before: () => '',
@@ -175,7 +178,7 @@ const directCopyHooks = (columns: Map<string, string>): CopyHooks => ({
   sequence: (name, value, called) => `select pg_catalog.setval('${name}', ${value}, ${called});`,
 })
 
-/** Copies rows into a temporary table, then upserts them by primary key. */
+/** Returns load hooks that copy rows into a temporary table and then upsert the rows by primary key. */
 function upsertHooks({ tables }: SelectedLens): CopyHooks {
   const tempTable = (name: string) => `holdfast_${tables.findIndex((table) => table.name === name)}`
   return {
@@ -209,8 +212,9 @@ export function requireWatermarksArtifact(manifest: Manifest): Artifact {
 }
 
 /**
- * Restores the watermarks of the selected projectors only. They are capped at the settled event number, because a projector would never
- * process an in-flight event below its watermark. After an upsert, restored and live rows are mixed, so watermarks may only decrease.
+ * Returns load hooks that restore the watermarks of the selected projectors only. Each watermark is capped at the event number up to which
+ * the backed-up log is complete. Otherwise the projector would skip events that committed after the backup with a lower number. An upsert
+ * mixes restored and live rows, so in that mode watermarks may only decrease.
  */
 function watermarkHooks({ config, manifest, lenses, mode }: LensLoad): CopyHooks {
   const { table: into, projector: name, sequence: mark } = quoteEventNames(config.events).watermarks

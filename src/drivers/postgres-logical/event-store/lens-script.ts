@@ -1,4 +1,4 @@
-/** Builds the psql script that loads a lens from its dump, and computes table digests from psql's output. */
+/** Builds the psql script that loads a lens (projector schema) from its dump, and computes table digests from psql's output. */
 import { randomUUID } from 'node:crypto'
 import { join } from 'node:path'
 import { Readable } from 'node:stream'
@@ -11,13 +11,13 @@ import { startChain } from '../../../process/chain.ts'
 
 /** Controls how the rows and sequences of a dump are loaded. Each method returns SQL. */
 export interface CopyHooks {
-  /** The target of COPY: the table itself, or a temporary table. */
+  /** Returns the name of the table that COPY writes to: the original table or a temporary table. */
   into(table: string): string
   /** Statements to run before the COPY. */
   before(table: string): string
   /** Statements to run after the COPY. `columns` is its column list in parentheses. */
   after(table: string, columns: string): string
-  /** The statement that sets a sequence at the end. */
+  /** Returns the statement that sets the value of a sequence at the end of the load. */
   sequence(name: string, value: string, called: string): string
 }
 
@@ -84,8 +84,8 @@ async function* splitLines(part: Readable): AsyncGenerator<Buffer> {
 type TableDigest = DatabaseContent['tables'][string]
 
 /**
- * Yields the script lines that make psql print a table, and returns the table's digest, which is comparable with the digests in a manifest.
- * `columns` is empty, or a column list in parentheses.
+ * A generator that computes the digest of a table within a psql script. Yields the lines that make psql print the table, then returns a
+ * digest that is comparable with the digests in a manifest. `columns` is empty, or a column list in parentheses.
  */
 type TableDigester = (table: string, columns: string) => AsyncGenerator<string, TableDigest>
 

@@ -32,8 +32,8 @@ function requireTargetSequence(target: ReplayStopTarget): number {
 }
 
 /**
- * Selects the oldest recovery point whose log is settled up to the target event, so that data outside the log is as close as possible to
- * that event.
+ * Selects the recovery point for a recovery to an event number: the oldest point whose log is complete up to that event. With the oldest
+ * point, the data outside the log is as close as possible to the event.
  *
  * @throws TARGET_OUT_OF_RANGE if no recovery point covers the event.
  */
@@ -53,7 +53,7 @@ export function planEventRecovery(target: ReplayStopTarget, manifests: readonly 
 /**
  * Checks that the recovery point is known to contain every committed event up to `sequence`.
  *
- * @throws TARGET_OUT_OF_RANGE if `sequence` is past its settled event number, or if the recovery point was imported.
+ * @throws TARGET_OUT_OF_RANGE if the log may be incomplete at that event, or if the recovery point was imported.
  */
 export function requireSettled(manifest: Manifest, sequence: number): void {
   const object = `${manifest.source}/${manifest.id}`
@@ -75,8 +75,8 @@ export function requireSettled(manifest: Manifest, sequence: number): void {
 }
 
 /**
- * Returns the lenses that have processed events after the target. They cannot be rewound, so they must be emptied and rebuilt. `seen` is
- * the last processed event, or undefined if the projector has no watermark.
+ * Returns the lenses (projector schemas) that have processed events after the target event. A lens cannot be rewound, so it must be emptied
+ * and rebuilt. In the result, `seen` is the last processed event, or undefined if the projector has no watermark.
  */
 function findLensesAhead({ lenses }: EventsConfig, manifest: Manifest, sequence: number) {
   const tables = manifest.content?.tables ?? {}
@@ -87,8 +87,8 @@ function findLensesAhead({ lenses }: EventsConfig, manifest: Manifest, sequence:
 }
 
 /**
- * Rewinds a restored event store to event `sequence` in one transaction: deletes later events and outbox rows, lowers the watermarks, and
- * empties the lenses that are ahead. The SQL sequence is not reset, so event numbers are never reused.
+ * Rewinds a restored event store to the event number `target` in one transaction. Deletes later events and outbox rows, lowers the
+ * watermarks, and empties the lenses that have processed later events. The SQL sequence is not reset, so event numbers are never reused.
  */
 export async function rewindToEvent(events: EventsConfig, connection: string, manifest: Manifest, target: number): Promise<void> {
   requireSettled(manifest, target)
@@ -127,7 +127,10 @@ export async function rewindToEvent(events: EventsConfig, connection: string, ma
   })
 }
 
-/** Returns notes for the operator on which lenses must be rebuilt, and which other projectors had processed the deleted events. */
+/**
+ * Returns notes for the operator after an event store was rewound. The notes name the lenses to rebuild, and any other projectors that had
+ * processed the deleted events.
+ */
 export function describeRewind(events: EventsConfig, manifest: Manifest, sequence: number): string[] {
   const ahead = findLensesAhead(events, manifest, sequence)
   const own = new Set(Object.values(events.lenses).map(({ projector }) => projector))

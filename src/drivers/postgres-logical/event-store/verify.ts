@@ -72,23 +72,26 @@ export async function checkInvariants(client: Client, events: EventsConfig, max:
 interface CheckCommand {
   name: string
   run: readonly string[]
-  /** The working directory. */
+  /** The working directory of the command. */
   in?: string
-  /** A duration such as `1h`, which is the default. */
+  /** Time limit of the command, as a duration such as `30m`. Defaults to `1h`. */
   timeout?: string
 }
 
-/** Returns the baseline command, if the source has one. */
+/**
+ * Returns the user's `baseline` command, which checks that an event replay produces the same result. The list is empty if none is
+ * configured.
+ */
 export const listBaselineCommands = ({ baseline }: EventsConfig): CheckCommand[] => (baseline ? [{ name: 'baseline', ...baseline }] : [])
 
-/** Runs a user's command with `PG*` and `DATABASE_URL` pointing to the database. Throws if it fails or times out. */
+/** Runs a user's check command with `PG*` and `DATABASE_URL` pointing to the database. Throws if the command fails or times out. */
 export async function runCheckCommand(command: CheckCommand, connection: string, signal: AbortSignal): Promise<void> {
   const [program = '', ...args] = command.run
   const env = { ...pgEnvironment(connection), DATABASE_URL: formatDatabaseUrl(connection) }
   await run({ program, args, env, cwd: command.in }, { signal, timeoutMs: parseDurationSeconds(command.timeout ?? '1h') * 1000 })
 }
 
-/** Omits the password, which is passed in `PGPASSWORD`. */
+/** Formats a connection string as a `postgresql://` URL. The URL omits the password, which is passed in `PGPASSWORD`. */
 function formatDatabaseUrl(connection: string): string {
   const { user = '', host = '', hostaddr, port = '5432', dbname = '' } = parseConnection(connection)
   const params = new URLSearchParams({ host: hostaddr ?? host, port, user })

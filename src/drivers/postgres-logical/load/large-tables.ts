@@ -14,7 +14,9 @@ import { runAllOrStop } from '../../../process/concurrency.ts'
 import { sizesByEntry } from '../dump/split-archive.ts'
 import type { LoadJob, LocalArchive } from './load-job.ts'
 
-/** Returns the entries of tables that are stored in their own objects. There is at most one such table per object. */
+/**
+ * Returns the archive entries of the large tables. A table counts as large if it does not share its repository objects with other tables.
+ */
 export function selectLargeTables(entries: readonly TocEntry[], data: readonly Artifact[]): TocEntry[] {
   const alone = new Set(data.map(({ blocks = [] }) => (blocks.length === 1 ? blocks[0]?.id : undefined)))
   // Skip extension tables, which already have rows and unique indexes. They must not be truncated, and parallel sessions could deadlock on
@@ -24,8 +26,8 @@ export function selectLargeTables(entries: readonly TocEntry[], data: readonly A
 }
 
 /**
- * Returns the large tables that span several objects and exceed one job's share of the data by 25 %. pg_restore loads each table in one
- * session, so its other jobs would be idle.
+ * Returns the tables that should be loaded through several sessions. Such a table spans several repository objects, and is more than 25 %
+ * larger than one job's share of the data. pg_restore would load the table in one session and leave its other jobs idle.
  */
 export function selectTablesToSplit(entries: readonly TocEntry[], data: readonly Artifact[], jobs: number): TocEntry[] {
   const objects = sizesByEntry(data)
@@ -105,12 +107,15 @@ async function* batchWholeLines(stream: AsyncIterable<Buffer>, batchBytes: numbe
   yield Buffer.concat(chunks)
 }
 
-/** Maximum growth of one COPY statement in `withFreeze`: a few keywords, and two identifiers of 63 escaped quotes each. */
+/**
+ * Maximum number of bytes that adding TRUNCATE and FREEZE adds to one COPY statement: a few keywords, and two identifiers of 63 escaped
+ * quotes each.
+ */
 export const FREEZE_BYTES = 300
 
 /**
- * Patches the archive while `restore` runs, so that it truncates `tables` and loads them with COPY FREEZE. No foreign key may refer to them
- * yet.
+ * Runs `restore` with a temporarily patched archive that truncates the given tables and loads them with COPY FREEZE. No foreign key may
+ * refer to these tables yet.
  *
  * pg_restore has no FREEZE option, but sends the archive's COPY statements unchanged. Frozen rows are written once. Otherwise the first
  * index build and a later VACUUM each rewrite every page. With `wal_level = minimal` the load also needs no WAL.

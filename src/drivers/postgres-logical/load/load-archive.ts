@@ -29,15 +29,17 @@ import {
 } from './retry-failed.ts'
 
 interface RestorePass {
-  /** Sections are restored one at a time, because retried objects must exist before the next section starts. */
+  /**
+   * The archive section to restore. Sections are restored one at a time, because retried objects must exist before the next section starts.
+   */
   section?: ArchiveSection
-  /** Defaults to all entries. */
+  /** The archive entries to restore. Defaults to all entries. */
   entries?: readonly TocEntry[]
   /** If true, pg_restore also creates the database. */
   creates?: boolean
-  /** Disables triggers, for when foreign keys already exist but the referenced rows do not. */
+  /** If true, triggers are disabled during the load. This is needed if foreign keys already exist but the referenced rows do not. */
   withoutTriggers?: boolean
-  /** Rows to load with COPY FREEZE. */
+  /** The table data entries to load with COPY FREEZE. */
   frozen?: readonly TocEntry[]
 }
 
@@ -82,7 +84,7 @@ async function restoreEntries(load: LoadJob, { path }: LocalArchive, run: Restor
   return runPgRestore({ program: join(binDir, 'pg_restore'), args: ['--no-password', ...args, path], env }, load.signal)
 }
 
-/** Patches the archive while `restore` runs, so that it uses the database's search path instead of an empty one. */
+/** Runs `restore` with a temporarily patched archive, so that pg_restore uses the database's search path instead of an empty path. */
 async function withDatabaseSearchPath<T>({ tocFile, entries }: LocalArchive, restore: () => Promise<T>): Promise<T> {
   const write = (text = '') => patchArchiveFile(tocFile, (sql, kind) => kind === 'SEARCHPATH' && sql.fill(' ').write(text))
   await write('RESET search_path;')
@@ -117,7 +119,10 @@ async function restoreRows(load: LoadJob, archive: LocalArchive, selected: reado
   ]
 }
 
-/** Creates keys before loading rows, because before PostgreSQL 18 a partitioned table cannot have a NOT VALID foreign key. */
+/**
+ * Restores indexes and constraints first, and then the rows. Partitioned tables need this order, because before PostgreSQL 18 they cannot
+ * have a NOT VALID foreign key.
+ */
 async function restoreKeysFirst(load: LoadJob, archive: LocalArchive, selected: readonly TocEntry[]): Promise<string[]> {
   const { keys = [], rest = [] } = Object.groupBy(selected, (entry) => (isIndexOrConstraint(entry) ? 'keys' : 'rest'))
   return [
@@ -150,12 +155,12 @@ async function restoreInParallel(
 
 const isIndexOrConstraint = ({ kind, sql }: TocEntry): boolean => /^INDEX|^(?:FK )?CONSTRAINT/.test(kind) && !sql.startsWith('ALTER DOMAIN')
 
-/** True if the table is loaded by one COPY of its own, so it ends up with all of its rows or none. */
+/** Returns true if a table is loaded by a single COPY statement, so that either all of its rows are loaded or none. */
 const isLoadedAtomically = (entry: TocEntry): boolean => !hasInserts(entry) && isLoadedDirectly(entry)
 
 /**
- * Excludes entries whose success cannot be checked: tables that already have rows, names that may be in another encoding, and objects whose
- * tablespace is missing.
+ * Returns the archive entries whose success can be checked in the catalog after a parallel restore. Excludes tables that already have rows,
+ * names that may be in another encoding, and objects whose tablespace is missing.
  */
 async function filterCheckable(client: Client, entries: readonly TocEntry[]): Promise<TocEntry[]> {
   const { utf8, tablespaces } = await queryRow<{ utf8: boolean; tablespaces: string[] }>(
@@ -169,22 +174,31 @@ async function filterCheckable(client: Client, entries: readonly TocEntry[]): Pr
   return fit.filter(({ kind, id }) => kind !== 'TABLE DATA' || unused.has(id))
 }
 
-/** Returns the entries that exist in the database. INDEX ATTACH entries are never returned, because repeating them is harmless. */
+/**
+ * Returns the archive entries that are already restored in the database. INDEX ATTACH entries are never returned, because repeating them is
+ * harmless.
+ */
 async function filterRestored(client: Client, entries: readonly TocEntry[]): Promise<TocEntry[]> {
   const existing = await matchEntryIds(client, entries, EXISTING_KEYS)
   for (const entry of entries) if (entry.kind === 'TABLE DATA' && !(await hasNoLoadedRows(client, entry))) existing.add(entry.id)
   return entries.filter(({ id }) => existing.has(id))
 }
 
-/** Excludes extension tables, which triggers may fill. */
+/** Query that lists the empty tables of the database. Extension tables are excluded, because triggers may fill them. */
 const UNUSED_TABLES = `select 'TABLE DATA', relnamespace, relname::text from pg_class where relkind = 'r' and pg_relation_size(oid) = 0
   and oid not in (select unnest(extconfig) from pg_extension)`
-/** Excludes the foreign keys that the server adds for partitions, because their generated names may equal the name of an entry. */
+/**
+ * Query that lists the indexes and constraints of the database. Excludes the foreign keys that the server adds for partitions, because
+ * their generated names may equal the name of an archive entry.
+ */
 const EXISTING_KEYS = `select 'INDEX', relnamespace, relname::text from pg_class where relkind in ('i', 'I') union all
   select case contype when 'f' then 'FK CONSTRAINT' else 'CONSTRAINT' end, relnamespace, relname || ' ' || conname
   from pg_constraint join pg_class on pg_class.oid = conrelid where contype <> 'f' or conparentid = 0`
 
-/** Returns the ids of the entries that match a row of `objects`, a query for kind, schema and name in the archive's format. */
+/**
+ * Returns the ids of the archive entries that match a database object. `objects` is a query that lists the kind, schema and name of each
+ * object, spelled as in an archive.
+ */
 async function matchEntryIds(client: Client, entries: readonly TocEntry[], objects: string): Promise<Set<number>> {
   // Group instead of joining. The catalog has no statistics yet, so a join could compare every object with every entry.
   const { rows } = await client.query<{ id: number }>(
@@ -200,8 +214,8 @@ async function matchEntryIds(client: Client, entries: readonly TocEntry[], objec
 const DATA_KINDS = new Set(['TABLE DATA', 'BLOBS', 'BLOB METADATA', 'MATERIALIZED VIEW DATA'])
 
 /**
- * Resolves table names to qualified names, and adds their partitions and inheriting tables. A name is `schema.table`, or just the table if
- * that is unique.
+ * Resolves table names to qualified names, and adds their partitions and inheriting tables. A name is `schema.table`. The schema may be
+ * omitted if the table name is unique.
  *
  * @throws INPUT_INVALID if a name is unknown or ambiguous.
  */

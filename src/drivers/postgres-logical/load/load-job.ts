@@ -20,7 +20,7 @@ export interface LoadJob extends Pick<RestoreJob<unknown>, 'manifest' | 'artifac
   quarantined?: boolean
   /** If set, only the rows of these tables (`schema.table`) are loaded. All definitions are still restored. */
   tables?: readonly string[]
-  /** Returns true for entries to skip. */
+  /** Filter that returns true for each archive entry that must not be restored. */
   leaveOut?: (entry: TocEntry) => boolean
 }
 
@@ -32,15 +32,21 @@ export interface LocalArchive {
   path: string
   /** The file with the TOC: the archive itself, or `toc.dat` for the directory format. */
   tocFile: string
-  /** Empty if the archive format is unsupported. */
+  /** The entries in the archive's table of contents. Empty if the archive format is unsupported. */
   entries: readonly TocEntry[]
   /** The REFRESH statements for materialized views, which run last. */
   views: string[]
-  /** Length of the TOC. Set only if `FREEZE_BYTES` per table are unused after it. If omitted, no rows are loaded with COPY FREEZE. */
+  /**
+   * Length of the table of contents in bytes. Set only if the file has spare room after the table of contents for adding FREEZE to the COPY
+   * statements. If omitted, COPY FREEZE is not used.
+   */
   tocBytes?: number
 }
 
-/** Returns the environment for a load. It overrides role and database settings, which are meant for the source's applications. */
+/**
+ * Returns the environment variables for pg_restore or psql during a load. These override the restored role and database settings, which are
+ * meant for the source's applications.
+ */
 export function loadEnvironment(load: LoadJob, { withoutTriggers = false }): Record<string, string> {
   const environment = programEnvironment(withDatabase(load.connection, load.database), {
     // A job may be idle while another builds an index. Servers before PostgreSQL 14 reject this setting.

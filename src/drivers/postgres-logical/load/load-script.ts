@@ -24,7 +24,7 @@ interface ScriptRange {
 }
 
 interface ScriptFailure {
-  /** The line, relative to the range, where the statement or its rows end. */
+  /** Number of the line where the failed statement or its rows end, counted from the start of the executed range. */
   line: number
   error: string
 }
@@ -96,8 +96,8 @@ async function retryRejected(load: LoadJob, file: string, { definitions, rows }:
 }
 
 /**
- * Failures to ignore: a setting from another version, a statement that only set `pg_attver`, and creation of the `public` schema, which
- * always exists.
+ * Matches the statements whose failure is harmless: a setting from another version, creation of the existing `public` schema, and a
+ * statement that is empty after removal of the `pg_attver` column option.
  */
 const IGNORABLE_STATEMENT = /^(?:SET \w+ = .*|CREATE SCHEMA public;|)$/
 /** psql's exit code for an error in a script. */

@@ -68,7 +68,10 @@ function isCreatedByArchive({ manifest, database }: LoadJob): boolean {
   return source.database.name === database && !source.selection.tables?.length && !isScriptOnly(manifest)
 }
 
-/** The script is the last resort, because archives have a TOC and can be restored in parallel. */
+/**
+ * Returns true if the recovery point can be restored only from its SQL script. Archives are preferred, because they have a table of
+ * contents and can be restored in parallel.
+ */
 function isScriptOnly(manifest: Manifest): boolean {
   const has = (role: string) => findArtifact(manifest, role) !== undefined
   return has('plain') && !findSplitArchive(manifest) && !has('database') && !has('directory-entry') && !(has('schema') && has('data'))
@@ -84,7 +87,10 @@ async function createDatabase({ manifest, connection, database }: LoadJob): Prom
   for (const schema of new Set(schemas)) await queryRows(withDatabase(connection, database), `create schema if not exists ${schema}`)
 }
 
-/** Downloads the archive. `rows` is the data-only archive, if `archive` has only definitions. */
+/**
+ * Downloads the pg_dump archive of a recovery point. If definitions and data were dumped separately, returns the definitions as `archive`
+ * and the data as `rows`.
+ */
 async function fetchArchives(load: LoadJob): Promise<{ archive: LocalArchive; rows?: LocalArchive }> {
   const { manifest, tables } = load
   const files = manifest.artifacts.filter(({ role }) => role === 'directory-entry')
@@ -113,7 +119,7 @@ async function fetchFile(load: LoadJob, artifact: Artifact): Promise<string> {
   return file
 }
 
-/** Downloads the TOC first, because it shows which files hold the selected tables. */
+/** Downloads a dump in the directory format. The table of contents is downloaded first, to find the files of the selected tables. */
 async function fetchDirectory(load: LoadJob, files: Artifact[]): Promise<LocalArchive> {
   const path = join(load.dir, 'directory')
   await mkdir(path)
@@ -128,8 +134,8 @@ async function fetchDirectory(load: LoadJob, files: Artifact[]): Promise<LocalAr
 }
 
 /**
- * Matches tablespace statements. A tablespace is a folder, so a scratch instance on the source's machine could write into the live
- * tablespace.
+ * Matches the tablespace statements in a script of pg_dumpall. These need special handling: a scratch instance on the source's machine
+ * could otherwise write into the folder of a live tablespace.
  */
 const TABLESPACE =
   /^(CREATE TABLESPACE|ALTER TABLESPACE|COMMENT ON TABLESPACE|SECURITY LABEL .*ON TABLESPACE|(GRANT|REVOKE) .* ON TABLESPACE) /
@@ -137,7 +143,8 @@ const TABLESPACE =
 const LOCATION = /^(CREATE TABLESPACE .* LOCATION) .*;$/
 
 /**
- * Runs the globals script of a recovery point and returns a warning for each failed statement. An existing role is not a failure.
+ * Runs the script that creates the roles and tablespaces of a recovery point. Returns a warning for each failed statement, except for roles
+ * that already exist.
  *
  * @param keep - Roles to leave unchanged.
  */
@@ -156,7 +163,9 @@ async function restoreGlobals(load: LoadJob, keep: ReadonlySet<string>): Promise
 }
 
 const GRANTED_BY = / GRANTED BY (?:"(?:[^"]|"")+"|[^\s;"]+);$/
-/** Captures the line number and the message. 42710 is duplicate_object. */
+/**
+ * Matches an error of psql, and captures the line number and the message. Ignores the error for an existing role (42710, duplicate_object).
+ */
 const PSQL_ERROR = /^psql:<stdin>:(\d+): ERROR: +(?!42710: role )\w{5}: (.*)$/gm
 
 async function runGlobals({ connection, binDir, signal }: LoadJob, lines: readonly string[]): Promise<{ line: string; error: string }[]> {

@@ -11,8 +11,8 @@ import { blankAttverOptions } from '../../../postgres/sql.ts'
 import { type LoadJob, type LocalArchive, withLoadSession } from './load-job.ts'
 
 /**
- * Patches an archive in place, blanking statements that the server would reject and the REFRESH statements. Returns the TOC, with the
- * REFRESH statements in `views`.
+ * Prepares a downloaded archive for pg_restore by blanking the REFRESH statements and any statements that the server would reject. Returns
+ * the parsed archive, which lists the removed REFRESH statements in `views`.
  */
 export async function prepareArchive(path: string, tocFile = path): Promise<LocalArchive> {
   const views: string[] = []

@@ -15,20 +15,26 @@ import { deleteLoadedRows, hasNoLoadedRows, type MissingObject, queryByName, typ
 
 const MESSAGE = /^pg_restore: (?!detail: )/m
 const ERROR = /^error: (?:(?:could not execute query|COPY failed for table "(?<table>[\s\S]*?)"): ERROR: +)?(?<error>.*)/
-/** Matches the last "Command was", because the real one follows any quoted rows. */
+/**
+ * Captures the failed statement from an error of pg_restore. Uses the last "Command was" line, because a quoted row earlier in the message
+ * could imitate that text.
+ */
 const COMMAND = /^[\s\S]*\n(?:pg_restore: detail: )?Command was: ([\s\S]*)/
-/** Statements that load rows. */
+/** Matches a statement that loads rows, and captures the table name. */
 const LOAD_STATEMENT = /^(?:COPY|TRUNCATE ONLY|INSERT INTO) (?:"(?:[^"]|"")+"|[^".]+)\.(?:"(?<quoted>(?:[^"]|"")+)"|(?<plain>[^\s;]+))/
-/** Errors of the server or host, which are unrelated to the object and may be gone by the next attempt. */
+/**
+ * Matches transient errors of the server or host, such as a full disk. These are unrelated to the restored object, so a retry may succeed.
+ */
 export const TRANSIENT_ERROR =
   /No space left on device|could not extend file|terminating connection|server closed the connection|no connection to the server|out of (?:shared )?memory|is (?:shutting down|in recovery mode)|canceling statement|too many clients/
 
-/** Errors that a retry would repeat: a rejected statement or an unreadable archive. */
+/** Matches the errors that a retry would repeat: a rejected statement or an unreadable archive. */
 const PERMANENT_ERROR =
   /^could not execute query|unsupported version|valid archive|input file is too short|input file: end of file|could not find block|unrecognized data block|unexpected block/
 
 /**
- * Runs pg_restore and returns the server's rejections in archive order. With parallel jobs, only `isClean` is reliable.
+ * Runs pg_restore and returns the objects that the server rejected, in archive order. With parallel jobs that list is unreliable, and
+ * callers may use only the success flag `isClean`.
  *
  * @throws PROCESS_FAILED if pg_restore stops early or hits a transient error.
  */
@@ -60,7 +66,8 @@ function parseRejections(message: string): MissingObject[] {
 }
 
 /**
- * Matches rejected statements to their TOC entries. `again` has the definitions to retry, and `unknown` has the errors that match no entry.
+ * Finds the archive entry of each rejected statement. Returns the definitions to retry as `again`, and the errors that match no entry as
+ * `unknown`.
  */
 export function matchRejectedDefinitions(
   entries: readonly TocEntry[],
@@ -93,7 +100,7 @@ function statementWithOwner({ sql, drop = '', owner }: TocEntry): string {
  * Determines which data entries must be loaded again. The database is queried, because pg_restore names tables without their schema, and a
  * quoted row can imitate any name.
  *
- * On return, the tables in `again` have no loaded rows. `unknown` has the errors that a retry cannot fix.
+ * Returns these entries as `again`, with their tables emptied, and the errors that a retry cannot fix as `unknown`.
  */
 export async function prepareReload(
   target: LoadTarget,
@@ -119,8 +126,8 @@ export async function prepareReload(
 }
 
 /**
- * Returns the entries whose tables have no loaded rows, after deleting partial loads. Rows that are loaded through a parent may land in any
- * partition, so all its partitions are emptied.
+ * Deletes partly loaded rows, then returns the data entries whose tables are empty and can be loaded again. If rows are loaded through a
+ * parent table, all its partitions are emptied, because the rows may be in any partition.
  */
 async function resetFailedTables(client: Client, named: readonly TocEntry[], data: readonly TocEntry[]): Promise<TocEntry[]> {
   const parents = new Set(named.filter((entry) => !isLoadedDirectly(entry)).map(loadTargetName))

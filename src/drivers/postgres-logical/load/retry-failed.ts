@@ -12,7 +12,7 @@ import { quoteIdentifier } from '../../../postgres/sql.ts'
 import { type LoadTarget, withLoadSession } from './load-job.ts'
 
 export interface RejectedDefinition extends MissingObject {
-  /** Always taken from the dump, never from an error message. */
+  /** The SQL statement to retry. Always taken from the dump, never from an error message. */
   statement: string
 }
 
@@ -43,7 +43,10 @@ export const NOT_VALID_WARNING = / is NOT VALID, because rows /
 export const MISSING_WARNING = /^(?:also )?missing/
 export const MISSING_ROWS_WARNING = /^(?:also )?missing.*[:,] rows of /
 const CONSTRAINT_VIOLATION = /violates (?:foreign key|check) constraint|is violated by some row/
-/** Not retried, because the duplicates remain and building an index can be slow. */
+/**
+ * Matches the error of a unique index on duplicate rows. Such an index is not retried, because the duplicates remain and building an index
+ * can be slow.
+ */
 const UNIQUE_INDEX_FAILURE = /could not create unique index/
 
 async function retryDefinition(
@@ -67,8 +70,8 @@ async function retryDefinition(
 }
 
 /**
- * Adds the constraint as NOT VALID. Before PostgreSQL 18 a partitioned table cannot have a NOT VALID foreign key, so it is added to each
- * partition instead.
+ * Adds a constraint as NOT VALID, and returns the server's error message if that fails. Before PostgreSQL 18 a partitioned table cannot
+ * have a NOT VALID foreign key, so the key is added to each partition instead.
  */
 async function addNotValid(client: Client, statement: string): Promise<string | undefined> {
   const notValid = statement.replace(/(?: NOT VALID)?;$/, ' NOT VALID;')
@@ -79,7 +82,7 @@ async function addNotValid(client: Client, statement: string): Promise<string | 
   return trySql(client, partitions.map((name) => `ALTER TABLE ${name}${addition}`).join('\n'))
 }
 
-/** SQLSTATEs that are unrelated to the object: disk full, out of memory, lock timeout, statement cancelled. */
+/** SQLSTATEs of transient failures: disk full, out of memory, lock timeout, statement cancelled. */
 const TRANSIENT_SQLSTATES = new Set(['53100', '53200', '55P03', '57014'])
 
 /**
@@ -138,7 +141,7 @@ function suggestFix({ statement = '', error }: MissingObject): string {
   return 'to add it by hand, get the dump as a file: holdfast restore --offline'
 }
 
-/** SQL `from` clause for the loaded rows of a table. It excludes rows that CREATE EXTENSION inserted. */
+/** Returns an SQL `from` clause for the rows that the restore has loaded into a table. Rows that CREATE EXTENSION inserted are excluded. */
 const loadedRowsClause = (entry: TocEntry): string =>
   `from only ${qualifiedEntryName(entry)} where xmin not in (select xmin from pg_extension)`
 
@@ -172,8 +175,8 @@ export async function reloadRows(target: LoadTarget, entries: readonly TocEntry[
 }
 
 /**
- * Runs a query. Returns no rows if the server cannot convert a name to its encoding (22P05), which happens if the name in the dump was not
- * UTF-8.
+ * Runs a query that has object names from the dump as parameters. Returns no rows if the server cannot convert a name to its encoding
+ * (22P05). That happens if the name in the dump was not UTF-8.
  */
 export async function queryByName<Row extends object>(client: Client, sql: string, values: unknown[]): Promise<Row[]> {
   try {
@@ -184,7 +187,10 @@ export async function queryByName<Row extends object>(client: Client, sql: strin
   }
 }
 
-/** Temporarily grants the owner INSERT on the table and USAGE on its schema, which an owner may lack. */
+/**
+ * Runs `load` while the table's owner has INSERT on the table and USAGE on its schema. Missing privileges are granted first and revoked
+ * afterwards.
+ */
 async function withOwnerPrivileges<T>(client: Client, entry: TocEntry, load: () => Promise<T>): Promise<T> {
   const rows = await queryByName<{ lift: string; undo: string }>(
     client,
@@ -202,7 +208,7 @@ async function withOwnerPrivileges<T>(client: Client, entry: TocEntry, load: () 
   return result
 }
 
-/** All fields are SQL fragments. */
+/** A CHECK constraint of a table or domain, with the details needed to drop and re-create the constraint. All fields are SQL fragments. */
 interface CheckConstraint {
   owner: string
   kind: 'table' | 'domain'
@@ -215,8 +221,8 @@ interface CheckConstraint {
 const CHECK_VIOLATION = /^(?:value for domain (?<domain>.+)|new row for relation .+) violates check constraint "(?<name>.+)"$/
 
 /**
- * A CHECK constraint may now reject rows that it once accepted. Drops each such constraint, adds it to `dropped` and loads again. Returns
- * any remaining error.
+ * Loads the rows of a table, and drops each CHECK constraint that rejects them. A constraint can reject rows that were valid when they were
+ * written. Appends the dropped constraints to `dropped`, and returns any remaining error.
  */
 async function loadWithoutChecks(client: Client, load: RowLoader, entry: TocEntry, dropped: CheckConstraint[]) {
   for (;;) {
@@ -231,8 +237,8 @@ async function loadWithoutChecks(client: Client, load: RowLoader, entry: TocEntr
 }
 
 /**
- * Finds the constraints that an error names. An inherited constraint can be dropped only on the ancestor that defines it. Errors qualify a
- * domain only if it is outside the search path.
+ * Finds the CHECK constraints that a server error names. For an inherited constraint, returns the ancestor's constraint, because only that
+ * can be dropped. The error includes a domain's schema only if the schema is outside the search path.
  */
 async function findViolatedChecks(client: Client, entry: TocEntry, error: string): Promise<CheckConstraint[]> {
   const { name, domain = null } = CHECK_VIOLATION.exec(error)?.groups ?? {}
@@ -251,8 +257,8 @@ async function findViolatedChecks(client: Client, entry: TocEntry, error: string
 }
 
 /**
- * Re-creates the dropped constraints and returns a warning for each that fails validation. Some may pass now, because they failed only
- * while another table was empty.
+ * Re-creates the CHECK constraints that were dropped to load rows, and returns a warning for each failed validation. A constraint may be
+ * valid now if it failed only because another table was still empty.
  */
 async function restoreDroppedChecks(client: Client, dropped: readonly CheckConstraint[]): Promise<string[]> {
   const warnings: string[] = []

@@ -74,7 +74,8 @@ async function takeBackup(job: BasebackupJob): Promise<BackupOutput> {
 }
 
 /**
- * Runs `use` with a connection string that names this attempt, and terminates the WAL senders of earlier or failed attempts.
+ * Runs `use` with a connection string whose `application_name` identifies this backup attempt. Terminates the WAL senders of earlier or
+ * failed attempts.
  *
  * A WAL sender that waits for a checkpoint or for the archiver does not notice that pg_basebackup has exited. It keeps occupying one of
  * `max_wal_senders`, which a standby may need.
@@ -96,12 +97,14 @@ async function withWalSender<T>(job: BasebackupJob, use: (connection: string) =>
   }
 }
 
-/** Returns the number of files that the server has archived, but only while the WAL sender `$1` waits for the archiver. */
+/**
+ * Query for the number of files that the server has archived. Returns a row only while the WAL sender named `$1` waits for the archiver.
+ */
 const ARCHIVED_COUNT_SQL = `select archived_count::text from pg_stat_archiver, pg_stat_activity
   where application_name = $1 and wait_event = 'BackupWaitWalArchive'`
 
 /**
- * Terminates the WAL sender named `sender` if it waits for an archiver that makes no progress. At the end of a backup, pg_basebackup waits
+ * Watches a running backup, and terminates its WAL sender if WAL archiving makes no progress. At the end of a backup, pg_basebackup waits
  * until its WAL is archived, and PostgreSQL has no timeout for that wait.
  *
  * Archiver failures are not counted: PostgreSQL retries after a minute, and a backup that took hours is worth that wait.

@@ -16,7 +16,7 @@ import type { BackupManifestSummary } from './manifest-program.ts'
 /** A backup attempt with its scratch directory. */
 export type BasebackupJob = PhysicalBackupJob<BasebackupConfig> & { dir: string }
 
-/** Artifact role of the tar archives. They are listed in the order that pg_combinebackup expects. */
+/** Artifact role of the tar archives from pg_basebackup. A manifest lists these archives in the order that pg_combinebackup expects. */
 const FILES_ROLE = 'files'
 /** Artifact role of PostgreSQL's `backup_manifest`, which the next incremental backup needs. */
 const BACKUP_MANIFEST_ROLE = 'backup-manifest'
@@ -26,12 +26,15 @@ const PROGRAM = fileURLToPath(new URL(`./manifest-program${extname(fileURLToPath
 /** Returns the tar archives of a backup chain, starting with the full backup. */
 export const listBackupArchives = ({ artifacts }: Manifest): Artifact[] => artifacts.filter(({ role }) => role === FILES_ROLE)
 
-/** Matches the reasons for refusing an incremental backup: missing WAL summaries, a base from another cluster, or a version before 17. */
+/**
+ * Matches the errors with which PostgreSQL refuses an incremental backup: missing WAL summaries, a base from another cluster, or a version
+ * before 17.
+ */
 const INCREMENTAL_REFUSED = /(?:ERROR|error): .*(?:summar|system identifier|manifest|incremental backup)|option '--incremental/
 
 /**
- * Takes an incremental backup if the request has a base from the database system `systemId`, and a full backup otherwise. Adds a warning if
- * it falls back to a full backup.
+ * Backs up the files of the cluster with pg_basebackup. The backup is incremental if the request has a base backup with the same system
+ * identifier. A fallback to a full backup adds a warning.
  */
 export async function backUpClusterFiles(job: BasebackupJob, systemId: string) {
   const { kind, base, baseSource } = job.request
@@ -69,7 +72,10 @@ async function runPgBasebackup(job: BasebackupJob, base?: { manifestFile: string
   return { inherited: base?.archives ?? [], archive, manifest, summary, warnings }
 }
 
-/** Builds the pg_basebackup command. The backup includes no WAL, because the server archives it and need not retain any for the backup. */
+/**
+ * Builds the pg_basebackup command. The output includes no WAL, because Holdfast reads the WAL from the archive. The server therefore need
+ * not retain WAL for the backup.
+ */
 function buildCommand({ config, connection, request }: BasebackupJob, baseManifestFile: string | undefined): Command {
   return {
     program: join(config.binDir, 'pg_basebackup'),

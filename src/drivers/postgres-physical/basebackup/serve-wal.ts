@@ -15,10 +15,13 @@ import { quoteCommandWord } from '../recovery-settings.ts'
 
 const FOLDER = 'served-wal'
 const PROGRAM = 'ask-for-wal'
-/** Marker file that exists while a worker is answering requests. */
+/** Name of the marker file that exists while a worker is answering WAL requests. */
 const SERVING_MARKER = 'served'
 const REQUEST_SUFFIX = '.asked'
-/** Number of delivered files to keep. A server reads its last segment again at the end of recovery. */
+/**
+ * Number of WAL files to keep after their delivery to the recovering server. The server reads its last segment again at the end of
+ * recovery.
+ */
 const KEPT_FILES = 2
 
 /** The `restore_command` script. Exits with 1 if the archive does not have the file, and with 2 if no worker is answering. */
@@ -47,7 +50,7 @@ export async function installWalRequestScript(workDir: string, osUser: string | 
 
 export const walRequestCommand = (workDir: string): string => `${quoteCommandWord(join(workDir, PROGRAM))} %f "%p"`
 
-/** The archive whose files are delivered, and the user that must be able to read them. */
+/** The WAL archive to deliver files from, and the operating system user that must be able to read the delivered files. */
 interface ServedArchive extends Pick<WalArchive, 'archive' | 'archiveGet'> {
   osUser?: string
 }

@@ -23,7 +23,7 @@ async function openStoredArchive(source: BasebackupSource, name: string): Promis
   return source.archive(name)
 }
 
-/** Returns the named archive, which is opened on first use. If opening fails, the next call retries it. */
+/** Returns a reader for the named WAL archive. The archive is opened on first use. If opening fails, the next call retries. */
 export function openPushedArchive(source: BasebackupSource, name = source.config.wal.archive): WalArchive {
   let opened: FetchableWalArchive | undefined
   const open = async () => (opened ??= await openStoredArchive(source, name))
@@ -35,7 +35,10 @@ export function openPushedArchive(source: BasebackupSource, name = source.config
   })
 }
 
-/** Returns an empty archive, for a restore that needs only the WAL in its recovery point. It works while the real archive is unreachable. */
+/**
+ * Returns an empty WAL archive, for a restore that needs only the WAL in its recovery point. Such a restore then works even if the real
+ * archive is unreachable.
+ */
 export const openEmptyArchive = (source: BasebackupSource, name: string, segmentBytes = DEFAULT_SEGMENT_BYTES): WalArchive =>
   withServing(source, {
     name,
@@ -65,7 +68,9 @@ export async function readRecoverableWindows(source: BasebackupSource): Promise<
   return computePitrWindows(listing, bases)
 }
 
-/** Returns the name of the archive that continues a backup, or undefined for a recovery point of another engine. */
+/**
+ * Returns the name of the archive that holds the WAL written after a backup. Returns undefined if pg_basebackup did not take the backup.
+ */
 export const getArchiveName = ({ consistency }: Manifest): string | undefined =>
   (consistency['backup'] as PhysicalBackup | undefined)?.archive
 

@@ -28,7 +28,7 @@ type PgbackrestJob = PhysicalBackupJob<PgbackrestConfig>
 
 /** How long a retry waits for the pgBackRest process of an earlier attempt to exit. */
 const EARLIER_ATTEMPT_TIMEOUT_MS = 600_000
-/** How long the clean-up waits for that process. Shorter than the timeout of the clean-up activity. */
+/** How long the clean-up of a failed backup waits for pgBackRest to exit. Shorter than the timeout of the clean-up activity. */
 const DISCARD_TIMEOUT_MS = 240_000
 
 /** Takes the backup, writes a restore point after it, and describes both for the manifest. */
@@ -57,7 +57,10 @@ export async function backup(job: PgbackrestJob): Promise<BackupOutput> {
   }
 }
 
-/** Takes the backup for this recovery point, or reuses the backup of an earlier attempt, which is identified by its annotation. */
+/**
+ * Takes the pgBackRest backup for a recovery point. If an earlier attempt already took a backup annotated with the same recovery point ID,
+ * reuses that backup.
+ */
 async function takeOrReuseBackup(job: PgbackrestJob, stanza: Stanza) {
   const { id, kind, attempt, known } = job.request
   if (attempt > 1) await awaitIdle(stanza, job, EARLIER_ATTEMPT_TIMEOUT_MS)
@@ -74,7 +77,10 @@ async function takeOrReuseBackup(job: PgbackrestJob, stanza: Stanza) {
   return { taken, isReused: earlier !== undefined, warnings }
 }
 
-/** Returns a backup that the requested one would depend on, but that has no recovery point. Nothing protects it from deletion. */
+/**
+ * Finds a base backup that has no recovery point, and so is not protected from deletion. Searches the backups that a new incremental or
+ * differential backup would depend on, and returns the label.
+ */
 function findUnprotectedBase(backups: readonly StanzaBackup[], requested: BackupType, known: readonly string[] | undefined) {
   const base = backups.findLast(({ type }) => requested === 'incremental' || type === 'full')
   if (requested === 'full' || !known || !base) return undefined
@@ -93,7 +99,10 @@ async function awaitIdle(stanza: Stanza, { signal, onProgress }: DriverContext, 
 export const listPageWarnings = ({ pageErrors, label }: StanzaBackup): string[] =>
   pageErrors ? [`some pages of the database are damaged. To list them: pgbackrest info --set=${label}`] : []
 
-/** Describes a backup for its manifest, and stores the passphrase of an encrypted repository so that a new host can restore it. */
+/**
+ * Returns the manifest fields for a pgBackRest backup. Also stores the passphrase of an encrypted repository, so that a new host can
+ * restore the backup.
+ */
 export async function describeBackup(job: Job<PgbackrestConfig>, stanza: Stanza, taken: StanzaBackup, sink: ArtifactSink) {
   const { label, type, walStart, walStop, needs, lsnStop, stoppedAt, timeline, systemId } = taken
   const settings = await stanza.settings()
@@ -133,8 +142,8 @@ async function removeWalDirs(config: PgbackrestConfig, id: string): Promise<void
 }
 
 /**
- * Removes the backups taken for `id`, except those in `published`. A backup that cannot be removed yet, such as the last full backup, is
- * marked for removal by a later backup.
+ * Removes the pgBackRest backups that were taken for the recovery point `id`, except the labels in `published`. If a backup cannot be
+ * removed yet, such as the last full backup, marks it for removal by a later run.
  */
 export async function discardBackups(job: Job<PgbackrestConfig>, id: string, published: readonly string[]): Promise<void> {
   const stanza = openStanza(job.config)

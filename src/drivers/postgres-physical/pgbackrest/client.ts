@@ -21,7 +21,10 @@ const LOG_OPTIONS = ['--log-level-file=off', '--log-level-stderr=warn', '--no-lo
 const NO_CONSOLE_LOG = '--log-level-console=off'
 const MAX_OUTPUT_BYTES = 512 * 1024 * 1024
 
-/** Each method takes the name of a pgBackRest command, followed by its options and operands. */
+/**
+ * Creates a client that runs pgBackRest commands for one stanza. Its general methods take the name of a command, followed by options and
+ * operands.
+ */
 export function createPgbackrestClient({ pgbackrestConfig, stanza, osUser }: StanzaLocation) {
   const user = resolvePostgresUser(osUser)
   const baseOptions = [`--config=${pgbackrestConfig}`, `--stanza=${stanza}`, ...LOG_OPTIONS]
@@ -73,7 +76,10 @@ async function reportProgress(stdout: Readable, phase: string, { onProgress }: D
 
 /** Annotation that stores the recovery point ID, so that a retry can find the backup of an earlier attempt. */
 export const POINT_ID_ANNOTATION = 'holdfast-id'
-/** Annotation of an orphaned backup that could not be removed immediately. */
+/**
+ * pgBackRest annotation that marks a backup for later removal, because the backup has no recovery point and could not be removed
+ * immediately.
+ */
 export const ORPHAN_ANNOTATION = 'holdfast-orphan'
 
 export type BackupType = 'full' | 'incremental' | 'differential'
@@ -83,13 +89,13 @@ export interface StanzaBackup extends PitrBase {
   type: BackupType
   /** ID of the recovery point, if Holdfast took the backup. */
   pointId?: string
-  /** True for an orphaned backup that could not be removed yet. */
+  /** True if the backup has no recovery point and is marked for later removal. */
   isOrphan: boolean
   lsnStart: string
   startedAt: string
   /** Labels of the backups that this backup depends on, oldest first. */
   needs: string[]
-  /** The size of the cluster. `addedBytes` is the stored size that this backup added to the repository. */
+  /** The size of the cluster in bytes. `addedBytes` is the stored size that this backup added to the repository. */
   sizeBytes: number
   addedBytes: number
   /** True if any page failed its checksum during the backup. */
@@ -105,7 +111,7 @@ export interface StanzaInfo {
   archives: Readonly<Record<string, string>>
   /** True while a backup or an expiry is running. */
   busy: boolean
-  /** Oldest first. */
+  /** The backups of the stanza, oldest first. */
   backups: StanzaBackup[]
 }
 
@@ -135,8 +141,8 @@ const NO_STANZA_STATUSES = [1, 3]
 const OTHER_ERROR_STATUS = 99
 
 /**
- * Parses the output of `pgbackrest --output=json info`. Throws if it reports a repository error, because `info` exits with 0 even if it
- * could read nothing.
+ * Parses the output of `pgbackrest --output=json info`. Throws if the output reports a repository error, because the command exits with 0
+ * even then.
  */
 function parseInfo(json: string, stanza: string): StanzaInfo {
   // Quote system identifiers, which are too large for a JavaScript number. Remove control characters, which appear in messages after a
@@ -158,7 +164,7 @@ function parseInfo(json: string, stanza: string): StanzaInfo {
   }
 }
 
-/** Converts one backup. Skips offline backups, because they have no WAL position. */
+/** Converts a backup from the output of `pgbackrest info` to a `StanzaBackup`. Skips offline backups, because they have no WAL position. */
 function toBackup(backup: InfoBackup, { db }: InfoStanza): StanzaBackup | [] {
   const { archive, lsn, info, timestamp } = backup
   if (!lsn || !archive.start || !archive.stop) return []

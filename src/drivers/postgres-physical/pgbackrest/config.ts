@@ -9,7 +9,7 @@ import type { ArtifactSource } from '../../../repository/stream/artifact-source.
 type Settings = Record<string, string>
 
 /**
- * Reads the settings of a stanza. Its own section overrides the global section.
+ * Reads the settings of a stanza from a pgBackRest configuration file. The stanza's section overrides the global section.
  * @throws CONFIG_INVALID if the file cannot be read. The message contains no configuration values.
  */
 export async function readStanzaSettings(file: string, stanza: string): Promise<Settings> {
@@ -41,7 +41,10 @@ const PUBLIC_REPO_OPTIONS = Object.values({
   repositoryHost: ['host', 'host-type', 'host-port', 'host-user'],
 }).flatMap((names) => names.map((name) => `repo1-${name}`))
 
-/** Returns the non-secret options of the first repository. Together with the credentials, they let another host read it. */
+/**
+ * Returns the non-secret options of the first pgBackRest repository. With these options and the credentials, another host can read the
+ * repository.
+ */
 export function getPublicRepoOptions(settings: Settings): Settings {
   const options = Object.entries(settings).filter(([name]) => PUBLIC_REPO_OPTIONS.includes(name))
   return { 'repo1-type': 'posix', 'repo1-path': '/var/lib/pgbackrest', ...Object.fromEntries(options) }

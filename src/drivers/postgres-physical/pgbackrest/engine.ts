@@ -17,7 +17,10 @@ import { expireArchive, findBases } from './prune-wal.ts'
 import { listDatabaseSystems, openStanza, type Stanza } from './stanza.ts'
 
 const pointInTime: PointInTime<PgbackrestConfig> = {
-  /** `manifests` supply the restore points and transaction IDs that pgBackRest does not record. */
+  /**
+   * Selects the base backup and timeline for a recovery target. The manifests supply the restore points and transaction IDs that pgBackRest
+   * does not record.
+   */
   async plan({ config }, target, manifests) {
     rejectSequenceTarget(target)
     const systems = await listDatabaseSystems(openStanza(config))
@@ -105,7 +108,10 @@ function checkStanza(name: string, info: StanzaInfo, systemId: string): SourcePr
 
 const countFullBackups = ({ backups }: StanzaInfo): number => backups.filter(({ type }) => type === 'full').length
 
-/** Also removes the WAL before the oldest remaining backup, so that every recovery point can still reach its restore point. */
+/**
+ * Deletes a pgBackRest backup, and the WAL before the oldest remaining backup. Later WAL is kept, so that every remaining recovery point
+ * can still reach its restore point.
+ */
 async function deleteBackup(stanza: Stanza, label: string): Promise<void> {
   await stanza.expire(label)
   const fulls = countFullBackups(await stanza.info())

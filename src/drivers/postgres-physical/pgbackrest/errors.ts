@@ -10,8 +10,8 @@ interface ErrorRule {
 }
 
 /**
- * The first rule that matches the message wins, and then the first that matches the exit code. Specific causes come first, because they can
- * share a general exit code.
+ * Rules that map pgBackRest failures to Holdfast error codes. The first rule that matches the message applies, or else the first rule that
+ * matches the exit code. Specific causes come first, because they can share a general exit code.
  */
 const ERROR_RULES: ErrorRule[] = [
   {
@@ -103,7 +103,7 @@ function applyErrorRules(error: HoldfastError, object: string): HoldfastError {
   })
 }
 
-/** Translates a failure that `pgbackrest info` reports in its output while it exits with 0. */
+/** Translates an error message in the output of `pgbackrest info` to a Holdfast error. That command exits with 0 even after a failure. */
 export function translateReportedError(message: string, object: string): HoldfastError {
   const error = errors.processFailed(`pgBackRest: ${message.split('\n')[0]}`, { object, details: { stderr: message } })
   return applyErrorRules(error, object)

@@ -33,7 +33,8 @@ export const importer: Importer<PgbackrestConfig> = {
 /**
  * Splits the backups into importable and skipped. pgBackRest lists them oldest first, so a base is handled before its dependents.
  *
- * @param known - The labels that have a recovery point in any source that uses this stanza. `own` has those of this source.
+ * @param known - The labels that have a recovery point in any source that uses this stanza.
+ * @param own - The labels that have a recovery point in this source.
  */
 export function classifyBackups(stanza: string, info: StanzaInfo, known: ReadonlySet<string>, own: ReadonlySet<string>): ImportScanResult {
   const unknown = info.backups.filter(({ label }) => !known.has(label))

@@ -43,7 +43,10 @@ export async function expireArchive(
 
 const labelOf = ({ reference }: Manifest) => reference?.label ?? ''
 
-/** Returns the labels of the backups that the recovery window needs, regardless of the retention rules for their recovery points. */
+/**
+ * Returns the labels of the base backups that the point-in-time recovery window needs, even if retention rules would prune their recovery
+ * points.
+ */
 export async function findBases(
   stanza: Stanza,
   { window, points }: Pick<WalRetentionRequest, 'window' | 'points'>,
@@ -56,8 +59,8 @@ export async function findBases(
 }
 
 /**
- * Returns a converter to the planner's backup type. It dates a backup by the completion time of its recovery point, because retention uses
- * that time to find the start of the window.
+ * Returns a function that converts a pgBackRest backup to the input for planning WAL expiry. Each backup is dated by the completion time of
+ * its recovery point, because retention uses that time to find the start of the recovery window.
  */
 function toArchivedBackup(points: WalRetentionRequest['points']): (backup: StanzaBackup) => ArchivedBackup {
   const bases = new Map(points.filter(({ usable }) => usable).map(({ manifest }) => [labelOf(manifest), manifest.completedAt]))

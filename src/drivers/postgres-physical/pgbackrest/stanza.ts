@@ -26,7 +26,10 @@ import { readStanzaSettings } from './config.ts'
 
 export type Stanza = ReturnType<typeof openStanza>
 
-/** Opens a stanza. It ignores the retention settings in the pgBackRest configuration and expires backups only on request. */
+/**
+ * Returns the operations on a pgBackRest stanza. These operations ignore the retention settings in the pgBackRest configuration, and expire
+ * backups only on request.
+ */
 export function openStanza(location: StanzaLocation) {
   const client = createPgbackrestClient(location)
   return {
@@ -84,7 +87,10 @@ async function takeBackup(client: PgbackrestClient, type: BackupType, pointId: s
   })
 }
 
-/** Resets link and tablespace mappings from the configuration, which would point at the files of the live cluster. */
+/**
+ * pgBackRest options that reset the configured link and tablespace mappings. Those mappings would point a restore at the files of the live
+ * cluster.
+ */
 const RESET_MAPPING_OPTIONS = ['--no-link-all', '--reset-link-map', '--reset-tablespace-map']
 
 function createRestoreMethods({ watch, baseOptions }: PgbackrestClient) {
@@ -110,17 +116,20 @@ function createRestoreMethods({ watch, baseOptions }: PgbackrestClient) {
   }
 }
 
-/** Retention limits high enough that `expire` never removes a backup because of the configuration file. */
+/** pgBackRest options with retention limits so high that `expire` never removes a backup because of the configuration file. */
 const KEEP_ALL_BACKUPS = ['--repo1-retention-full-type=count', '--repo1-retention-full=9999999', '--repo1-retention-diff=9999999']
 
 function createExpiryMethods({ call, info }: PgbackrestClient) {
-  /** Uses pgBackRest's own list, because backups without a recovery point have dependencies too. */
+  /**
+   * Returns the labels of the backups that depend on the given backup. Reads pgBackRest's own list, which includes backups without a
+   * recovery point.
+   */
   const dependentsOf = async (label: string) =>
     (await info()).backups.filter(({ needs }) => needs.includes(label)).map((backup) => backup.label)
   return {
     dependentsOf,
     markOrphan: (label: string) => call('annotate', [`--set=${label}`, `--annotation=${ORPHAN_ANNOTATION}=yes`]),
-    /** Removes one backup if it exists. Throws POINT_PROTECTED if another backup depends on it, or if it is the last full backup. */
+    /** Removes a backup if it exists. Throws POINT_PROTECTED for the last full backup, and for a backup that other backups depend on. */
     async expire(label: string): Promise<void> {
       if (!(await info()).backups.some((backup) => backup.label === label)) return
       // pgBackRest would silently remove the dependent backups as well.
@@ -192,7 +201,10 @@ function createManifestMethods({ stream, stanza }: PgbackrestClient) {
 function createArchiveMethods({ call, list, info, stanza }: PgbackrestClient, osUser: string | undefined) {
   const segmentBytesCache = new Map<string | undefined, number>()
 
-  /** Returns the archive directory of a database system, by default the newest. An upgraded stanza has several. */
+  /**
+   * Returns the WAL archive directory for a system identifier, by default the newest directory. A stanza has one directory per major
+   * upgrade of PostgreSQL.
+   */
   async function findArchiveDir(systemId?: string): Promise<string | undefined> {
     if (systemId !== undefined) {
       const name = (await info()).archives[systemId]
@@ -208,8 +220,8 @@ function createArchiveMethods({ call, list, info, stanza }: PgbackrestClient, os
     (await call('archive-get', ['--no-archive-async', wal, to], { accept: [0, 1] })).exitCode === 0
 
   /**
-   * Derives the segment size from the start positions of the backups. That is ambiguous if all of them started in the first segment after a
-   * multiple of 4 GiB, so the fallback is to download a segment.
+   * Derives the WAL segment size from the start positions of the backups. Downloads a segment instead if the positions are ambiguous. That
+   * happens if every backup started in the first segment after a multiple of 4 GiB.
    */
   async function findSegmentBytes(systemId?: string): Promise<number | undefined> {
     const current = await info()
@@ -258,8 +270,8 @@ function createArchiveMethods({ call, list, info, stanza }: PgbackrestClient, os
 const VERIFY_PROBLEM = /status: (error|invalid)|(missing|checksum invalid|size invalid|other): [1-9]|ERROR/
 
 /**
- * Extracts the problems from the output of `pgbackrest verify`, which exits with 0 even if it finds damage. With `labels`, ignores
- * problems of other backups, and reports each listed backup that the output does not call valid.
+ * Extracts the problems from the output of `pgbackrest verify`, which exits with 0 even after finding damage. If `labels` is given, ignores
+ * the problems of other backups, and reports each listed backup that is not confirmed as valid.
  */
 export function parseVerify(stdout: string, stderr: string, labels?: readonly string[]): { ok: boolean; problems: string[] } {
   const lines = tagLinesByBackup(stdout)
@@ -279,7 +291,10 @@ export function parseVerify(stdout: string, stderr: string, labels?: readonly st
   return { ok: problems.length === 0 && isComplete, problems }
 }
 
-/** Tags each line with the backup that it describes. Lines about the archive or the whole stanza have no tag. */
+/**
+ * Tags each output line of `pgbackrest verify` with the label of the backup that the line describes. Lines about the archive or the whole
+ * stanza have no tag.
+ */
 function tagLinesByBackup(stdout: string): { text: string; backup?: string }[] {
   let backup: string | undefined
   return stdout.split('\n').map((line) => {
