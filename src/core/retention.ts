@@ -1,4 +1,4 @@
-/** Decides which recovery points to keep and which to prune. It has no side effects, so a dry run and a real run get the same plan. */
+/** Decides which recovery points to keep and which to prune. Planning has no side effects, so a dry run matches a real run. */
 import { parseDurationSeconds } from './format.ts'
 import type { PointKind } from './ids.ts'
 import { isFutureDated, newestFirst, describeVerificationFailure } from './select-point.ts'
@@ -20,17 +20,20 @@ export interface KeepRules {
 
 /** The effective retention rules of a source in one repository. */
 export interface RetentionRules extends KeepRules {
-  /** Rules for single kinds of recovery points. These kinds are counted separately, and the general rules do not apply to them. */
+  /** Separate rules for individual kinds of recovery points. Each listed kind is counted on its own and ignores the general rules. */
   kinds?: Partial<Record<PointKind, KeepRules>>
-  /** The recovery window, such as `7d`. It keeps the newest recovery point from before the window, or the oldest if none is that old. */
+  /**
+   * The period that point-in-time recovery must cover, such as `7d`. Retention keeps the newest recovery point from before this period, or
+   * the oldest recovery point if none is that old.
+   */
   pitrWindow?: string
-  /** If true, keeps the recovery point that the shrink guard needs to detect a gradual loss. */
+  /** If true, keeps the largest recent backup while the source is smaller, so that a gradual loss of data can be detected. */
   keepDeclineReference?: boolean
 }
 
 export interface RetentionPlan {
   keep: { source: string; id: string; reasons: string[] }[]
-  /** Newest first, so that an interrupted run never deletes a dependency before the recovery points that need it. */
+  /** The recovery points to delete, newest first. In this order, an interrupted run never deletes a parent before its dependents. */
   delete: { source: string; id: string; reason: string }[]
 }
 
@@ -48,8 +51,8 @@ interface RetentionOutcome {
 }
 
 /**
- * True if a retention run was blocked, found all expired recovery points locked or one still needed, could not prune a log, or found an
- * object that does not match its manifest.
+ * Returns true if a retention run needs attention. That is the case if the run was blocked, could not prune archived WAL, or found an
+ * object that does not match its manifest. It is also the case if all expired recovery points are locked, or if any is still needed.
  */
 export const isRetentionDegraded = ({ failed, needed, locked, archive, logs = [], moved, delete: listed }: RetentionOutcome): boolean =>
   failed !== undefined ||
@@ -62,11 +65,11 @@ export const isRetentionDegraded = ({ failed, needed, locked, archive, logs = []
 type KeepReasons = Map<PointSummary, string[]>
 
 /**
- * Plans retention for each source in `points`.
+ * Decides, for each source in `points`, which recovery points to keep and which to delete.
  *
- * It keeps what the rules select, the newest recovery point, the newest verified one, those on hold, and all their dependencies. Each count
- * rule is applied to all recovery points, and again to the verified ones alone. If `healthy` is false, it keeps everything.
- * Only the depths `restore` and `full` count as verified.
+ * The plan keeps the recovery points that the rules select, the newest, the newest verified, all on hold, and all their dependencies. Each
+ * count rule is applied twice: to all recovery points, and to the verified ones alone. Only the verification depths `restore` and `full`
+ * count as verified. If `healthy` is false, the plan keeps everything.
  */
 export function planRetention(
   points: readonly PointSummary[],
@@ -118,8 +121,8 @@ function collectKeepReasons(all: PointSummary[], rules: RetentionRules, now: Dat
 }
 
 /**
- * Returns the base backups for the recovery window: the newest recovery point from before the window or, if there is none, the oldest.
- * If that recovery point or a dependency failed verification, one without failures is kept as well.
+ * Returns the base backups needed to recover to any time in the window. The base is the newest recovery point from before the window, or
+ * the oldest if none is that old. If the base or a dependency failed verification, a base without failures is returned as well.
  */
 function selectWindowBases(points: readonly PointSummary[], window: string, now: Date): Set<PointSummary> {
   const isOlder = (point: PointSummary) => ageSeconds(point.completedAt, now) >= parseDurationSeconds(window)
@@ -131,7 +134,7 @@ function selectWindowBases(points: readonly PointSummary[], window: string, now:
   return new Set([newest, base].filter((point) => point !== undefined))
 }
 
-/** Makes one group for each kind with its own rules, and one group for all other kinds, so that each rule applies only to its group. */
+/** Groups recovery points by the rules that apply. Each kind with its own rules forms a group, and all other kinds share one group. */
 function groupByRules(points: PointSummary[], { kinds = {}, ...general }: RetentionRules) {
   const byKind = Object.entries(kinds).map(([kind, rules]) => ({
     label: `${kind}: `,
@@ -156,7 +159,9 @@ function* applyKeepRules(points: PointSummary[], rules: KeepRules, now: Date): I
   }
 }
 
-/** Each count rule keeps the newest recovery point in each of its newest buckets. */
+/**
+ * The retention rules that take a count. For example, `daily: 7` keeps the newest recovery point of each of the last 7 days with a backup.
+ */
 const COUNT_RULES = [
   { rule: 'keepLast', bucketOf: ({ id }: PointSummary) => id },
   { rule: 'daily', bucketOf: ({ createdAt }: PointSummary) => utcDay(createdAt) },

@@ -51,8 +51,8 @@ export async function sendEmail(channel: EmailConfig, message: NotificationMessa
 }
 
 /**
- * Message IDs are deterministic, so that a mailbox shows a retried message once. Later messages reference the first, so that mail clients
- * thread them.
+ * Returns the subject and threading headers of an email. Message IDs are deterministic, so that a mailbox shows a retried message once.
+ * Later messages reference the first message, so that mail clients group them.
  */
 function getThreadHeaders(from: string, message: NotificationMessage) {
   const domain = /@([\w.-]+)/.exec(from)?.[1] ?? 'holdfast'

@@ -2,11 +2,11 @@
 import type { NotificationMessage } from '../contract/notify.ts'
 import { formatLocalTime, formatDuration, getLocalTimeZone } from '../core/format.ts'
 
-/** Control and format characters, which could move a cursor, hide text or inject a header. */
+/** Matches Unicode control and format characters, which could move a terminal cursor, hide text or inject a header. */
 const CONTROL_CHARACTERS = /[\p{Cc}\p{Cf}\u2028\u2029]+/gu
 /** Replaces control characters and runs of whitespace with single spaces. */
 export const toSingleLine = (text: string): string => text.replace(CONTROL_CHARACTERS, ' ').replace(/\s+/g, ' ').trim()
-/** Longer paragraphs are truncated. The web UI has the details. */
+/** The maximum length of a paragraph in a notification. Longer paragraphs are truncated. */
 const MAX_PARAGRAPH_CHARS = 1_000
 const formatParagraph = (text: string): string => {
   const line = toSingleLine(text)
@@ -15,7 +15,10 @@ const formatParagraph = (text: string): string => {
 
 const EVENT_PREFIXES = { opened: '', changed: 'Update: ', ended: 'Over: ' } as const
 
-/** Returns the subject without an event prefix, so that mail clients group the messages of a thread. */
+/**
+ * Returns the subject line of a notification. The line has no prefix such as `Update:`, so that mail clients group the messages about an
+ * incident.
+ */
 export const formatSubject = ({ severity, title, customers }: NotificationMessage): string =>
   customers ? toSingleLine(title) : `[${severity}] ${toSingleLine(title)}`
 
@@ -44,9 +47,9 @@ function formatIncidentTimes({ openedAt, endedAt, customers, id, key }: Notifica
   return customers ? `${since}${lasted}` : `Since ${since}${lasted}. Incident ${toSingleLine(id)} ${key}`
 }
 
-/** Escapes the three characters that Slack needs to interpret `<!channel>` and `<http://…|text>`. */
+/** Escapes `&`, `<` and `>`, so that Slack does not interpret text as a mention such as `<!channel>` or as a link. */
 const escapeSlackText = (text: string): string => text.replaceAll('&', '&amp;').replaceAll('<', '&lt;').replaceAll('>', '&gt;')
-/** Slack-compatible services treat a bare `@channel` as a mention. A word joiner after the `@` prevents that. */
+/** Inserts an invisible word joiner after the `@` of `@channel` and similar words, so that Slack-compatible services see no mention. */
 const disableMentions = (text: string): string => text.replace(/@(?=(channel|here|everyone|all)\b)/gi, '@\u2060')
 
 /** Returns the request body for a Slack-compatible webhook. */
@@ -66,7 +69,7 @@ export function webhookBody(message: NotificationMessage): object {
 
 const PAGERDUTY_SEVERITY = { P1: 'critical', P2: 'error', P3: 'warning', P4: 'info' } as const
 
-/** Returns a PagerDuty event. The thread key is the `dedup_key`, which links later events to the same incident. */
+/** Returns the request body for a PagerDuty event. All events of an incident have the same `dedup_key`, so that PagerDuty links them. */
 export function pagerdutyBody(message: NotificationMessage, routingKey: string): object {
   const { event, key, severity, link, id } = message
   const routing = { routing_key: routingKey, dedup_key: key }
@@ -87,7 +90,10 @@ export function pagerdutyBody(message: NotificationMessage, routingKey: string):
 
 const NTFY_PRIORITY = { P1: 5, P2: 4, P3: 3, P4: 2 } as const
 
-/** Returns an ntfy message. It uses JSON because ntfy's headers allow only one line. The thread key becomes a tag. */
+/**
+ * Returns the request body for the ntfy push service, tagged with the key of the incident's message thread. The body is JSON, because
+ * ntfy's headers allow only one line.
+ */
 export function ntfyBody(message: NotificationMessage, topic: string): object {
   const { event, key, severity, link } = message
   return {

@@ -14,16 +14,16 @@ export interface Incident {
   /** A stable identifier of the topic and subject, such as `source/orders`. */
   id: string
   kind: IncidentKind
-  /** A change of this value triggers an update message. */
+  /** A string that identifies the current state of the incident. Each change triggers an update message. */
   state: string
   title: string
   text: IncidentText
   customers?: true
   /** If set, the incident is reported once, and no message is sent when it ends. */
   once?: true
-  /** The time when the incident ended (ISO 8601). The outcome is reported even if the start never was. */
+  /** The time when the incident ended (ISO 8601). By default, the end is reported even if no message announced the start. */
   over?: string
-  /** With `over`: reports the end only if the start was reported. */
+  /** If set, the end of the incident is reported only if its start was reported. */
   quiet?: true
 }
 
@@ -39,7 +39,7 @@ export function groupIncidents(overview: Overview, { failoverGroups }: Config, r
   })
 }
 
-/** Phases in which clients may be unable to write. */
+/** The phases of a failover and of a failback in which clients may be unable to write. */
 const INTERRUPTING_PHASES: Record<string, readonly string[]> = {
   failover: ['fence', 'drain', 'promote', 'traffic', 'first good write'],
   // A failback fences and rebuilds the old primary site while the current primary keeps serving.
@@ -49,7 +49,7 @@ const CHECK_PHASES = ['starting', 'readiness']
 const PREPARATION_PHASES = [...CHECK_PHASES, 'approval']
 
 const isInterrupting = ({ type, phase = '' }: RunListing): boolean => INTERRUPTING_PHASES[type]?.includes(phase) ?? false
-/** True if the run stopped in an interrupting phase and no readiness check has completed since. */
+/** Returns true if a failover or failback stopped in a phase that interrupts writes, and no readiness check has completed since. */
 const isStuck = (run: RunListing, { checked }: GroupOverview): boolean =>
   run.endedAt !== undefined && !hasSucceeded(run) && isInterrupting(run) && !(checked && checked.at > run.endedAt)
 const hasSucceeded = ({ outcome }: RunListing): boolean => outcome === 'success' || outcome === 'degraded'
@@ -86,7 +86,7 @@ function operatorSwitchIncidents(run: RunListing, status: GroupOverview, { waiti
   return [{ ...base, state: 'running', text }]
 }
 
-/** Customers are notified only of interruptions, not of plans, approvals or standby sites. */
+/** Returns the customer incidents for a failover or failback. Customers are notified only of service interruptions. */
 function customerSwitchIncidents(run: RunListing, status: GroupOverview, service: string): Incident[] {
   const base = { id: `customers/${status.group}`, kind: 'switch', customers: true, title: `${service}: short interruption` } as const
   if (isStuck(run, status) || (run.endedAt === undefined && isInterrupting(run))) {
@@ -101,7 +101,7 @@ function customerSwitchIncidents(run: RunListing, status: GroupOverview, service
   return [{ ...base, state: 'ended', over: run.startedAt, text: { what } }]
 }
 
-/** The consequence of a reason, where its text does not make that obvious. */
+/** A sentence on the impact of each health problem whose own description does not make the impact obvious. */
 const IMPACT_BY_REASON: Partial<Record<HealthReason['code'], string>> = {
   walGap: 'Point-in-time recovery cannot reach a time inside a gap. Later backups are not affected.',
   repositoryUnreachable: 'Backups to this repository and restores from it fail.',
@@ -109,13 +109,13 @@ const IMPACT_BY_REASON: Partial<Record<HealthReason['code'], string>> = {
   groupNotReady: 'If the primary site failed now, moving to the other one could fail or lose data.',
 }
 
-/** The text of these reasons changes over time, which must not trigger a new message. */
+/** The health problems whose description changes as time passes. Such a change must not trigger a new message. */
 const TIME_DEPENDENT_REASONS: readonly HealthReason['code'][] = ['backupStale', 'dataOutdated']
 
 const incidentId = ({ code, subject }: HealthReason): string => [REASONS[code].topic, subject ?? []].flat().join('/')
 
 /**
- * Returns one incident per topic and subject. Its worst reason decides the title and the severity.
+ * Groups the health problems into incidents, one per topic and subject. The worst problem of a group determines the title and severity.
  *
  * @param errors - Error messages of failed runs, by workflow ID.
  */
@@ -170,7 +170,7 @@ export function waitingIncidents({ waiting }: Pick<Overview, 'waiting'>): Incide
     }))
 }
 
-/** Failed runs that a person started. They do not affect health, and each is reported once. */
+/** Returns an incident for each failed manual run. These failures do not affect health, and each is reported once. */
 export function runIncidents(overview: Overview, reasons: RunSummaries): Incident[] {
   return failedRuns(overview)
     .filter(isManualRun)

@@ -12,8 +12,8 @@ export interface NotificationInput {
 }
 
 /**
- * Returns the due messages and pings, and the state to pass to the next call. Incidents that depend on an unreachable repository stay
- * unchanged.
+ * Returns the notifications and monitoring pings that are due, and the state to pass to the next call. An incident is left unchanged if its
+ * state depends on an unreachable repository.
  *
  * @param previous - The state from the previous call. Undefined on the first call.
  */
@@ -42,8 +42,8 @@ export function planNotifications({ overview, reasons }: NotificationInput, conf
 }
 
 /**
- * Returns the start, success and failure pings that each source's monitoring service has not received. Ignores backups that ended before
- * `since`.
+ * Returns the pings that still need to be sent to each source's monitoring service. A ping reports the start, success or failure of a
+ * backup. Backups that ended before the time `since` are ignored.
  */
 export function planPings(
   { runs, sources }: Pick<Overview, 'runs' | 'sources'>,

@@ -12,7 +12,7 @@ import { ntfyBody, pagerdutyBody, slackBody, toSingleLine, webhookBody } from '.
 export type NotifyConfig = Pick<Config, 'notifications' | 'sources'>
 
 /**
- * Sends a message through its channel. Returns a warning if it was delivered only in part.
+ * Sends a notification through its channel. Returns a warning if only some of the recipients were accepted.
  *
  * @throws RECEIVER_UNREACHABLE if a retry may succeed.
  * @throws MESSAGE_REFUSED if the failure is permanent.
@@ -81,7 +81,7 @@ function createBlockList(ranges: readonly string[]): BlockList {
 }
 
 /**
- * Checks an IP address against the block lists. Host names pass here, and `guardedLookup` checks their resolved addresses.
+ * Checks that notifications may be sent to an IP address. Host names are accepted here, and are checked later during DNS resolution.
  *
  * @throws MESSAGE_REFUSED if the address is blocked.
  */
@@ -117,7 +117,7 @@ function guardedLookup(privateAddresses: boolean): LookupFunction {
 /** An HTTP request to a receiver. The URL may contain a secret, so errors show only its host. */
 export interface PostRequest {
   url: string
-  /** Sent as JSON. If undefined, the request has no body. */
+  /** The request body, which is sent as JSON. If undefined, the request has no body. */
   body?: object
   token?: string
   privateAddresses: boolean

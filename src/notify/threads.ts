@@ -16,17 +16,17 @@ import type { Incident } from './incidents.ts'
 export interface IncidentSnapshot {
   at: string
   incidents: readonly Incident[]
-  /** Returns true if the state of an incident cannot be determined. Its thread then stays unchanged. */
+  /** Returns true if the state of an incident cannot be determined. The incident's message thread is then left unchanged. */
   isUnknown(id: string): boolean
 }
 
-/** Stop retrying the final message this long after the incident ended. */
+/** The time after the end of an incident for which delivery of the closing message is retried. */
 const MAX_DELIVERY_DELAY_MS = 86_400_000
 const ENDED = 'ended'
 const isEndDelivered = (delivered: IncidentThread['delivered']): boolean => Object.values(delivered).every((state) => state === ENDED)
 const ageMs = (since: string, at: string): number => Date.parse(at) - Date.parse(since)
 
-/** Opens, updates and closes threads to match the current incidents. */
+/** Opens, updates and closes message threads to match the current incidents. A thread tracks the notifications about one incident. */
 export function updateThreads(
   before: Pick<NotifyState, 'since' | 'threads' | 'ended'>,
   now: IncidentSnapshot,
@@ -86,7 +86,8 @@ export function listDueMessages(threads: readonly IncidentThread[], at: string, 
 }
 
 /**
- * Decides whether a channel's first message is due. An ended incident is reported only if it had already ended when it was first observed.
+ * Returns true if the first message about an incident is due. An open incident is reported after the delay for its severity, or at once to
+ * customers. An ended incident is reported only if it had already ended when it was first observed.
  */
 function isDue({ openedAt, endedAt, since, severity, customers }: IncidentThread, at: string, config: NotificationsConfig): boolean {
   if (endedAt !== undefined) return endedAt === openedAt
@@ -106,7 +107,7 @@ function buildMessage(channel: string, thread: IncidentThread, state: string, co
   }
 }
 
-/** The channel types for each severity, if the configuration names no channels for it. */
+/** The default channel types for each severity. The defaults apply if the configuration names no channels for the severity. */
 const DEFAULT_CHANNEL_TYPES: Record<Severity, readonly ChannelConfig['type'][]> = {
   P1: ['pagerduty', 'slack', 'email', 'ntfy', 'webhook'],
   P2: ['slack', 'email', 'ntfy', 'webhook'],
@@ -118,8 +119,8 @@ const getSeverity = ({ incidents }: Pick<NotificationsConfig, 'incidents'>, kind
   incidents[kind] ?? INCIDENT_KINDS[kind]
 
 /**
- * Returns the operator channels for a severity. Falls back to all operator channels if none has a default type, so that no incident is
- * lost.
+ * Returns the names of the operator channels to notify for a severity: the configured channels, or else the channels of the default types.
+ * If no channel has a default type, returns all operator channels, so that no incident is lost.
  */
 function selectOperatorChannels({ channels, severities }: NotificationsConfig, severity: Severity): string[] {
   const named = severities[severity].channels

@@ -3,29 +3,33 @@ import { setTimeout as delay } from 'node:timers/promises'
 
 /** A cached value that all readers share. It is refreshed in the background while it has listeners. */
 export interface RefreshingCache<T> {
-  /** Returns the cached value. Waits for a refresh if the value is missing or expired, and waits briefly if a refresh is merely due. */
+  /**
+   * Returns the cached value. If the value is missing or expired, waits for a refresh. If the value is only due for a refresh, waits up to
+   * two seconds and then returns the old value.
+   */
   read(): Promise<T>
   /** Calls the listener after each refresh. Returns a function that unsubscribes. */
   watch(listener: (state: T) => void): () => void
-  /** Invalidates a value whose read began before `since`, in epoch milliseconds. */
+  /** Invalidates the cached value if loading it began before the time `since`, in epoch milliseconds. */
   expire(since: number): void
   close(): void
 }
 
-/** The pause between refreshes is this multiple of the duration of a refresh, so that slow reads are rare. */
+/** The ratio of the pause between refreshes to the duration of a refresh. A value that is slow to load is thus refreshed less often. */
 const PAUSE_FACTOR = 20
 const MAX_PAUSE_MS = 300_000
-/** A value expires after this many pauses. */
+/** The lifetime of a cached value, as a multiple of the pause between refreshes. */
 const EXPIRY_FACTOR = 4
 
 /** How long a reader waits for a refresh before it receives the previous value. */
 const MAX_REFRESH_WAIT_MS = 2_000
 
 /**
- * Creates a cache around `load`.
+ * Creates a cache for the result of the function `load`.
  *
  * @param everyMs - The minimum pause between refreshes.
- * @param isComplete - If it returns false, for example while a server starts, the next refresh follows after the minimum pause.
+ * @param isComplete - Returns false for a partial result, for example while a server starts. The next refresh then follows after the
+ *   minimum pause.
  */
 export function createRefreshingCache<T>(
   load: () => Promise<T>,
@@ -95,7 +99,7 @@ export function createRefreshingCache<T>(
   }
 }
 
-/** Caches one value per name, and calls `read` again only if the key for that name changes. */
+/** A cache with one value per name. `key` identifies the version of the value, and `read` is called again only if `key` changes. */
 export type KeyedCache<T> = (name: string, key: string, read: () => Promise<T>) => Promise<T>
 
 export function createKeyedCache<T>(): KeyedCache<T> {

@@ -9,7 +9,10 @@ export interface CertificateExpiry {
 
 const PEM = /-----BEGIN CERTIFICATE-----[\s\S]+?-----END CERTIFICATE-----/g
 
-/** Returns the expiry date of each certificate file. Skips unreadable files and malformed certificates, which fail when used. */
+/**
+ * Returns the expiry date of each configured certificate file. Skips unreadable files and malformed certificates, because connecting with
+ * them reports the error.
+ */
 export async function readCertificateExpiries(config: object, env: NodeJS.ProcessEnv = process.env): Promise<CertificateExpiry[]> {
   const clientCertificates = new Set(findConfigValues(config, 'certFile'))
   const authorities = new Set(findConfigValues(config, 'caFile'))

@@ -1,7 +1,4 @@
-/**
- * Collects the overview from the repositories and from Temporal. The CLI, the web UI, the API, the metrics and the notifications all use
- * it.
- */
+/** Collects the status overview from the repositories and from Temporal, for the CLI, the web UI, the API, metrics and notifications. */
 import type { Client } from '@temporalio/client'
 import { mapConcurrently } from '../process/concurrency.ts'
 import { listSourceRepositories } from '../config/lookup.ts'
@@ -21,7 +18,7 @@ import { createKeyedCache } from './cache.ts'
 export interface CollectorOptions {
   config: Config
   services: CatalogProvider & WalDrivers
-  /** Throws TEMPORAL_UNREACHABLE. If absent, only the repositories are read. */
+  /** Returns a connected Temporal client, or throws TEMPORAL_UNREACHABLE. Without this function, only the repositories are read. */
   client?(): Promise<Client>
 }
 
@@ -35,7 +32,10 @@ export function createOverviewCollector({ config, services, client }: CollectorO
   const inspectTemporal = client ? createTemporalInspector(client, config) : async () => emptyTemporalState(config)
   const inspectWal = createWalInspector(services, config)
 
-  /** Returns the repositories with a wrong ID. Adds a repository that fails for another reason to `unreachable`. */
+  /**
+   * Returns the repositories whose ID does not match the configuration. If the check fails for another reason, the repository is added to
+   * the map `unreachable`.
+   */
   const findMismatched = async (unreachable: Map<string, string>) => {
     // A machine that only reads the repositories needs no IDs in its configuration.
     const checked = Object.entries(config.repositories).filter(([name, { id }]) => !unreachable.has(name) && (client || id !== undefined))
@@ -98,7 +98,7 @@ export function createOverviewCollector({ config, services, client }: CollectorO
 
 /** Provides the drivers that report the recovery windows of archived WAL. */
 export interface WalDrivers {
-  /** Returns the part of a driver that only reads the repository. */
+  /** Returns the operations of a source's driver that only read from the repository. */
   repositoryDriver(
     source: string,
   ): Promise<{ pointInTime?: { window?(): Promise<RecoveryWindows> }; restoreOptions?: readonly string[]; partsHint?: string }>
@@ -110,7 +110,7 @@ interface WalInspection {
   problem?: string
 }
 
-/** Listing an archive takes seconds and gaps rarely change, so results are cached for this long. */
+/** The time for which the result of a WAL archive inspection is cached. Listing an archive takes seconds, and gaps rarely change. */
 const WAL_CACHE_MS = 600_000
 
 /** Returns a function that inspects the archived WAL of each source. Its argument is the current time in epoch milliseconds. */
@@ -134,8 +134,8 @@ export function createWalInspector({ repositoryDriver }: WalDrivers, config: Con
 }
 
 /**
- * Wraps the repositories so that an unreachable repository appears empty and is recorded in `unreachable`. The other repositories can then still
- * be reported.
+ * Wraps a catalog provider so that an unreachable repository appears empty, and the other repositories can still be reported. The error
+ * message is recorded in the map `unreachable`.
  */
 function tolerateUnreachable({ catalog }: CatalogProvider, unreachable: Map<string, string>): CatalogProvider {
   return {

@@ -4,7 +4,7 @@ import type { RunView } from '../contract/messages.ts'
 import { quoteShellArg } from '../core/shell.ts'
 import type { RunListing } from '../temporal/runs/describe.ts'
 
-/** A finished failover or failback. The report fields are set only if it succeeded. */
+/** A finished failover or failback. The sites `from` and `to` and the approvals are set only if the run succeeded. */
 export interface LastSwitch extends RunListing {
   from?: string
   to?: string
@@ -31,7 +31,7 @@ export interface GroupOverview {
     failing: { name: string; detail: string }[]
   }
   lastSwitch?: LastSwitch
-  /** The last readiness run, if it failed. The result in `checked` may then be outdated. */
+  /** The last readiness check, if that workflow run failed. The earlier result in `checked` may then be outdated. */
   failedCheck?: RunListing
   /** The suggested next command. */
   command: string
@@ -77,8 +77,8 @@ export function isGroupReady(group: GroupOverview): boolean | undefined {
 }
 
 /**
- * Returns the primary and standby sites according to the last readiness check or a later switch. `isChecked` is true if they come from the
- * check.
+ * Returns the current primary and standby sites of a group. They are taken from the last readiness check, or from a later failover or
+ * failback. `isChecked` is true if the readiness check was used.
  */
 export function getCurrentSites({ checked, lastSwitch }: GroupOverview): { primary?: string; standby?: string; isChecked: boolean } {
   const { from, to, endedAt = '' } = lastSwitch ?? {}

@@ -15,22 +15,22 @@ import { failedRuns, getRunSeriesKey, isManualRun, type Observations, type Remed
 import { describeMissedObjective, missesRpo } from './source-status.ts'
 
 /**
- * Worst first. `missed` is recoverable, but not within the objectives. `degraded` is recoverable now, but future backups or
- * redundancy are at risk. Only `recoverable` is healthy.
+ * The health states, from worst to best. Only `recoverable` is healthy. `missed` means that recovery is possible but misses the recovery
+ * objectives. `degraded` means that recovery is possible now, but future backups or redundancy are at risk.
  */
 export const HEALTHS = ['failing', 'never', 'unverified', 'stale', 'missed', 'unknown', 'degraded', 'recoverable'] as const
-/** The verdict on a source or on the installation. See {@link HEALTHS}. */
+/** The health state of a source or of the whole installation. {@link HEALTHS} explains the values. */
 export type Health = (typeof HEALTHS)[number]
 
 interface ReasonRule {
   health: Exclude<Health, 'recoverable'>
-  /** Decides the severity of the message. */
+  /** The kind of incident, which determines the severity of the notification. */
   kind: IncidentKind
-  /** Reasons with the same topic and subject are reported as one incident. */
+  /** A label for grouping notifications. Problems with the same topic and subject are reported as one incident. */
   topic: string
 }
 
-/** The effect of each reason on the verdict and on messages. */
+/** Maps each problem code to the health state that the problem causes, and to the kind and topic of its notification. */
 export const REASONS = {
   sourceShrank: { health: 'failing', kind: 'failing', topic: 'source' },
   backupFailed: { health: 'failing', kind: 'failing', topic: 'source' },
@@ -68,21 +68,24 @@ export const REASONS = {
   dataOutdated: { health: 'unknown', kind: 'run', topic: 'data' },
 } as const satisfies Record<string, ReasonRule>
 
-/** One cause of a verdict other than `recoverable`. */
+/** A problem that makes a source or the installation unhealthy. */
 export interface HealthReason {
   code: keyof typeof REASONS
   health: ReasonRule['health']
-  /** The source, repository, schedule, task queue or failover group. Absent if the reason is about the whole installation. */
+  /**
+   * The name of the affected source, repository, schedule, task queue or failover group. Absent if the problem affects the whole
+   * installation.
+   */
   subject?: string
-  /** True if `subject` is a source. `text` then does not repeat the name. */
+  /** True if the subject of the problem is a source. In that case, `text` omits the source's name. */
   isAboutSource?: true
-  /** One sentence without a final period. */
+  /** A description of the problem, as one sentence without a final period. */
   text: string
   /** An error message or a list of the objects involved. */
   detail?: string
-  /** The command that fixes the cause or shows more. */
+  /** A CLI command that fixes the problem or shows more details. */
   command: string
-  /** A run that may fix the cause. The page offers it as a button. */
+  /** A workflow that may fix the problem. The web UI shows a button that starts this workflow. */
   remedy?: Remedy
   /** Workflow ID of the failed run, if a run is the cause. */
   run?: string
@@ -90,22 +93,22 @@ export interface HealthReason {
 
 export interface HealthVerdict {
   health: Health
-  /** Worst first. Empty if and only if `health` is `recoverable`. */
+  /** The problems that determine the health state, worst first. Empty if and only if `health` is `recoverable`. */
   reasons: HealthReason[]
 }
 
-/** The observations about one source, with its verdict. */
+/** The observed state of one source, with its health state and problems. */
 export type SourceOverview = SourceFacts & HealthVerdict
 
-/** The observations with the verdict on the installation and on each source. */
+/** The observed state of the installation, with the health of the whole installation and of each source. */
 export interface Overview extends Observations, HealthVerdict {
   sources: SourceOverview[]
 }
 
 /**
- * Decides the health of each source and of the installation. The installation is as healthy as its worst reason.
+ * Computes the health of each source and of the installation. The worst problem determines the health state.
  *
- * @param now - Epoch milliseconds. Pass it for cached observations: if they are too old, nothing is `recoverable`.
+ * @param now - The current time in epoch milliseconds. Pass it for cached observations, so that outdated data is never reported as healthy.
  */
 export function assessHealth(observed: Observations, now = Date.parse(observed.at)): Overview {
   const found = [...findReasons(observed, now)]
@@ -121,11 +124,11 @@ export function assessHealth(observed: Observations, now = Date.parse(observed.a
 
 const compareHealth = (a: { health: Health }, b: { health: Health }): number => HEALTHS.indexOf(a.health) - HEALTHS.indexOf(b.health)
 
-/** The reason as a phrase that names its subject, such as `orders: the last backup failed`. */
+/** Formats a health problem as a phrase that names its subject, such as `orders: the last backup failed`. */
 export const formatReasonTitle = ({ isAboutSource, subject, text }: HealthReason): string =>
   isAboutSource ? `${subject}: ${text.charAt(0).toLowerCase()}${text.slice(1)}` : text
 
-/** The verdict in one sentence, for the command line and the page. */
+/** Summarizes the health of the installation in one sentence, for the CLI and the web UI. */
 export function formatHealthHeadline({ health, sources }: Pick<Overview, 'health' | 'sources'>): string {
   const all = sources.length
   if (all === 0) return 'No source is configured yet.'
@@ -142,12 +145,12 @@ export const sortByHealth = (sources: readonly SourceOverview[]): SourceOverview
   sources.toSorted((a, b) => compareHealth(a, b) || (a.source < b.source ? -1 : 1))
 
 type SourceReason = Omit<HealthReason, 'health'>
-/** `affects` names the sources whose verdict includes the reason. */
+/** A health problem, with the names of the affected sources in `affects`. */
 type ScopedReason = SourceReason & { affects: readonly string[] }
 
-/** Twice the longest pause between two refreshes of the page's cache. */
+/** The age at which observations are reported as outdated. It is twice the longest refresh interval of the web UI's cache. */
 const MAX_AGE_MS = 600_000
-/** The newest verified recovery point may be this many times as old as `freshness`. */
+/** The maximum age of the newest verified recovery point, as a multiple of the source's `freshness` setting. */
 const VERIFICATION_FACTOR = 7
 const MAX_LISTED_ITEMS = 3
 
@@ -156,7 +159,7 @@ const listSome = (items: readonly string[], separator: string) =>
   items.slice(0, MAX_LISTED_ITEMS).join(separator) +
   (items.length > MAX_LISTED_ITEMS ? `${separator}and ${items.length - MAX_LISTED_ITEMS} more` : '')
 
-/** Yields every reason. Only `assessHealth` calls this. `now` is in epoch milliseconds. */
+/** Yields every health problem of the installation. `now` is in epoch milliseconds. */
 function* findReasons(observed: Observations, now: number): Generator<ScopedReason> {
   const all = observed.sources.map(({ source }) => source)
   const observedAt = Date.parse(observed.at)

@@ -11,15 +11,15 @@ import type { ScheduleStatus } from './schedules.ts'
 import { computeObjectiveStatus, computeSourceStatus, countWalGaps, type ObjectiveInput, type SourceStatus } from './source-status.ts'
 import type { RunListing } from '../temporal/runs/describe.ts'
 
-/** The backup activity of one day. If several states apply, the last one in this list wins. */
+/** The backup activity of one day. If several states apply, the precedence is `failed`, `verified`, `backup`, `none`. */
 export type DayState = 'none' | 'backup' | 'verified' | 'failed'
 
-/** A run that the web UI offers to fix a problem. */
+/** A workflow, with its input, that the web UI suggests starting to fix a problem. */
 export type Remedy =
   | { type: 'backup'; input: { source: string; verify?: 'full' } }
   | { type: 'verifyRestore'; input: { source: string; recoveryPoint: string } }
 
-/** The observations about one source. */
+/** The observed state of one source, from which its health is computed. */
 export interface SourceFacts extends SourceStatus {
   driver: string
   /** The configured maximum age of the newest recovery point, such as `25h`. */
@@ -30,13 +30,16 @@ export interface SourceFacts extends SourceStatus {
   replicas?: ReplicaStatus[]
   /** True if all repositories of the source are unreachable. The other fields are then meaningless. */
   isUnknown?: true
-  /** Name of the source's repository, if it answered and lacks the newest recovery point. */
+  /**
+   * The name of the source's own repository. Set only if that repository is reachable but the newest recovery point exists only in a
+   * replica.
+   */
   notInPrimary?: string
   /** Number of items that the newest backup could not read, if any. */
   unavailable?: number
   /** IDs of recovery points that are dated in the future, if any. */
   futureDated?: string[]
-  /** Workflow ID of a failed backup that no later backup made up for. */
+  /** The workflow ID of a failed backup, unless a later backup has resolved the failure. */
   failedBackup?: string
   /** The newest verified recovery point, with its creation time. */
   verified?: { id: string; at: string }
@@ -49,13 +52,13 @@ export interface SourceFacts extends SourceStatus {
   walGaps?: number
   /** The sizes of the newest recovery points in bytes, oldest first. */
   sizes: number[]
-  /** The last 91 days, today last. */
+  /** The backup activity on each of the last 91 days, oldest first. */
   days: DayState[]
   /** When the next backup is due. */
   next?: string
 }
 
-/** Everything that the verdict is based on. `at` is the time when the collection began. */
+/** The observed state of the installation, from which its health is computed. `at` is the time when the collection began. */
 export interface Observations {
   at: string
   sources: SourceFacts[]
@@ -65,22 +68,22 @@ export interface Observations {
   /** Repositories whose ID is missing or differs from the configuration. */
   mismatched?: { repository: string; message: string }[]
   groups: GroupOverview[]
-  /** Runs that wait for a person. */
+  /** The workflow runs that are waiting for an operator's decision. */
   waiting: WaitingRun[]
-  /** Newest first. */
+  /** The most recent workflow runs, newest first. */
   runs: RunListing[]
   /** The failed and degraded runs of the last week that Temporal still retains. */
   failures: RunListing[]
   schedules: ScheduleStatus[]
   queues: QueueStatus[]
-  /** The last key check of all sources, if Temporal has one. */
+  /** The result of the last check that the keys can decrypt the backups of all sources. Absent if Temporal retains no such run. */
   keys?: KeyCheckStatus
   certificates: CertificateExpiry[]
-  /** Records that cannot be trusted. */
+  /** The repository records that are damaged or have an invalid signature. */
   problems: { key: string; code?: string; message: string }[]
   /** The error message if Temporal was unreachable. Runs and schedules are then unknown. */
   temporal?: string
-  /** True if Temporal was not asked, as with `holdfast status --repo-only`. */
+  /** True if only the repositories were read and Temporal was not queried, as with `holdfast status --repo-only`. */
   isRepositoryOnly?: true
 }
 
@@ -122,9 +125,11 @@ export function buildSourceFacts(source: string, input: SourceFactsInput): Sourc
 const getBackupSeconds = ({ createdAt, completedAt }: PointSummary): number => (Date.parse(completedAt) - Date.parse(createdAt)) / 1000
 
 /**
- * A failed backup stands until a recovery point is completed after it. A cancelled backup does not clear it.
- * A backup that was refused because another one was running is cleared when that one completes.
- * Only a complete backup, or the next run of the same schedule, clears the failure of a scheduled backup.
+ * Returns the workflow ID of a failed backup that no later backup has resolved, if any.
+ *
+ * A failure is resolved when a recovery point is completed after it. This includes a backup that was refused because another backup was
+ * running. The failure of a scheduled backup is resolved only by the next run of that schedule, or by a backup that is not an incremental,
+ * differential or safety backup. A cancelled backup resolves nothing.
  */
 function findUnresolvedBackupFailure(runs: readonly RunListing[], points: readonly PointSummary[]): string | undefined {
   const endOf = ({ endedAt = '' }: RunListing) => Date.parse(endedAt)
@@ -143,7 +148,7 @@ function findUnresolvedBackupFailure(runs: readonly RunListing[], points: readon
 
 const NO_SUBSTITUTE: readonly PointSummary['kind'][] = ['incremental', 'differential', 'pre_restore']
 
-/** Returns the state of each day. Days begin at midnight in the local time zone. */
+/** Returns the backup activity of each day in the history, oldest first. Days begin at midnight in the local time zone. */
 function buildDayHistory(points: readonly PointSummary[], runs: readonly RunListing[], now: number): DayState[] {
   const days = Array.from({ length: HISTORY_DAYS }, (): DayState => 'none')
   const mark = (at: string, state: DayState) => {
@@ -166,10 +171,13 @@ const startOfDay = (at: number): number => new Date(at).setHours(0, 0, 0, 0)
 
 /** Workflow types whose failures are reported in the state of their source or failover group. */
 const SEPARATELY_REPORTED_TYPES = ['backup', 'evaluateReadiness', ...SWITCH_WORKFLOWS]
-/** A failed manual run is reported for one day. */
+/** The time for which a failed manual run is reported: one day. */
 const MANUAL_FAILURE_TTL_MS = 86_400_000
 
-/** Returns the newest run of each schedule, and of each kind of manual run, if it failed and no later run made up for it. */
+/**
+ * Returns the failed runs that still need to be reported. Only the newest finished run of each schedule is considered, and the newest
+ * manual run of each workflow type and subject.
+ */
 export function failedRuns({ runs, sources, keys, at }: Pick<Observations, 'runs' | 'sources' | 'keys' | 'at'>): RunListing[] {
   const unverifiable = new Set(sources.flatMap(({ source, failed }) => (failed ? [source] : [])))
   // A parent workflow reports the failures of its children. A scheduled backup is the exception: it only ends as degraded, which would go
@@ -193,9 +201,12 @@ export function failedRuns({ runs, sources, keys, at }: Pick<Observations, 'runs
   return found
 }
 
-/** Temporal appends the scheduled time to the ID of a scheduled run. Child workflows of a backup append a fixed suffix after that time. */
+/**
+ * Matches the timestamp that Temporal appends to the workflow ID of a scheduled run. In the ID of a backup's child workflow, a fixed suffix
+ * follows the timestamp.
+ */
 const SCHEDULED_TIME_SUFFIX = /(?<=[^/])-\d{4}-\d\d-\d\dT[\d:.]+Z(?=$|(\/[^/]+)?\/(verification|retention|replicas\/[^/]+)$)/
-/** Returns false if a schedule started the run, or the backup of which it is a step. */
+/** Returns true if a run was started manually. Returns false for scheduled runs and for the child workflows of scheduled backups. */
 export const isManualRun = ({ workflowId }: RunListing): boolean => !SCHEDULED_TIME_SUFFIX.test(workflowId)
 const manualRunKey = ({ type, subject = 'all' }: RunListing): string => `${type}/${subject}`
 /** Returns a key that is the same for all runs of a schedule, and for all manual runs of one type and subject. */

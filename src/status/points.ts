@@ -23,7 +23,9 @@ export interface CatalogProvider {
 
 /** A recovery point with the repositories that hold it. */
 export type LocatedPoint = PointSummary & {
-  /** Set for sources with replicas. The source's own repository comes first. */
+  /**
+   * The names of the repositories that hold the recovery point, with the source's own repository first. Set only for sources with replicas.
+   */
   repositories?: string[]
 }
 
@@ -32,16 +34,16 @@ export interface ReplicaStatus {
   points: number
   newest?: string
   ageHours?: number
-  /** IDs of replicas whose failed verification no later verification has cleared. */
+  /** The IDs of the replicas that failed a verification and have not passed one of at least the same depth since. */
   failed?: string[]
-  /** Present if replication is overdue: the time (ISO 8601) since which the replica has been behind. */
+  /** The time (ISO 8601) since which the replica repository has been behind. Present only if replication is overdue. */
   staleSince?: string
 }
 
 /** The result of {@link listRecoveryPoints}. */
 export interface PointListing {
   points: LocatedPoint[]
-  /** Untrusted records, and unreachable repositories that take part in replication. */
+  /** The problems found during the listing: invalid records, and unreachable repositories of replicated sources. */
   problems: CatalogProblem[]
   /** The state of each replica repository, by source. */
   replicas: Record<string, ReplicaStatus[]>
@@ -53,8 +55,8 @@ export interface PointListing {
 export type ListingCaches = Map<string, ListingCache>
 
 /**
- * Lists the recovery points of one source or of all sources. A replicated recovery point is listed once. Throws if a repository without
- * replication fails, or if all repositories fail.
+ * Lists the recovery points of one source or of all sources. A replicated recovery point is listed once. Throws if no repository can be
+ * read, or if an unreadable repository takes no part in replication.
  */
 export async function listRecoveryPoints(
   { catalog }: CatalogProvider,
@@ -118,7 +120,7 @@ function mergeReplicas(found: ReadonlyMap<string, readonly PointSummary[]>, { so
 const compareBySourceAndAge = (a: PointSummary, b: PointSummary): number =>
   a.source === b.source ? -newestFirst(a, b) : a.source < b.source ? -1 : 1
 
-/** Time allowed for replication after it was due, if the source has no `freshness`. */
+/** The delay after which a due replication counts as overdue. Applies to sources without a `freshness` setting. */
 const DEFAULT_REPLICATION_DELAY = '1d'
 
 function computeReplicaStatus(
@@ -144,7 +146,7 @@ function computeReplicaStatus(
 
 export interface OpenedPoint extends PublishedManifest {
   catalog: Catalog
-  /** Undefined if the source is not configured. */
+  /** The name of the repository that the manifest was read from. Undefined if the source is not in the configuration. */
   repository: string | undefined
   /** The other repositories that hold the recovery point. */
   others: string[]
@@ -176,7 +178,7 @@ export async function openPoint(
   throw failures[0]?.error
 }
 
-/** Reads the omissions of a recovery point from its manifest. Throws if no repository can provide the manifest. */
+/** Returns the items that a backup skipped, as listed in its manifest. Throws if no repository can provide the manifest. */
 export async function readOmissions(
   repositories: CatalogProvider,
   config: Config,

@@ -6,7 +6,7 @@ import type { PointSummary } from '../core/records.ts'
 export interface RecoveryPlan {
   /** The time that the restore reaches: the target time, or the creation time of an earlier recovery point. */
   restores_to: string
-  /** The interval between `restores_to` and the target time. Writes in this interval are lost. */
+  /** The number of seconds between the restored state and the requested time. Writes in this interval are lost. */
   lost_seconds: number
   /** How long the last verified restore took. */
   restore_seconds?: number

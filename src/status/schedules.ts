@@ -6,7 +6,7 @@ import { parseDateRange, parseWeeklyWindow, getWindowState } from '../core/time-
 import { type DesiredSchedule, ignoreMissingSchedule, planSchedules, SCHEDULE_PREFIX } from '../temporal/plan-schedules.ts'
 
 export interface ScheduleStatus {
-  /** The name of a source, set or failover group and of the task, such as `orders/full`. */
+  /** The name of the schedule, such as `orders/full`: a source, recovery set or failover group, followed by the task. */
   schedule: string
   /** The sources that the schedule works on. */
   sources: string[]
@@ -19,9 +19,9 @@ export interface ScheduleStatus {
   missedAt?: string
 }
 
-/** Jitter, a busy worker or a server restart can delay a run. Delays up to this limit raise no alert. */
+/** The delay after which a scheduled run counts as missed. Jitter, a busy worker or a server restart can cause shorter delays. */
 const GRACE_MS = 3_600_000
-/** A skipped backup is reported as soon as the jitter of its schedule has passed. */
+/** The delay after which a scheduled backup is reported as skipped. The delay only needs to cover the schedule's jitter. */
 const BACKUP_GRACE_MS = 60_000
 const BACKUP_WORKFLOWS: readonly DesiredSchedule['workflowType'][] = ['backup', 'backupSet']
 
@@ -70,12 +70,15 @@ function ranSince({ info }: Pick<ScheduleSummary, 'info'>, due: number | undefin
   return due === undefined || (last !== undefined && last.takenAt.getTime() >= due)
 }
 
-/** A schedule that was created or changed after `due` was not due then. */
+/** Returns true if the schedule has not run since the time `due`. Returns false if the schedule was created or changed after that time. */
 function wasMissed({ info }: ScheduleDescription, due: number | undefined): boolean {
   return due !== undefined && !ranSince({ info }, due) && (info.lastUpdatedAt ?? info.createdAt).getTime() <= due
 }
 
-/** Outside its backup windows, a source has one waiting run, and the later runs are skipped on purpose. */
+/**
+ * Returns true if a backup was due outside the source's backup windows. One run then waits for the next window, and later runs are skipped
+ * on purpose.
+ */
 function waitsForWindow({ sources }: Config, { workflowType, input }: DesiredSchedule, due: number | undefined): boolean {
   const windows = sources[input['source'] ?? '']?.windows
   if (!windows || due === undefined || !['backup', 'backupWhenDue'].includes(workflowType)) return false

@@ -42,9 +42,12 @@ export function computeSourceStats(points: readonly PointSummary[], thresholds: 
 }
 
 const GROWTH_ALERT_RATIO = 0.5
-/** Relative growth is not meaningful below this size. */
+/** The minimum backup size for a growth alert. Relative growth is not meaningful for smaller backups. */
 const SMALL_BYTES = 1_000_000
-/** Kinds without growth alerts. Incremental and differential sizes depend on the write volume, and the others are taken irregularly. */
+/**
+ * The kinds of backup that never raise a growth alert. The size of incremental and differential backups depends on the write volume, and
+ * safety backups and imports occur irregularly.
+ */
 const IRREGULAR_KINDS: readonly PointKind[] = ['incremental', 'differential', 'pre_restore', 'imported']
 
 function shrinkAlerts(points: readonly PointSummary[]): string[] {
@@ -52,7 +55,7 @@ function shrinkAlerts(points: readonly PointSummary[]): string[] {
   return shrink && points[0] ? [shrinkWarning(points[0].source, shrink)] : []
 }
 
-/** Compares the size of the newest recovery point of each kind with its predecessor. */
+/** Returns an alert for each kind of backup whose newest recovery point is more than 50% larger than the previous one. */
 function growthAlerts(points: readonly PointSummary[]): string[] {
   const regular = points.filter(({ kind }) => !IRREGULAR_KINDS.includes(kind))
   return [...Map.groupBy(regular, ({ kind }) => kind).values()].flatMap((ofKind) => {

@@ -15,11 +15,11 @@ export interface SourceStatus extends ObjectiveStatus {
   newest?: string
   ageHours?: number
   newestVerified?: string
-  /** IDs of recovery points whose failed verification no later verification has cleared. */
+  /** The IDs of the recovery points that failed a verification and have not passed one of at least the same depth since. */
   failed?: string[]
-  /** A sudden drop in size that an operator has not accepted yet. */
+  /** A sudden drop in the size of the source, if an operator has not yet accepted it as intended. */
   shrink?: Shrink
-  /** Absent if the source has no `freshness` setting. */
+  /** True if the newest recovery point is within the maximum age that the `freshness` setting allows. Absent without that setting. */
   fresh?: boolean
   window?: RecoveryWindows
   windowProblem?: string
@@ -42,16 +42,18 @@ export function computeSourceStatus(source: string, all: readonly PointSummary[]
   }
 }
 
-/** The recovery windows of a source's archived WAL. `inspectedAt` is the time of the inspection in epoch milliseconds. */
+/**
+ * The time ranges that a source's archived WAL can recover to. `inspectedAt` is the time when the archive was read, in epoch milliseconds.
+ */
 export interface ObservedWindows extends RecoveryWindows {
   inspectedAt: number
 }
 
 /** The potential data loss and restore time of a source, with its objectives. */
 export interface ObjectiveStatus {
-  /** The most data that a failure would lose now. Absent if no recovery point is verified. */
+  /** The potential data loss if the source failed now, in seconds of writes. Absent if no recovery point is verified. */
   lossSeconds?: number
-  /** The duration of the restore and checks of the newest verified recovery point. */
+  /** The time that the test restore of the newest verified recovery point took, including its checks. */
   restoreSeconds?: number
   /** The configured recovery point objective. `rtoSeconds` is the recovery time objective. */
   rpoSeconds?: number
@@ -76,7 +78,10 @@ export function computeObjectiveStatus({ objectives, verified, restoreSeconds, w
   }
 }
 
-/** The WAL lag is measured at the time of the last inspection, because listing the archive on every call is too expensive. */
+/**
+ * Estimates how many seconds of writes would be lost if the source failed now. The lag of the WAL archive is taken from its last
+ * inspection, because listing the archive on every call is too expensive.
+ */
 function estimateLossSeconds(verified: PointSummary, wal: ObservedWindows | undefined, now: number): number {
   const sincePoint = (now - Date.parse(verified.createdAt)) / 1000
   const ends = (wal?.windows ?? []).filter(({ alone }) => !alone).toSorted((a, b) => Date.parse(b.to.time) - Date.parse(a.to.time))
@@ -86,7 +91,7 @@ function estimateLossSeconds(verified: PointSummary, wal: ObservedWindows | unde
   return isUnbroken ? Math.min(sincePoint, Math.max(0, (wal.inspectedAt - Date.parse(last.to.time)) / 1000)) : sincePoint
 }
 
-/** Counts the gaps in the WAL that retention did not cause. */
+/** Counts the gaps in the archived WAL, excluding gaps that were created by pruning. */
 export const countWalGaps = ({ gaps }: Pick<RecoveryWindows, 'gaps'>): number => gaps.filter(({ expired }) => !expired).length
 
 /** Returns true if the potential data loss exceeds the recovery point objective. */
@@ -96,8 +101,8 @@ export const missesRto = ({ restoreSeconds = 0, rtoSeconds = Number.POSITIVE_INF
   restoreSeconds > rtoSeconds
 
 /**
- * Describes the missed objective, if any. The text omits the growing measured value, because every change of the text triggers a
- * notification.
+ * Returns a message if the source misses its recovery point objective or recovery time objective. The message omits the measured value,
+ * which keeps growing, because every change of the text triggers a notification.
  */
 export function describeMissedObjective(status: ObjectiveStatus): string | undefined {
   if (missesRpo(status)) return `More would be lost now than the objective of ${formatDuration(status.rpoSeconds ?? 0)} allows`

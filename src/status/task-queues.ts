@@ -16,9 +16,12 @@ export interface QueueStatus extends RequiredQueue {
   workers: number
 }
 
-/** TASK_QUEUE_TYPE_ACTIVITY in Temporal's protocol. */
+/** The numeric value of the enum member TASK_QUEUE_TYPE_ACTIVITY in Temporal's API. */
 const ACTIVITY_QUEUE_TYPE = 2
-/** A worker polls at least once a minute. Temporal keeps listing a dead worker for five minutes. */
+/**
+ * The time after its last poll at which a worker counts as dead. A live worker polls at least once a minute, but Temporal lists a dead
+ * worker for five minutes.
+ */
 const POLL_AGE_MS = 120_000
 
 /** Returns the task queues that runs of this configuration need. */

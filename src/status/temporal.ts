@@ -14,25 +14,31 @@ import type { RunListing } from '../temporal/runs/describe.ts'
 import { inspectQueues } from './task-queues.ts'
 import { inspectSchedules } from './schedules.ts'
 
-/** Excludes `notify`, which runs every minute and only reports on other runs. */
+/** The workflow types that users see in run listings. `notify` is excluded, because it runs every minute and only reports on other runs. */
 const VISIBLE_TYPES = Object.keys(WORKFLOWS).filter((type) => type !== 'notify')
 /** The Temporal list filter for the runs that users see. */
 export const VISIBLE_RUNS_QUERY = typesQuery(VISIBLE_TYPES)
-/** These types are listed separately, because their frequent runs would displace all others. */
+/** Workflow types that run very often. They are listed with a separate query, so that their runs do not displace all other runs. */
 const FREQUENT_TYPES = ['walSwitch', 'backupWhenDue']
 const RUN_QUERIES = [VISIBLE_TYPES.filter((type) => !FREQUENT_TYPES.includes(type)), FREQUENT_TYPES].map(typesQuery)
 /** The maximum number of runs per query. */
 const MAX_RUNS = 500
-/** A running worker answers a query quickly. Without a worker, the server would hold the request for a long time. */
+/**
+ * The timeout for a workflow query. A running worker answers quickly, but without a worker the server would hold the request for a long
+ * time.
+ */
 const QUERY_TIMEOUT_MS = 3_000
-/** A server that accepts connections but does not answer counts as unreachable after this time. */
+/** The deadline for reading the state from Temporal. A server that has not answered by then counts as unreachable. */
 const DEADLINE_MS = 60_000
 
 function typesQuery(types: readonly string[]): string {
   return `WorkflowType IN (${types.map((type) => `'${type}'`).join(', ')})`
 }
 
-/** Selects failed, timed-out and degraded runs. Readiness checks are excluded, because the state of their failover group reports them. */
+/**
+ * The Temporal list filter for failed, timed-out and degraded runs. Readiness checks are excluded, because their failures are reported with
+ * their failover group.
+ */
 const FAILED_RUNS_QUERY = `${VISIBLE_RUNS_QUERY} AND WorkflowType != 'evaluateReadiness' AND (ExecutionStatus = 'Failed' OR ExecutionStatus = 'TimedOut' OR ${SEARCH_ATTRIBUTES.outcome.name} = 'degraded')`
 const WEEK_MS = 7 * 86_400_000
 const MAX_FAILURES = 50
@@ -45,15 +51,15 @@ interface TemporalState
   next: Map<string, string>
 }
 
-/** The result if Temporal was not asked or did not answer. */
+/** Returns a state without runs, schedules or task queues, for use if Temporal was not queried or did not answer. */
 export function emptyTemporalState({ failoverGroups }: Config): TemporalState {
   const groups = Object.keys(failoverGroups).map((group) => buildGroupOverview(group, []))
   return { runs: [], failures: [], next: new Map(), schedules: [], queues: [], groups, waiting: [] }
 }
 
 /**
- * Returns a function that reads the current state from Temporal. An unreachable server is reported in `temporal` instead of thrown, so
- * that the state of the repositories can still be shown.
+ * Returns a function that reads the current state from Temporal. If the server is unreachable, the function returns the error message in
+ * the field `temporal` instead of throwing, so that the state of the repositories can still be shown.
  */
 export function createTemporalInspector(connect: () => Promise<Client>, config: Config): (now: number) => Promise<TemporalState> {
   const plans = createKeyedCache<Readiness>()
@@ -104,7 +110,7 @@ function sitesAndApprovals(result: WorkflowResult<'failover' | 'failback'>): Par
   return { from, to, approvals: result.approvals }
 }
 
-/** Queries what a run waits for. If no worker answers, the result has no details. */
+/** Queries a waiting run for the decision that it needs from an operator. If no worker answers, the result has no details. */
 async function inspectWaitingRun({ connection, workflow }: Client, run: RunListing) {
   const ask = () => workflow.getHandle(run.workflowId).query(viewQuery)
   return describeWaitingRun(run, await connection.withDeadline(Date.now() + QUERY_TIMEOUT_MS, ask).catch(() => undefined))

@@ -18,12 +18,15 @@ import { type CatalogContext, misplacedRecordError, readRecord, signRecord, type
 type PointRef = Pick<Manifest, 'source' | 'id'>
 
 export const verificationRecords = defineAnnotation(verificationRecordSchema, verificationsPrefix, ({ completedAt }) => completedAt)
-/** A record with `held: false` releases earlier holds. */
+/** Reads and writes holds, which protect a recovery point from deletion. A record with `held: false` releases earlier holds. */
 export const holdRecords = defineAnnotation(holdSchema, holdsPrefix, ({ at }) => at)
-/** A key rotation lets its recipients decrypt the recovery point too. */
+/** Reads and writes key rotation records. Each record allows additional recipients to decrypt a recovery point. */
 export const keyRotationRecords = defineAnnotation(keyRotationRecordSchema, rotationsPrefix, ({ at }) => at)
 
-/** Returns the operations on one kind of annotation. `timeOf` selects the timestamp that a record's key is named after. */
+/**
+ * Creates the `read`, `list` and `append` functions for one type of record that is attached to recovery points, such as holds. `timeOf`
+ * returns the timestamp to use in a record's object key.
+ */
 function defineAnnotation<T extends PointRef>(
   schema: z.ZodType<T>,
   prefixOf: (source: string, id: string) => string,
@@ -53,8 +56,8 @@ function defineAnnotation<T extends PointRef>(
 }
 
 /**
- * Throws INTEGRITY unless the key matches the recovery point and the timestamp `at` of the signed record. Otherwise, an old release that
- * is copied to a newer key could lift a later hold.
+ * Checks that a signed record is stored under the key for its recovery point and its timestamp `at`, and throws INTEGRITY if not. Without
+ * this check, an attacker could release a hold by copying an old release record to a newer key.
  */
 export function requireAnnotationKey(key: string, expected: PointRef & { prefix: string }, { source, id }: PointRef, at: string): void {
   if (source !== expected.source || id !== expected.id) throw misplacedRecordError(key, `it is about ${source} ${id}`)
@@ -62,7 +65,7 @@ export function requireAnnotationKey(key: string, expected: PointRef & { prefix:
   if (stem === undefined || !(key === `${stem}.json` || key.startsWith(`${stem}-`))) throw misplacedRecordError(key, `it is from ${at}`)
 }
 
-/** Writes an annotation under the first free key for its timestamp, and returns that key. Idempotent. */
+/** Writes a verification, hold or key rotation record under the first free key for its timestamp. Returns that key. Idempotent. */
 export async function putAnnotation(store: Store, prefix: string, at: string, bytes: Buffer): Promise<string> {
   for (let attempt = 1; ; attempt++) {
     const key = timestampedKey(prefix, at, attempt)
@@ -74,8 +77,8 @@ export async function putAnnotation(store: Store, prefix: string, at: string, by
 export const hasManualHold = (holds: readonly Hold[]): boolean => holds.findLast(({ acceptsShrink }) => !acceptsShrink)?.held ?? false
 
 /**
- * Creates a lookup for the rotated age headers of artifacts. It reads the annotations of the recovery point that owns the object, lazily
- * and at most once.
+ * Creates a function that finds the age encryption headers that key rotations added for an artifact. Each key rotation record is read on
+ * first use and then cached.
  */
 export function createRotatedHeaderLookup(context: CatalogReadContext): RotatedHeaderLookup {
   const loadersByPrefix = new Map<string, ReturnType<typeof listHeaderLoaders>>()
@@ -89,7 +92,10 @@ export function createRotatedHeaderLookup(context: CatalogReadContext): RotatedH
   }
 }
 
-/** Returns one function per key rotation, newest first, that loads its headers by object key. */
+/**
+ * Returns a loader function for each key rotation of a recovery point, newest first. A loader returns the rotation's encryption headers by
+ * object key.
+ */
 async function listHeaderLoaders(context: CatalogReadContext, { source, id }: PointRef) {
   const rotations = await listObjects(context.store, rotationsPrefix(source, id))
   return rotations.reverse().map(({ key }) => {

@@ -1,8 +1,8 @@
 /**
- * The audit log: one numbered chain of signed records per writer.
+ * Writes and verifies the audit log, in which each writer has its own numbered chain of signed records.
  *
- * Each record contains the digest of its predecessor, which reveals edits and gaps. Truncation is detected by comparing the chain with a
- * head published in another store.
+ * Each record contains the digest of its predecessor, which reveals edits and gaps. To detect truncation, the number and digest of the last
+ * record (the head) are published in another store.
  */
 import { z } from 'zod'
 import { errors, HoldfastError } from '../../core/errors.ts'
@@ -13,7 +13,7 @@ import { mapConcurrently } from '../../process/concurrency.ts'
 import { auditLogPrefix, auditHeadsPrefix, numberedKey, listKeyNumbers } from './layout.ts'
 import { type CatalogContext, parseSignedRecord, readRecord, signRecord, type CatalogReadContext } from './signed-records.ts'
 
-/** The fields that the caller supplies. The sequence number, previous digest and signature are added on append. */
+/** The fields of an audit record that the caller supplies. Appending adds the sequence number, previous digest and signature. */
 export type NewAuditRecord = Pick<AuditRecord, 'at' | 'workflow' | 'workflowId' | 'runId' | 'outcome' | 'report'>
 
 const auditHeadSchema = defineRecord('audit-head', {
@@ -26,13 +26,13 @@ type AuditLogHead = z.infer<typeof auditHeadSchema>
 
 type ChainProblem = { key: string; problem: string }
 
-/** Number of recent records in which a retry searches for its own earlier record. */
+/** The number of recent audit records that are searched for a duplicate before an append, so that a retry adds no second record. */
 const DEDUPLICATION_WINDOW = 8
 const MAX_CONFLICTS = 50
 
 /**
- * Appends a record and returns its sequence number. A retry returns the number of the identical recent record instead of adding a
- * duplicate.
+ * Appends a record to the audit log and returns its sequence number. Idempotent: if an identical recent record exists, its number is
+ * returned instead.
  */
 export async function appendAuditRecord(context: CatalogContext, writer: string, audit: NewAuditRecord): Promise<number> {
   const prefix = auditLogPrefix(writer)
@@ -54,7 +54,7 @@ export async function appendAuditRecord(context: CatalogContext, writer: string,
   })
 }
 
-/** Signs the number and digest of the last record and writes them to another store, so that a later truncation is detectable. */
+/** Writes the signed number and digest of the last audit record to another store, so that a later truncation of the log is detectable. */
 export async function publishAuditHead(context: CatalogContext, writer: string, headStore: Store): Promise<AuditLogHead> {
   const prefix = auditLogPrefix(writer)
   const number = (await listKeyNumbers(context.store, prefix)).at(-1)
@@ -66,10 +66,10 @@ export async function publishAuditHead(context: CatalogContext, writer: string, 
 }
 
 /**
- * Checks the whole chain. Truncation is detected only if `headStore`, the store given to `publishAuditHead`, is provided.
+ * Checks a writer's audit log for altered and missing records.
  *
- * @returns The number of `records`, the number and digest of the last one (`head`), and the `problems`, which are empty if the chain is
- *   intact up to the newest published head.
+ * @param headStore - The store in which `publishAuditHead` recorded the end of the log. Without this store, truncation is not detected.
+ * @returns The number of `records`, the number and digest of the last record (`head`), and the `problems` found.
  */
 export async function verifyAuditLog(context: CatalogReadContext, writer: string, headStore?: StoreReader) {
   const numbers = await listKeyNumbers(context.store, auditLogPrefix(writer))

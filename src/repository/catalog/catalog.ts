@@ -16,8 +16,8 @@ import type { CatalogContext } from './signed-records.ts'
 export type Catalog = ReturnType<typeof createCatalog>
 
 /**
- * Creates the catalog of a repository. Without a signer, operations that sign a record throw. A method that is made with `bind` is
- * documented at the function that it calls.
+ * Creates the catalog: the API for the metadata of a repository. If the context has no signing key, operations that sign a record throw.
+ * Most methods wrap a function from another file of this folder, and are documented there.
  */
 export function createCatalog(context: CatalogContext) {
   function bind<Args extends unknown[], Result>(operation: (context: CatalogContext, ...args: Args) => Result) {
@@ -26,7 +26,10 @@ export function createCatalog(context: CatalogContext) {
   const hasManifest = async (source: string, id: string) => (await context.store.head(manifestKey(source, id))) !== undefined
 
   return {
-    /** Throws REPOSITORY_MISMATCH unless this is the configured repository. Call it before deciding from a listing what to write. */
+    /**
+     * Checks the repository's ID against the configuration, and throws REPOSITORY_MISMATCH if they differ. Call this method before using a
+     * listing to decide on writes.
+     */
     checkRepositoryId: async () => context.store.checkId?.(),
 
     reserveId: bind(reserveId),
@@ -37,14 +40,14 @@ export function createCatalog(context: CatalogContext) {
       readManifest(context, source, id).catch((error: unknown) => {
         throw hasErrorCode(error, 'NOT_FOUND') ? pointNotFoundError(source, id, error) : error
       }),
-    /** Like `readManifest`, but returns only the manifest, or undefined if it is missing. */
+    /** Reads and validates a manifest, and returns it without its key and digest. Returns undefined if the manifest is missing. */
     async findManifest(source: string, id: string) {
       return (await hasManifest(source, id)) ? (await readManifest(context, source, id)).manifest : undefined
     },
 
     /** Lists the recovery points that have a valid manifest, sorted by source and then oldest first. */
     listPoints: async (source?: string) => (await listCatalog(context, source)).points,
-    /** Like `listPoints`, and also reports invalid records. With the cache of an earlier call, it reads only changed records. */
+    /** Lists recovery points and reports invalid records. Given the cache of an earlier call, reads only the changed records. */
     scan: bind(listCatalog),
     rebuildIndex: bind(rebuildIndex),
 
@@ -55,7 +58,10 @@ export function createCatalog(context: CatalogContext) {
     addKeyRotation: bind(keyRotationRecords.append),
     listKeyRotations: bind(keyRotationRecords.list),
     findCommonRecipients: bind(findCommonRecipients),
-    /** Returns a lookup for rotated age headers. It caches annotations, so create a new lookup for each read operation. */
+    /**
+     * Returns a function that finds the encryption headers that key rotations added for an artifact. The function caches its results, so
+     * create a new one for each read operation.
+     */
     headers: bind(createRotatedHeaderLookup),
 
     deletePoint: bind(deletePoint),

@@ -12,7 +12,7 @@ import { listCatalog } from './list.ts'
 
 export interface DeletionResult {
   deleted: string[]
-  /** Keys that are under object lock. A later orphan sweep deletes them after the lock expires. */
+  /** The keys that object lock protected from deletion. A later cleanup (`sweepOrphans`) deletes these objects after the lock expires. */
   locked: string[]
 }
 
@@ -53,8 +53,8 @@ export async function deletePoint(context: CatalogContext, source: string, id: s
 }
 
 /**
- * Deletes the uploads, objects and reservation of a backup that was not published. Does nothing if it already has a manifest. A manifest
- * that a stale attempt publishes during the deletion is deleted too, because its objects are gone.
+ * Deletes the uploads, objects and ID reservation of an unpublished backup. Does nothing if the backup already has a manifest. If a stale
+ * attempt publishes a manifest during the deletion, that manifest is deleted too, because its objects no longer exist.
  */
 export async function discardUnpublished({ store }: CatalogContext, source: string, id: string): Promise<DeletionResult> {
   const prefix = pointPrefix(source, id)
@@ -68,7 +68,7 @@ export async function discardUnpublished({ store }: CatalogContext, source: stri
   return { deleted: [...removed.deleted, ...again.deleted], locked: [...new Set([...removed.locked, ...again.locked])] }
 }
 
-/** Deletes the objects, starting with the manifest. Stops if the manifest is locked. */
+/** Deletes the given objects of a recovery point, starting with the manifest. Stops if the manifest is locked. */
 export async function deletePointObjects(store: Store, objects: PointObject[]): Promise<DeletionResult> {
   const removed: DeletionResult = { deleted: [], locked: [] }
   const inOrder = objects.toSorted((a, b) => DELETION_ORDER.indexOf(a.kind) - DELETION_ORDER.indexOf(b.kind))
@@ -81,7 +81,7 @@ export async function deletePointObjects(store: Store, objects: PointObject[]): 
   return removed
 }
 
-/** Returns the IDs of the published recovery points that have this one as a parent. */
+/** Returns the IDs of the published recovery points that list the given recovery point as a parent. */
 export async function findDependentPoints(context: CatalogContext, source: string, id: string): Promise<string[]> {
   const { points, problems } = await listCatalog(context, source)
   const dependents = points.filter(({ parents }) => parents.includes(id)).map((point) => point.id)
@@ -105,13 +105,13 @@ function parseParents(manifest: Buffer): unknown[] {
   }
 }
 
-/** Throws POINT_PROTECTED if a published recovery point depends on this one. */
+/** Throws POINT_PROTECTED if another published recovery point depends on the given recovery point. */
 async function requireNoDependents(context: CatalogContext, source: string, id: string): Promise<void> {
   const dependents = await findDependentPoints(context, source, id)
   if (dependents.length > 0) throw pointNeededError(id, dependents)
 }
 
-/** Creates the POINT_PROTECTED error for a recovery point that the recovery points with the IDs `dependents` need. */
+/** Creates the POINT_PROTECTED error for a recovery point that other recovery points depend on. `dependents` has their IDs. */
 export function pointNeededError(id: string, dependents: readonly string[]): HoldfastError {
   const names = dependents.join(', ')
   const message = `Cannot delete ${id}: ${names} need${dependents.length === 1 ? 's' : ''} it`

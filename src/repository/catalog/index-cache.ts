@@ -1,16 +1,19 @@
-/** The index: a signed cache of recovery point summaries, written in numbered generations. The manifests remain the source of truth. */
+/**
+ * Reads and writes the index, a signed cache of recovery point summaries. Each update writes a new numbered version, called a generation.
+ * The manifests remain the source of truth.
+ */
 import { z } from 'zod'
 import { isIntegrityError, hasErrorCode } from '../../core/errors.ts'
 import { type PointSummary, defineRecord } from '../../core/records.ts'
 import { indexPrefix, numberedKey, listKeyNumbers } from './layout.ts'
 import { type CatalogContext, readRecord, signRecord, type CatalogProblem, type CatalogReadContext } from './signed-records.ts'
 
-/** A cached summary. It is valid while `fingerprint` matches the objects that it was computed from. */
+/** The cached summary of one recovery point. The summary is valid while `fingerprint` matches the recovery point's stored records. */
 export type IndexEntry = z.infer<typeof entrySchema>
 export interface IndexGeneration {
   number: number
   entries: IndexEntry[]
-  /** Generations that were skipped because they are invalid or missing. */
+  /** One problem for each version of the index that was skipped because it is invalid or missing. */
   problems: CatalogProblem[]
 }
 
@@ -28,8 +31,8 @@ const generationSchema = defineRecord('index', {
 const KEPT_GENERATIONS = 3
 
 /**
- * Returns the entries of the newest valid generation, or no entries, with the highest generation number. Returns `known` if it is still the
- * newest.
+ * Reads the newest valid generation (version) of the index. The result has no entries if no generation is valid, and always has the highest
+ * existing generation number. If the cached generation `known` is still the newest, it is returned without a download.
  */
 export async function readGeneration(context: CatalogReadContext, known?: IndexGeneration): Promise<IndexGeneration> {
   const numbers = await listKeyNumbers(context.store, indexPrefix)
@@ -51,7 +54,7 @@ export async function readGeneration(context: CatalogReadContext, known?: IndexG
   return { number: newest, entries: [], problems }
 }
 
-/** Writes a generation and deletes old ones. Returns undefined if another writer has already used the number. */
+/** Writes a new generation (version) of the index and deletes old ones. Returns undefined if another writer has already used the number. */
 export async function writeGeneration(
   context: CatalogContext,
   number: number,

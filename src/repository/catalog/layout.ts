@@ -37,10 +37,13 @@ export const reservationKey = (source: string, id: string): string => `${pointPr
 export const dataPrefix = (source: string, id: string): string => `${pointPrefix(source, id)}data/`
 export const verificationsPrefix = (source: string, id: string): string => `${pointPrefix(source, id)}verifications/`
 export const holdsPrefix = (source: string, id: string): string => `${pointPrefix(source, id)}holds/`
-/** Returns the key prefix of the age headers that key rotations added to a recovery point. */
+/** Returns the key prefix of a recovery point's key rotation records, which contain the encryption headers for new recipients. */
 export const rotationsPrefix = (source: string, id: string): string => `${pointPrefix(source, id)}keys/`
 
-/** Returns the key of an annotation: its timestamp, with a numeric suffix if `attempt` is greater than 1 to resolve a collision. */
+/**
+ * Returns the object key for a record that is named after its timestamp. If `attempt` is greater than 1, it is appended to the name to
+ * avoid a collision.
+ */
 export function timestampedKey(prefix: string, at: string, attempt = 1): string {
   return `${prefix}${formatKeyTimestamp(new Date(at))}${attempt > 1 ? `-${attempt}` : ''}.json`
 }
@@ -48,10 +51,10 @@ export function timestampedKey(prefix: string, at: string, attempt = 1): string 
 export const indexPrefix = `${CATALOG_ROOT}index/`
 export const auditLogPrefix = (writer: string): string => `${CATALOG_ROOT}audit/${requireWriterName(writer)}/`
 export const auditHeadsPrefix = (writer: string): string => `${CATALOG_ROOT}heads/${requireWriterName(writer)}/`
-/** Pads the number with zeros so that keys sort in numeric order. */
+/** Returns the object key of a numbered record. The number is padded with zeros, so that keys sort in numeric order. */
 export const numberedKey = (prefix: string, number: number): string => `${prefix}${String(number).padStart(NUMBER_WIDTH, '0')}.json`
 
-/** Lists the numbers of the keys that `numberedKey` built, in ascending order. Ignores all other keys. */
+/** Returns the numbers of the numbered records below a prefix, in ascending order. Ignores keys that have another format. */
 export async function listKeyNumbers(store: StoreReader, prefix: string): Promise<number[]> {
   const names = (await listObjects(store, prefix)).map(({ key }) => key.slice(prefix.length))
   return names.filter((name) => /^\d{12}\.json$/.test(name)).map((name) => Number.parseInt(name, 10))
@@ -83,7 +86,7 @@ const KIND_BY_ENTRY = new Map<string, PointKey['kind']>([
 /** A stored object that belongs to a recovery point. */
 export type PointObject = ObjectInfo & PointKey
 
-/** Lists the objects below the prefix that belong to a recovery point, in key order. Only those that match `filter` are kept in memory. */
+/** Lists the objects of recovery points below a prefix, in key order. `filter` is applied during the listing, to save memory. */
 export async function listPointObjects(store: StoreReader, prefix: string, filter?: (object: PointObject) => boolean) {
   const objects: PointObject[] = []
   for await (const info of store.list(prefix)) {

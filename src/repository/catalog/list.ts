@@ -1,4 +1,4 @@
-/** Lists and summarizes recovery points from one store listing, using the index to avoid reading unchanged records. */
+/** Lists and summarizes the recovery points of a repository. An index of cached summaries avoids reading unchanged records. */
 import { clearsFailure, getDepthRank, type VerificationOutcome } from '../../core/select-point.ts'
 import { type Hold, isRestoreDepth, type Manifest, type Omission, type PointSummary, type VerificationRecord } from '../../core/records.ts'
 import { findShrinkHold } from '../../core/shrink.ts'
@@ -15,23 +15,23 @@ import { blake3Hex } from './signing.ts'
 export interface CatalogListing {
   /** Recovery points with a valid manifest, sorted by source and then oldest first. */
   points: PointSummary[]
-  /** Altered, forged or misplaced records. Callers must report them. */
+  /** The records that were altered, forged or stored under the wrong key. Callers must report these problems. */
   problems: CatalogProblem[]
 }
 
 /** An optional in-memory cache for processes that list repeatedly. With it, a listing reads only the records that have changed. */
 export interface ListingCache {
   generation?: IndexGeneration
-  /** Recovery points that are not in the index, by `<source>/<id>`. */
+  /** The cached results for recovery points that are missing from the repository's index, keyed by `<source>/<id>`. */
   points: ReadonlyMap<string, PointReadResult>
 }
 /** Creates an empty cache to pass to successive `Catalog.scan` calls. */
 export const createListingCache = (): ListingCache => ({ points: new Map() })
 
 interface ListedPoint {
-  /** `<source>/<id>`. */
+  /** The name of the recovery point, as `<source>/<id>`. */
   name: string
-  /** Changes whenever a record of the recovery point changes. */
+  /** A hash that changes whenever a record of the recovery point changes. */
   fingerprint: string
   manifest: PointObject
   verifications: PointObject[]
@@ -43,10 +43,10 @@ interface PointReadResult extends Pick<ListedPoint, 'name' | 'fingerprint'> {
   problems: CatalogProblem[]
 }
 
-/** A new index generation is written if more than this many entries are missing or outdated. */
+/** The number of missing or outdated entries that the index may have before it is rewritten. */
 const MAX_INDEX_DRIFT = 16
 
-/** Lists the recovery points of one source, or of all sources. Also updates the index if the context has a signer. */
+/** Lists the recovery points of one source, or of all sources. If a signing key is available, also updates the repository's index. */
 export async function listCatalog(context: CatalogContext, source?: string, cache = createListingCache()): Promise<CatalogListing> {
   const generation = await readGeneration(context, cache.generation)
   const entries = new Map(generation.entries.map((entry) => [formatPointName(entry.summary), entry]))
@@ -78,7 +78,7 @@ export async function listCatalog(context: CatalogContext, source?: string, cach
   return { points, problems: [...generation.problems, ...results.flatMap(({ problems }) => problems)] }
 }
 
-/** Writes a new generation if too many entries are missing (`added`) or outdated (not in `valid`). */
+/** Rewrites the index if too many of its entries are missing or outdated. `valid` has the entries to keep, and `added` the new entries. */
 async function updateIndex(context: CatalogContext, current: IndexGeneration, valid: IndexEntry[], added: IndexEntry[]) {
   const outdated = current.entries.length - valid.length
   if (!context.signer || added.length + outdated <= MAX_INDEX_DRIFT) return undefined
@@ -86,7 +86,7 @@ async function updateIndex(context: CatalogContext, current: IndexGeneration, va
   return (await writeIfPossible(() => writeGeneration(context, current.number + 1, [...valid, ...added]))).written
 }
 
-/** Lists all recovery points without using the index, and writes the result as a new generation. */
+/** Rebuilds the index from the stored records of all recovery points, and returns the listing. */
 export async function rebuildIndex(context: CatalogContext): Promise<CatalogListing> {
   const { number } = await readGeneration(context)
   const results = await mapConcurrently(await findPoints(context.store), (point) => readPoint(context, point))
@@ -94,7 +94,7 @@ export async function rebuildIndex(context: CatalogContext): Promise<CatalogList
   return { points: toSortedSummaries(results.flatMap(({ entry }) => entry ?? [])), problems: results.flatMap(({ problems }) => problems) }
 }
 
-/** Increment this whenever `summarizePoint` changes its output. That invalidates the summaries in existing indexes. */
+/** The version of the summary format. Increment it whenever the output of `summarizePoint` changes, to invalidate existing indexes. */
 const SUMMARY_VERSION = 4
 
 async function findPoints(store: StoreReader, source?: string): Promise<ListedPoint[]> {
@@ -120,8 +120,8 @@ async function findPoints(store: StoreReader, source?: string): Promise<ListedPo
 }
 
 /**
- * Reads the records of a recovery point and reports invalid ones. An invalid manifest yields no entry; an invalid verification or hold is
- * ignored.
+ * Reads the records of a recovery point, summarizes them and reports invalid records. If the manifest is invalid, the result has no
+ * summary. Invalid verification and hold records are left out of the summary.
  */
 async function readPoint(context: CatalogContext, { name, fingerprint, ...objects }: ListedPoint): Promise<PointReadResult> {
   const { source, id } = objects.manifest
@@ -140,7 +140,10 @@ async function readPoint(context: CatalogContext, { name, fingerprint, ...object
   return { name, fingerprint, problems, entry: { fingerprint, summary: summarizePoint(published.manifest, verifications, holds) } }
 }
 
-/** Returns the entries that had no problems. The others stay out of the index so that every listing reports them again. */
+/**
+ * Returns the index entries of the recovery points whose records are all valid. Other recovery points are not indexed, so that every
+ * listing reports their problems again.
+ */
 function selectIndexableEntries(read: PointReadResult[]): IndexEntry[] {
   return read.flatMap(({ entry, problems }) => (entry && problems.length === 0 ? [entry] : []))
 }
@@ -190,10 +193,10 @@ function summarizePoint(manifest: Manifest, verifications: VerificationRecord[],
 const countOmitted = (omissions: Omission[]) => (omissions.length > 0 ? omissions.reduce((sum, { count }) => sum + count, 0) : undefined)
 
 /**
- * Combines the verifications of a recovery point into one result, ignoring those without checks.
+ * Combines the verifications of a recovery point into one result. Verifications without checks are ignored.
  *
- * A failure counts until a later verification passes at the same or a greater depth. If failures remain, the result has their greatest
- * depth and newest time. Otherwise, it is the deepest pass since the last failure.
+ * A failure counts until a later verification passes at the same or a greater depth. If failures remain, the result is a failure with their
+ * greatest depth and newest time. Otherwise, the result is the deepest successful verification since the last failure.
  */
 function combineVerifications(verifications: VerificationRecord[]): PointSummary['verification'] {
   const all = verifications

@@ -14,17 +14,21 @@ export interface PublishedManifest {
 }
 
 export interface PublishOptions {
-  /** Called just before the write. Throws if this attempt is stale, because its objects may be in the process of being deleted. */
+  /**
+   * A check that runs just before the manifest is written. It must throw if this attempt is stale, because a cleanup may be deleting the
+   * attempt's objects.
+   */
   requireCurrent?(): Promise<void>
   /**
-   * Returns true if the run was abandoned. A missing reservation then means that the backup was discarded, not published by another
-   * attempt.
+   * Returns true if the backup run was abandoned. In that case, a missing ID reservation means that the backup was discarded, and not that
+   * another attempt published it.
    */
   givenUp?(): Promise<boolean>
 }
 
 /**
- * Makes a recovery point visible and releases its reservation. It is the last step of a backup, and idempotent within a run.
+ * Publishes a recovery point: signs and writes its manifest, then deletes the reservation of its ID. This is the last step of a backup.
+ * Idempotent within a run.
  *
  * @throws INTEGRITY if the stored artifacts do not match the manifest.
  * @throws STORE_CONFLICT if another run's manifest exists at the key.
@@ -99,8 +103,8 @@ function checkArtifactKeys({ source, id, artifacts, parents }: Manifest, key: st
 }
 
 /**
- * Returns the manifest that an earlier attempt of this run published before its worker died. Timestamps may differ, but artifacts must
- * match.
+ * Reads the existing manifest and returns it if an earlier attempt of this run published it. Timestamps may differ, but the artifacts must
+ * match. Throws STORE_CONFLICT otherwise.
  */
 async function readOwnManifest(context: CatalogContext, manifest: Manifest, key: string): Promise<PublishedManifest> {
   const conflict = (reason: string) => errors.storeConflict(`Cannot write ${key}: ${reason}; it was kept`, { object: key })
@@ -115,7 +119,10 @@ function fingerprintRun({ workflowId, runId, artifacts, reference }: Manifest): 
   return JSON.stringify([workflowId, runId, artifacts.map(({ key, blake3 }) => [key, blake3]), reference?.label, reference?.manifestDigest])
 }
 
-/** Detects a discarded backup that has no artifacts because an engine stores its data. Returns a description, or an empty string. */
+/**
+ * Detects that a backup was discarded, from the missing reservation of its ID. Applies only to backups without artifacts, whose data is
+ * stored by an external backup engine. Returns a description of the problem, or an empty string.
+ */
 async function describeLostReservation(store: Store, { source, id, artifacts }: Manifest, givenUp: PublishOptions['givenUp']) {
   const reservation = reservationKey(source, id)
   if (artifacts.length > 0 || (await store.head(reservation)) || !(await givenUp?.())) return ''
@@ -128,7 +135,10 @@ async function describeMismatches(store: Store, manifest: Manifest): Promise<str
   return wrong.map(({ name, expected, actual }) => `${name}: ${actual} instead of ${expected}`).join('; ')
 }
 
-/** Returns one check per artifact without downloading it. Compares the size, and the CRC32 if both the manifest and the store have one. */
+/**
+ * Checks each artifact of a manifest against the store's metadata, without a download. Compares the size, and also the CRC32 if both the
+ * manifest and the store have one.
+ */
 export async function checkStoredObjects(
   store: Pick<StoreReader, 'head'>,
   { artifacts }: Pick<Manifest, 'artifacts'>,

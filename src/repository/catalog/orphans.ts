@@ -6,10 +6,10 @@ import { deletePointObjects, type DeletionResult, discardUnpublished, findDepend
 import { abortPendingUploads } from '../stores/store.ts'
 
 /**
- * Aborts the old uploads of a source and deletes its old objects that have no manifest.
+ * Cleans up after the failed backups of a source: aborts old incomplete uploads, and deletes old objects that have no manifest.
  *
- * Leftovers from `olderThan` on are kept, because they may belong to a run that the caller does not know about. `inUse` has the IDs of the
- * recovery points that a run is currently writing or deleting, which are skipped.
+ * @param options - Uploads and objects are removed only if they predate `olderThan`, because newer data may belong to a running backup.
+ *   `inUse` has the IDs of recovery points to skip, because a run is writing or deleting them.
  */
 export async function sweepOrphans(context: CatalogContext, source: string, options: { olderThan: Date; inUse: Iterable<string> }) {
   const { olderThan, inUse } = options
@@ -38,8 +38,8 @@ export async function sweepOrphans(context: CatalogContext, source: string, opti
 }
 
 /**
- * Deletes leftovers of a backup's attempts: data that the manifest does not list, or everything if no manifest exists. Does nothing while
- * the reservation exists, because the backup is then still running.
+ * Deletes the data that failed or stale attempts of a backup left behind: objects that the manifest does not list, or all objects if no
+ * manifest exists. Does nothing while the backup's ID is reserved, because the backup is then still running.
  *
  * A stale attempt can keep writing long after its run has ended. Therefore, both the run (after publishing) and each attempt (after its
  * last write) call this function, and the later call cleans up.

@@ -35,7 +35,10 @@ export async function reserveId(context: CatalogContext, source: string, kind: P
   })
 }
 
-/** Returns true if other objects exist under the ID. Published and partly deleted recovery points have no reservation. */
+/**
+ * Returns true if any object other than the reservation exists under a recovery point ID. This check is needed because published and partly
+ * deleted recovery points have no reservation.
+ */
 async function isIdInUse(store: Store, prefix: string, reservation: string): Promise<boolean> {
   for await (const { key } of store.list(prefix)) if (key !== reservation) return true
   return false
@@ -46,11 +49,14 @@ async function readReservationOwner(store: Store, key: string): Promise<unknown>
   return marker && (JSON.parse(marker.toString()) as { owner?: unknown }).owner
 }
 
-/** A driver's backup result. It waits in the repository until publication, so that the workflow history carries only a reference to it. */
+/**
+ * The result of a driver's backup. It is stored in the repository until the manifest is published, so that the Temporal workflow history
+ * holds only a reference.
+ */
 export type StagedBackup = BackupOutput & {
   versions: Record<string, string>
   startedAt: string
-  /** Set only for imported backups. Other backups complete at the time of publication. */
+  /** The completion time of an imported backup. Absent for other backups, which use the time when their manifest is published. */
   completedAt?: string
   imported?: Manifest['imported']
 }

@@ -14,11 +14,14 @@ export interface ReplicateObjectsOptions {
   bandwidth?: BandwidthLimiter
   onProgress?(progress: Progress): void
   /**
-   * If true, reads objects that already exist at the destination. A damaged object can have the right size, and even the right stored
-   * checksum.
+   * If true, downloads and verifies the objects that already exist at the destination. Metadata alone can miss damage, because a damaged
+   * object can have the right size and stored checksum.
    */
   again?: boolean
-  /** Returns true if the object belongs to an already published replica. This avoids reading a shared object for every recovery point. */
+  /**
+   * Returns true if the object belongs to a replica that is already published. Such an object is assumed to be intact, so a shared object
+   * is not downloaded again for every recovery point.
+   */
   isPublished?(key: string): boolean
 }
 
@@ -27,7 +30,9 @@ export interface ReplicationTotals {
   bytes: number
 }
 
-/** Objects up to this size are copied concurrently, because request latency dominates. One larger object saturates the network alone. */
+/**
+ * The maximum size of objects that are copied concurrently. Larger objects are copied one at a time, because each saturates the network.
+ */
 const SMALL_OBJECT_BYTES = 1024 * 1024
 
 /**
@@ -63,7 +68,7 @@ export async function replicateObjects(
 
 type ObjectOptions = ReplicateObjectsOptions & { onStored(stored: { bytes: number }): void }
 
-/** Returns false if the destination already had the object. The upload completes only after the digest was checked. */
+/** Copies one object, and checks its digest before completing the upload. Returns false if the destination already had the object. */
 async function replicateObject(
   from: StoreReader,
   to: Store,

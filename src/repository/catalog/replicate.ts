@@ -1,8 +1,8 @@
 /**
- * Replicates recovery points, their annotations and their recovery set records to another repository.
+ * Replicates recovery points to another repository, with their verification, hold, key rotation and recovery set records.
  *
- * Objects keep their keys and bytes, so signatures stay valid and a replica is read like the original. The manifest is written last, so an
- * interruption never publishes an incomplete replica.
+ * Objects keep their keys and bytes, so signatures remain valid and a replica is read like the original. The manifest is written last, so
+ * an interruption never publishes an incomplete replica.
  */
 import { z } from 'zod'
 import { errors } from '../../core/errors.ts'
@@ -20,7 +20,7 @@ import { putAnnotation, requireAnnotationKey } from './annotations.ts'
 /** The objects and bytes that were transferred for one recovery point. */
 export interface ReplicatedPoint extends ReplicationTotals {
   id: string
-  /** Error messages for invalid annotations, which were not replicated. */
+  /** One error message for each invalid verification, hold or key rotation record. These records were not replicated. */
   problems: string[]
 }
 
@@ -79,10 +79,10 @@ const manifestConflictError = (to: Store, key: string) =>
   errors.storeConflict(`Cannot write ${key} to ${to.name}: a different manifest is there; it was kept`, { object: key })
 
 /**
- * Compares the listings of two stores.
+ * Compares the recovery points of a source with their replicas in another store, using only the object listings.
  *
- * @returns For each recovery point that is published in both: its `id`, the keys of the annotations that the replica lacks
- *   (`missingAnnotations`), and whether a verification was recorded in the replica's repository (`hasOwnVerification`).
+ * @returns One entry per recovery point that is published in both stores. `missingAnnotations` has the keys of the verification, hold and
+ *   key rotation records that the replica lacks. `hasOwnVerification` is true if the replica was verified separately.
  */
 export async function compareReplicas(from: CatalogReadContext, to: Store, source: string) {
   const originals = Map.groupBy(await listMetadata(from.store, sourcePrefix(source)), ({ id }) => id)
@@ -97,8 +97,8 @@ export async function compareReplicas(from: CatalogReadContext, to: Store, sourc
 }
 
 /**
- * Copies the annotations that the existing replicas of a source lack. Also copies the recovery set records that refer to those replicas, so
- * that any surviving repository can describe the set.
+ * Copies missing verification, hold and key rotation records to the existing replicas of a source. Also copies the recovery set records
+ * that refer to those replicas, so that any surviving repository can describe the set.
  *
  * @returns An error message for each invalid record that was skipped.
  */
@@ -134,7 +134,10 @@ const annotationSchema = z.looseObject({
 /** A recovery point with the digest of its manifest. */
 type PointIdentity = { source: string; id: string; digest: string }
 
-/** Validates and copies annotations, and returns the invalid ones. The replica does not need to be published yet. */
+/**
+ * Validates verification, hold and key rotation records and copies them to a replica, which may still be unpublished. Returns one problem
+ * for each invalid record.
+ */
 async function copyAnnotations(from: CatalogReadContext, to: Store, point: PointIdentity, keys: string[]): Promise<CatalogProblem[]> {
   const problems: CatalogProblem[] = []
   const copy = async (key: string) => {
@@ -151,7 +154,7 @@ async function copyAnnotations(from: CatalogReadContext, to: Store, point: Point
   return problems.sort((a, b) => compareKeys(a.key, b.key))
 }
 
-/** Lists the manifests and annotations below a prefix. */
+/** Lists the manifests and the verification, hold and key rotation records below a prefix. */
 const listMetadata = (store: StoreReader, prefix: string): Promise<PointObject[]> =>
   listPointObjects(store, prefix, (object) => isManifest(object) || ANNOTATION_KEY.test(object.key))
 

@@ -8,7 +8,7 @@ import type { Catalog } from './catalog.ts'
 import { mapConcurrently } from '../../process/concurrency.ts'
 import { checkStoredObjects } from './manifests.ts'
 
-/** The properties of a new backup that determine its base. */
+/** The properties of a new backup that determine which earlier recovery point it may reuse objects from. */
 export interface NewBackup {
   source: string
   kind: PointKind
@@ -19,21 +19,21 @@ export interface NewBackup {
 
 export interface ChosenBase {
   base?: Manifest
-  /** Set if a base was rejected because it is damaged. */
+  /** A warning for the user, set if the earlier recovery point is damaged and therefore cannot be reused. */
   warning?: string
 }
 
 /**
- * Backup kinds that never reuse objects. A safety backup may soon be the only copy of the data, so it must not depend on old, unread
- * objects.
+ * The kinds of backup that never reuse objects of earlier backups. A safety backup may soon be the only copy of the data, so it must not
+ * depend on old objects that may be damaged.
  */
 const STANDALONE_KINDS: readonly PointKind[] = ['full', 'pre_restore', 'pre_migration']
 
 /**
- * Returns the base for a new backup. Without a base, the backup stores all data again.
+ * Selects the base of a new backup: the earlier recovery point whose objects it may reuse. Without a base, all data is stored again.
  *
- * A base is rejected if an object is missing, damaged or in an archive storage class. For drivers without incremental backups, it is also
- * rejected if an object is locked or the encryption recipients have changed.
+ * A base is rejected if an object is missing, damaged or in an archive storage class. For drivers without incremental backups, a base is
+ * also rejected if an object is locked or the encryption recipients have changed.
  */
 export async function selectBasePoint(catalog: Catalog, store: StoreReader, backup: NewBackup): Promise<ChosenBase> {
   const { source, kind, incremental, recipients } = backup

@@ -7,9 +7,9 @@ import { blake3Hex, canonicalBytes, type Signer, type Verifier } from './signing
 /** The store and keys of a repository. */
 export interface CatalogContext {
   store: Store
-  /** If absent, every operation that signs a record throws. */
+  /** Signs new records. If the signer is absent, every operation that needs a signature throws. */
   signer?: Signer
-  /** Why the configured signing key could not be loaded. Thrown by every write that needs a signature. */
+  /** The error from loading the configured signing key, if loading failed. Every write that needs a signature throws this error. */
   signerError?: HoldfastError
   verifier: Verifier
 }
@@ -20,7 +20,7 @@ export interface CatalogReadContext {
   verifier: Verifier
 }
 
-/** Returns the signer. Throws KEY_MISSING if there is none, or CONFIG_INVALID if the configured key is unusable. */
+/** Returns the context's signer. Throws KEY_MISSING if no signing key is configured, or CONFIG_INVALID if the key is unusable. */
 export function requireSigner({ signer, signerError }: CatalogContext): Signer {
   if (signer) return signer
   const next = 'set signing.privateKeyFile in holdfast.yaml'
@@ -41,9 +41,10 @@ export function signRecord<T extends object>(context: CatalogContext, schema: z.
 }
 
 /**
- * Runs a write that must not fail a restore, a verification or a listing, because those need only read access.
+ * Runs an optional write, and returns its error instead of throwing. Restores, verifications and listings use this function, because they
+ * must work with read-only access.
  *
- * @returns The result of the write, or its error: a full disk, a read-only repository, a missing signing key.
+ * @returns The result of the write, or its error, such as a full disk, a read-only repository or a missing signing key.
  * @throws Any error that is not a HoldfastError.
  */
 export async function writeIfPossible<T>(write: () => Promise<T>): Promise<{ written?: T; error?: HoldfastError }> {
@@ -65,7 +66,7 @@ export async function readRecord<T>({ store, verifier }: CatalogReadContext, sch
   return parseSignedRecord(verifier, schema, key, await readObject(store, key))
 }
 
-/** Like `readRecord`, for bytes that were already read. `key` is used in error messages. */
+/** Parses the bytes of a stored record, and validates its signature and schema. `key` is used in error messages. */
 export function parseSignedRecord<T>(verifier: Verifier, schema: z.ZodType<T>, key: string, bytes: Buffer) {
   const json = parseJsonObject(key, bytes)
   verifier.verify(json, key)
@@ -88,9 +89,9 @@ export interface CatalogProblem {
 }
 
 /**
- * Runs `read` for a listed record, and adds an invalid record to `problems` instead of throwing.
+ * Reads a record with the function `read`. If the record is invalid, adds an entry to `problems` instead of throwing.
  *
- * @returns Undefined if the record is invalid, or if it was deleted after the listing.
+ * @returns The record, or undefined if it is invalid or no longer exists.
  */
 export async function readOrReport<T>(problems: CatalogProblem[], key: string, read: () => Promise<T>): Promise<T | undefined> {
   try {

@@ -14,13 +14,16 @@ export interface Signer {
 
 /** Checks record signatures against the configured public keys. */
 export interface Verifier {
-  /** Returns the ID of the key that signed the record. Throws SIGNATURE_INVALID, with `object` as the record's name in the message. */
+  /**
+   * Verifies a record's signature and returns the ID of the signing key. Throws SIGNATURE_INVALID if the signature is missing, wrong or
+   * from an unknown key. `object` names the record in the error message.
+   */
   verify(record: object, object: string): string
   /** Returns true if a public key with this ID is configured. */
   trusts(keyId: string): boolean
 }
 
-/** The DER prefix of the 32 raw key bytes in an Ed25519 SubjectPublicKeyInfo. */
+/** The fixed DER bytes that precede the 32 raw key bytes in an encoded Ed25519 public key (SubjectPublicKeyInfo). */
 const SPKI_PREFIX = Buffer.from('302a300506032b6570032100', 'hex')
 
 /**
@@ -74,7 +77,7 @@ export function generateSigningKey(): { privateKeyPem: string; publicKey: string
 }
 
 /**
- * Returns the raw public key of a private key in base64, as the configuration stores it.
+ * Derives the public key from a private key. Returns the raw bytes in base64, the format that the configuration uses.
  *
  * @throws CONFIG_INVALID unless the key is an Ed25519 key in PKCS#8 PEM format.
  */

@@ -1,19 +1,23 @@
 /**
- * Detects gaps in a WAL archive: along the timelines of PostgreSQL, and in the segment names of other engines.
+ * Detects missing segments in a WAL archive. For PostgreSQL, the search follows the timelines. For other databases, it uses the numbers in
+ * the file names.
  *
- * The names of other engines form a sequence only if they match the configured pattern, or if at least half of them are consecutive.
+ * Such names count as a sequence only if they match the configured pattern, or if at least half of them are consecutive.
  */
 import { compareEntryRanges, type EntryRange, parseEntryRange, type EntryGap, findEntryGaps } from '../../core/wal-entry-ranges.ts'
 import { listBranchTimelines, listContiguousRanges, listTimelineSpans, segmentName, type WalArchiveListing } from '../../core/wal.ts'
 
-/** A range of missing segments. Recovery along this path cannot get past `from`. */
+/** A range of missing WAL segments. A recovery that needs these segments stops before the segment `from`. */
 export interface WalGap {
   from: string
   to: string
   segments: number
 }
 
-/** Returns the gaps along the history of each timeline branch. A gap that several branches share is reported once. */
+/**
+ * Returns the ranges of missing segments in a PostgreSQL WAL archive, following the history of each timeline branch. A gap that several
+ * branches share is reported once.
+ */
 export function findWalGaps(archive: WalArchiveListing): WalGap[] {
   const gaps = new Map<string, WalGap>()
   for (const timeline of listBranchTimelines(archive)) {
@@ -34,21 +38,21 @@ export function findWalGaps(archive: WalArchiveListing): WalGap[] {
 }
 
 export interface SegmentSeries {
-  /** The common shape of the names, with `*` for each number, or the configured pattern. */
+  /** The pattern that the file names share: either a name with `*` in place of each number, or the configured regular expression. */
   form: string
   counts: 'decimal' | 'hexadecimal' | 'entries'
   files: number
   first: string
   last: string
-  /** Missing ranges, as file names or, if the names contain entry ranges, as entry numbers. */
+  /** The missing ranges of the sequence. The bounds are file names, or log entry numbers if each file is named after a range of entries. */
   gaps: { from: string; to: string; missing: number }[]
 }
 
 /**
- * Groups names into series.
+ * Groups file names into numbered sequences, and finds the gaps in each sequence.
  *
- * @param names - The optional configured regular expression, with the capture groups `first` and `last`.
- * @returns The series, and in `unread` the names that belong to none, so that gaps cannot be detected.
+ * @param names - The configured regular expression for segment names, if any, with the capture groups `first` and `last`.
+ * @returns The sequences in `series`, and the remaining names in `unread`. Gaps among the remaining names cannot be detected.
  */
 export function detectSeries(all: readonly string[], names?: string): { series: SegmentSeries[]; unread: string[] } {
   const series: SegmentSeries[] = []
@@ -66,13 +70,13 @@ export function detectSeries(all: readonly string[], names?: string): { series: 
 
 type ParsedName = EntryRange & {
   counts: SegmentSeries['counts']
-  /** `prefix` and `suffix` are the text around a counter's digits. */
+  /** The part of the file name before the number. `suffix` is the part after the number. */
   prefix: string
   digits: string
   suffix: string
   form: string
 }
-/** Names of the same form, in ascending order. Never empty. */
+/** Parsed file names that share a pattern, in ascending order. Never empty. */
 type NameGroup = (ParsedName & { name: string })[]
 
 function groupByForm(all: readonly string[], parse: (name: string) => ParsedName | undefined): NameGroup[] {
@@ -84,8 +88,8 @@ function groupByForm(all: readonly string[], parse: (name: string) => ParsedName
 }
 
 /**
- * Returns true if no names overlap and at least half directly follow their predecessor. Unrelated numbers, such as timestamps, fail this
- * test.
+ * Returns true if the numbers in a group of file names form a sequence: no ranges overlap, and at least half directly follow their
+ * predecessor. Unrelated numbers, such as timestamps, fail this test.
  */
 function isSequence(members: NameGroup): boolean {
   const [one] = members
@@ -114,7 +118,9 @@ function summarizeSeries(members: NameGroup): SegmentSeries {
   return { form, counts, files: members.length, first, last: members.at(-1)?.name ?? '', gaps }
 }
 
-/** Formats a missing number in the style of the neighboring names. */
+/**
+ * Returns the name of a missing file, formatted like the neighboring file names. If names are ranges of entries, returns just the number.
+ */
 function formatMissingName(number: number, members: NameGroup): string {
   const before = members.findLast(({ last }) => last < number)
   if (!before || before.counts === 'entries') return String(number)
@@ -130,7 +136,7 @@ function createPatternParser(names: string): (name: string) => ParsedName | unde
   }
 }
 
-/** Trailing extensions, which may contain digits, such as `.wal.lz4`. */
+/** Matches the extensions at the end of a file name, such as `.wal.lz4`. An extension may contain digits. */
 const EXTENSIONS = /(?:\.[A-Za-z][A-Za-z0-9]*)*$/
 const RANGE = /^(\D*|.*\D)(\d+)([-_])(\d+)$/
 const DECIMAL = /^(|.*\D)(\d+)$/

@@ -6,7 +6,7 @@ import { errors, ignoreErrorCodes } from '../../core/errors.ts'
 import { artifactSchema } from '../../core/records.ts'
 import { type StoreReader, findKeyProblem } from '../stores/store.ts'
 
-/** Outside the root of the recovery points, so that listing those does not scan WAL segments. */
+/** The key prefix of all WAL archives. Recovery points have a different prefix, so that listing them does not scan WAL segments. */
 const WAL_ROOT = 'holdfast/wal/v1/'
 const RECORD_FILE = 'wal.json'
 /** The folder for files whose names are not PostgreSQL WAL names. */
@@ -18,7 +18,7 @@ export type WalKind = 'segment' | 'partial' | 'backup' | 'history' | 'other'
 export interface WalName {
   name: string
   kind: WalKind
-  /** Set only for PostgreSQL WAL names. */
+  /** The timeline ID from the file name. Set only for PostgreSQL WAL files. */
   timeline?: number
 }
 
@@ -54,7 +54,10 @@ export function walFilePrefix(archive: string, { name, timeline }: WalName): str
 
 export const walRecordKey = (archive: string, name: WalName): string => `${walFilePrefix(archive, name)}${RECORD_FILE}`
 
-/** Returns the file name that a key belongs to, and whether the key is its record. Returns undefined for unrelated keys. */
+/**
+ * Parses an object key of a WAL archive. Returns the name of the archived file, and whether the object is that file's signed record.
+ * Returns undefined for unrelated keys.
+ */
 export function parseWalKey(archive: string, key: string): { name: string; isRecord: boolean } | undefined {
   const [, name, file] = /^[^/]+\/([^/]+)\/([^/]+)$/.exec(key.slice(archivePrefix(archive).length)) ?? []
   return name === undefined ? undefined : { name, isRecord: file === RECORD_FILE }
@@ -70,10 +73,14 @@ export const walRecordSchema = z.looseObject({
   /** The file's modification time. Everything logged up to that time is in this file or an earlier one. Absent in older records. */
   writtenAt: z.iso.datetime({ offset: true }).optional(),
   holdfastVersion: z.string(),
-  /** The plaintext digest and size are required to compare files, because the ciphertext differs for every push. */
+  /**
+   * The stored data object. Its plaintext digest and size are required for comparing files, because the ciphertext differs on every upload.
+   */
   artifact: artifactSchema.required({ contentBlake3: true, plainBytes: true }),
   encryption: z.object({ recipients: z.array(z.string()) }),
-  /** For a history file, the timeline's ancestry. It allows gap detection without a decryption key. */
+  /**
+   * The ancestors of the timeline, if the file is a timeline history file. Storing them here allows gap detection without a decryption key.
+   */
   history: z.array(z.object({ timeline: z.number().int(), lsn: z.string() })).optional(),
 })
 export type WalRecord = z.infer<typeof walRecordSchema>
@@ -90,7 +97,7 @@ export interface FetchableWalArchive extends ReadableWalArchive {
   identityFile: string | undefined
   /** The name of the replica repository, if a replica is read instead of the archive's own repository. */
   replicaRepository?: string
-  /** Returns one archive for each reachable repository that has this WAL. Absent if only one repository is configured. */
+  /** Opens this WAL archive in each reachable repository that stores it. The method is absent if only one repository is configured. */
   replicas?(): Promise<FetchableWalArchive[]>
 }
 
@@ -103,7 +110,9 @@ export async function findWalRecord(archive: ReadableWalArchive, name: WalName):
   return (await readWalRecord(archive, name).catch(ignoreErrorCodes('NOT_FOUND')))?.record
 }
 
-/** Like `findWalRecord`, but also returns the stored bytes, and throws NOT_FOUND if the file is not archived. */
+/**
+ * Reads and validates the signed record of a WAL file, and returns it with its stored bytes. Throws NOT_FOUND if the file is not archived.
+ */
 export async function readWalRecord(archive: ReadableWalArchive, name: WalName): Promise<{ record: WalRecord; bytes: Buffer }> {
   const key = walRecordKey(archive.archive, name)
   const { record, bytes } = await readRecord(archive, walRecordSchema, key)

@@ -23,22 +23,27 @@ export interface WalArchiveSummary {
   gaps: WalGap[]
   /** The time at which the newest file was archived, or null if the archive is empty. */
   newestAt: string | null
-  /** Number of partial segments, backup labels, history files and files of other engines. */
+  /**
+   * The number of files other than complete PostgreSQL segments: partial segments, backup labels, history files and non-PostgreSQL files.
+   */
   others: number
-  /** Files of other engines whose names form a sequence. */
+  /** The sequences of numbered file names that were found among the non-PostgreSQL files. */
   series: SegmentSeries[]
-  /** Number of files of other engines whose names form no sequence, so that gaps cannot be detected. */
+  /** The number of non-PostgreSQL files whose names belong to no sequence. Gaps among these files cannot be detected. */
   unread: number
-  /** Number of files that have data but no record, because their push is running or was killed. */
+  /** The number of files that have data but no signed record, because their upload is still running or was killed. */
   unrecorded: number
-  /** Files with an invalid record. Present only if all records were read. No other field uses data from these records. */
+  /**
+   * The files whose signed record is invalid. Present only if the option `records` was set. The rest of the summary does not use the
+   * contents of invalid records.
+   */
   unreadable?: DamagedWalRecord[]
 }
 
 export interface WalSummaryOptions {
-  /** The configured regular expression for the segment names of another engine. */
+  /** The configured regular expression that matches the segment names of a database other than PostgreSQL. */
   names?: string | undefined
-  /** If true, validates every record. Otherwise, a listed file is assumed to be intact. */
+  /** If true, validates the signed record of every file. Otherwise, listed files are assumed to be intact. */
   records?: boolean
   signal?: AbortSignal
 }
@@ -46,14 +51,14 @@ export interface WalSummaryOptions {
 /** A file in a WAL archive, as derived from the store's listing. */
 export interface ArchivedWalFile {
   name: string
-  /** The modification time of the record or, if the record is missing, of the newest object. */
+  /** The time when the file was archived: the modification time of its signed record, or of its newest object if the record is missing. */
   archivedAt: Date
   storedBytes: number
   /** Keys of the file's data objects, excluding its record. */
   objects: string[]
 }
 
-/** Summarizes an archive from its listing and records. Needs no decryption key. */
+/** Summarizes a WAL archive from the store's listing and the signed records of its files. Needs no decryption key. */
 export async function summarizeWalArchive(
   archive: ReadableWalArchive,
   { names, records = false, signal }: WalSummaryOptions = {},
@@ -80,15 +85,15 @@ export async function summarizeWalArchive(
 }
 
 /**
- * Returns the segment size, segments and timeline histories of a PostgreSQL archive, for recovery planning. Reads records only for the
- * files in `readable`.
+ * Returns the segment size, segments and timeline histories of a PostgreSQL WAL archive, for recovery planning. `readable` is the subset of
+ * `files` whose signed records may be read.
  */
 export async function readPostgresArchive(
   archive: ReadableWalArchive,
   files: readonly ArchivedWalFile[],
   readable = files,
 ): Promise<WalArchiveListing> {
-  // Any segment gives the size, because it is fixed when the cluster is created.
+  // All segments have the same size, which is fixed when the cluster is created.
   const newest = readable.findLast(isSegment)
   const record = newest && (await findWalRecord(archive, parseWalName(newest.name)))
   const histories: WalArchiveListing['histories'] = {}
@@ -112,7 +117,9 @@ function findNewestArchiveTime(files: readonly ArchivedWalFile[]): string | null
   return times.length === 0 ? null : new Date(times.reduce((one, other) => Math.max(one, other))).toISOString()
 }
 
-/** Lists an archive. `files` contains the archived files, and `unrecorded` the files that have data but no record. */
+/**
+ * Lists the files of a WAL archive. `files` has the completely archived files, and `unrecorded` the files with data but no signed record.
+ */
 export async function listWalFiles({ archive, store }: Pick<ReadableWalArchive, 'archive' | 'store'>) {
   const found = new Map<string, ArchivedWalFile & { record?: Date }>()
   for await (const { key, size, modified } of store.list(archivePrefix(archive))) {

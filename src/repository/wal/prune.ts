@@ -36,7 +36,10 @@ export function selectWalFilesBefore(files: readonly ArchivedWalFile[], oldest: 
     .map(({ file }) => file)
 }
 
-/** Returns the position of a file that is named after a segment. `number` sorts in WAL order for any segment size. */
+/**
+ * Parses the timeline and segment number from a WAL file name, or returns undefined if the name contains no segment number. `number` sorts
+ * in WAL order for any segment size.
+ */
 function parseWalPosition(name: string): { timeline: number; number: string } | undefined {
   const { kind, timeline } = parseWalName(name)
   if (kind === 'other' || kind === 'history' || timeline === undefined) return undefined
@@ -44,8 +47,8 @@ function parseWalPosition(name: string): { timeline: number; number: string } | 
 }
 
 /**
- * Deletes the files in the given order, which must be oldest first. Each record is deleted before its data, so the remaining archived files
- * are always complete.
+ * Deletes archived WAL files in the given order, which must be oldest first. Each file's signed record is deleted before its data, so an
+ * incomplete file is never listed as archived.
  *
  * @returns The name of the first locked file, if any. Deletion stops at that file to avoid creating a gap.
  */
@@ -61,12 +64,12 @@ export async function deleteWalFiles(
   return undefined
 }
 
-/** A push that has no record after this time is considered dead. */
+/** The age at which an unfinished WAL upload is considered abandoned. */
 const ABANDONED_MS = 24 * 3600 * 1000
 
 /**
- * Deletes data without a record, which killed pushes and deletions leave behind. Skips data that is locked, less than 24 hours old, or not
- * older than `before`.
+ * Deletes the data of WAL files that have no signed record. Such data remains after an interrupted upload or deletion. Data is deleted only
+ * if it is unlocked, more than 24 hours old, and older than `before`.
  */
 export async function deleteUnrecordedWal(
   { store }: { store: Store },

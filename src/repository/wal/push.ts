@@ -1,4 +1,4 @@
-/** Archives one WAL file. It runs once per segment, so keep its imports light. */
+/** Archives one WAL file. This module is loaded in a new process for every segment, so keep its imports light. */
 import { randomBytes } from 'node:crypto'
 import { type FileHandle, open } from 'node:fs/promises'
 import { basename } from 'node:path'
@@ -31,23 +31,23 @@ export interface WritableWalArchive extends ReadableWalArchive {
 
 export interface WalPushResult {
   name: string
-  /** `same` means that the file was already archived with identical content. */
+  /** The result of the push: `archived` if the file was stored now, or `same` if it was already archived with identical content. */
   outcome: 'archived' | 'same'
   plainBytes: number
   storedBytes: number
 }
 
 const MIB = 1024 * 1024
-/** Files up to this size are uploaded in one request, which leaves nothing behind if it is interrupted. */
+/** The maximum size of a file that is uploaded in one request. Unlike a multipart upload, an interrupted request leaves no data behind. */
 const MAX_SINGLE_REQUEST_BYTES = 64 * MIB
-/** Returns an upper bound for the size of incompressible data after zstd and age. */
+/** Returns an upper bound for the size of data after zstd compression and age encryption, assuming that the data is incompressible. */
 const estimateMaxStoredBytes = (bytes: number): number => bytes + Math.ceil(bytes / 100) + MIB
 
 /**
- * Archives a file, and resolves once its data and record are durable in the store. Idempotent.
+ * Archives a WAL file, and resolves once its data and its signed record are durable in the store. Idempotent.
  *
- * Never deletes the data of another attempt. If the store ignores `If-None-Match`, that attempt may still replace the record. Data left by
- * a killed attempt is pruned together with the segment.
+ * Never deletes the data of another attempt, because that attempt may still replace the record if the store ignores `If-None-Match`. The
+ * data of a killed attempt is pruned together with the segment.
  *
  * @throws STORE_CONFLICT if different content is archived under the same name. That content is kept.
  * @throws INPUT_INVALID if the file is unreadable, is a truncated segment, or changes during the push.
@@ -156,7 +156,10 @@ async function compareWithWinner(job: PushJob, cause?: unknown): Promise<PushOut
   throw cause ?? errors.storeConflict(`the record of ${job.name.name} was removed again`, { object: job.name.name })
 }
 
-/** Returns undefined if the file is not archived. Throws if the archived file has different content or is damaged. */
+/**
+ * Compares the local file with the archived file of the same name. Returns the outcome `same` if they match, or undefined if the file is
+ * not archived. Throws if the archived file differs or is damaged.
+ */
 async function compareWithArchived(job: PushJob): Promise<PushOutcome | undefined> {
   const { archive, store } = job.archive
   const objects = await listObjects(store, walFilePrefix(archive, job.name))
@@ -181,8 +184,8 @@ async function compareWithArchived(job: PushJob): Promise<PushOutcome | undefine
 }
 
 /**
- * Returns the size in bytes. Throws INPUT_INVALID unless a segment's size is a power of two from 1 MiB to 1 GiB, so that recovery never
- * receives a truncated segment.
+ * Validates the size of a WAL file and returns it in bytes. Throws INPUT_INVALID unless a segment's size is a power of two from 1 MiB to 1
+ * GiB, so that recovery never receives a truncated segment.
  */
 async function validateWalFileSize(file: FileHandle, path: string, { kind }: WalName): Promise<number> {
   const found = await file.stat()

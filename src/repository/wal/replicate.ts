@@ -5,12 +5,12 @@ import { errors, isIntegrityError } from '../../core/errors.ts'
 import { type Store, putOnce } from '../stores/store.ts'
 import { parseWalName, type ReadableWalArchive, walRecordKey, readWalRecord } from './layout.ts'
 
-/** Number of files per batch. Most segments are small, so request latency dominates and they are copied concurrently. */
+/** The number of WAL files per replication batch. The files of a batch are copied concurrently, because request latency dominates. */
 const BATCH_SIZE = 64
 
 /**
- * Replicates the named files and skips damaged ones. Idempotent, because each record is written after its data. Batches run in order, so a
- * killed attempt leaves gaps only in its last batch.
+ * Replicates the named WAL files and skips damaged files. Idempotent, because each file's signed record is written after its data. Batches
+ * run in order, so a killed attempt leaves gaps only in its last batch.
  *
  * @returns The replicated `segments` and `bytes`, and the files that are `unusable` because of damage or an invalid signature.
  * @throws STORE_CONFLICT if the destination has a different record for a file.
