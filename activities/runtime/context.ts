@@ -23,7 +23,7 @@ export interface AttemptContext extends DriverContext {
   requireCurrent(): Promise<void>
 }
 
-/** Returns the host of the current activity's task queue, or undefined on a shared queue. */
+/** Returns the machine's name if the activity runs on a task queue for one machine, or undefined on a shared queue. */
 export const getActivityHost = (): string | undefined => hostOfQueue(Context.current().info.taskQueue)
 
 /** Runs `body` with the context that drivers need, and sends its latest progress with each heartbeat. */

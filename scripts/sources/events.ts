@@ -1,4 +1,4 @@
-/** Sample source: an event store on its own PostgreSQL server, with events of two worlds and four projections. */
+/** Sample source: an event store on its own PostgreSQL server, with four projections and the events of two tenants. */
 import { createCluster, OS_USER, POSTGRES_BIN } from '../toolbox/postgres.ts'
 import { appendEvents, eventStoreContents, fillEventStore } from './event-store.ts'
 import type { OpenSample } from './sample.ts'

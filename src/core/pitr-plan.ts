@@ -253,7 +253,7 @@ export function isInTimelineHistory(base: PitrBase, timeline: number, { historie
 }
 
 /**
- * Returns true if retention caused a WAL gap, which then starts at the end of one backup and ends at the start of another. A gap from
+ * Returns true if retention caused a WAL gap. Such a gap starts at the end of one backup and ends at the start of another. A gap from
  * failed archiving cannot start at the end of a backup, because Holdfast archives a restore point after each backup before publishing the
  * backup.
  */

@@ -93,7 +93,7 @@ const graphExists = (client: RedisClient, { db, name }: GraphName): Promise<bool
 const removeGraph = (client: RedisClient, { db, name }: GraphName): Promise<unknown> =>
   inDatabase(client, db, () => client.del(name, `telemetry{${name}}`))
 
-/** Compares a staged graph with the manifest. If the two differ, deletes the staged graph and throws VERIFY_FAILED. */
+/** Compares a staged FalkorDB graph with the manifest. If the two differ, deletes the staged graph and throws VERIFY_FAILED. */
 async function verifyStagedGraph({ manifest }: RedisRestoreJob, client: RedisClient, { graph, staging }: SelectedGraph): Promise<void> {
   const name = graphInventoryKey(graph)
   const facts = { ...(await countGraph(client, staging)), digest: await graphDigest(client, staging) }

@@ -70,7 +70,7 @@ async function pgCtlStop(site: Site, epoch: number, mode: 'fast' | 'immediate', 
   return (await runUnderEpoch(site, epoch, command, { accept: [0, 1], timeoutMs: (seconds + 15) * 1000 })).exitCode
 }
 
-/** Sends SIGKILL to all processes in the data directory until none is left, and returns their PIDs. */
+/** Sends SIGKILL to every process whose working directory is the data directory, until none is left. Returns their PIDs. */
 export async function killSiteProcesses(site: Site, epoch: number): Promise<number[]> {
   const killed = new Set<number>()
   await until(
