@@ -274,7 +274,7 @@ describe('point-in-time recovery', { timeout: 240_000 }, () => {
     await driver.destroy({ dir: dirname(report.connection) })
     // The replica may end before the original WAL does, so recovery to the latest entry causes a warning.
     const end = await recover({ latest: true })
-    expect(end).not.toHaveProperty('notes')
+    expect(end.notes).toBeUndefined()
     expect(end.warnings).toEqual([expect.stringContaining('read from its replica in dr')])
     await driver.destroy({ dir: dirname(end.connection) })
     const after = new Date(Date.now() + 600_000).toISOString()

@@ -394,7 +394,7 @@ describe('a restore in a failover group', () => {
       throw nonRetryableFailure('SOURCE_UNREACHABLE', 'connection refused')
     }
     await stage.play(fakes({ commitRestore: fail, checkDivergence }), async () => {
-      expect((await failed()).message).toMatch(/Cannot start west again.*connection refused.*docs\/pair\.md/)
+      expect((await failed()).message).toMatch(/Cannot start west again.*connection refused.*docs\/failover\.md/)
       expect(stage.ran).not.toContain('unfence')
     })
   })
