@@ -114,12 +114,7 @@ describe('a run fails before any activity and names the invalid input', () => {
     ['an unknown mode', 'failover', { group: 'shop', mode: 'quick', reason: 'x', requestedBy: 'ana' }, 'at mode'],
     ['a person without a name', 'restore', { source: 'orders', recoveryPoint: 'latest', requestedBy: '' }, 'at requestedBy'],
     ['an unknown depth', 'verifyRestore', { source: 'orders', depth: 'deep' }, 'at depth'],
-    [
-      'an unknown target',
-      'restore',
-      { source: 'orders', recoveryPoint: 'latest', requestedBy: 'ana', target: 'over' },
-      'at target',
-    ],
+    ['an unknown target', 'restore', { source: 'orders', recoveryPoint: 'latest', requestedBy: 'ana', target: 'over' }, 'at target'],
   ] as const)('with %s', async (_, type, input, names) => {
     await stage.play(sourceFakes(), () => expectInvalid(type, [input], names))
   })
