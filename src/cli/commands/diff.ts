@@ -6,6 +6,7 @@ import { hostname } from 'node:os'
 import { Option } from 'commander'
 import { getSourceConfig } from '../../config/lookup.ts'
 import { errors } from '../../core/errors.ts'
+import { createSilentContext } from '../../core/progress.ts'
 import { formatBytes } from '../../core/format.ts'
 import type { PointDifference } from '../../core/manifest-diff.ts'
 import { type PointSelection, selectDefaultPoint } from '../../core/select-point.ts'
@@ -62,7 +63,7 @@ function previewRestore(context: CommandContext, options: DiffOptions, signal: A
       const store = await services.store(repository)
       const artifacts = createArtifactSource({ store, identityFile: config.encryption.identityFile, headersOf: catalog.headers(), signal })
       const options = { ...(parts && { parts }), ...(mode && { mode }) }
-      return { ...(await diff({ context: { signal, onProgress: () => {} }, manifest, artifacts, options })), id: manifest.id }
+      return { ...(await diff({ context: createSilentContext(signal), manifest, artifacts, options })), id: manifest.id }
     })
     const warnings = [...(selected?.warnings ?? []), ...compared.warnings]
     const { id, target, added, changed, removed, same, changes } = compared.found
