@@ -1,7 +1,7 @@
 /** Generates docs/cli.md from the command definitions: `node scripts/cli-reference.ts`. A test checks that the file is up to date. */
 import { writeFileSync } from 'node:fs'
 import { join } from 'node:path'
-import { EXIT_MEANINGS } from '../src/cli/build-program.ts'
+import { EXIT_MEANINGS } from '../src/cli/global-options-and-errors.ts'
 import { createProgram } from '../src/cli/program.ts'
 import { EXIT } from '../src/core/errors.ts'
 

@@ -4,7 +4,7 @@
  */
 import { mkdirSync, writeFileSync } from 'node:fs'
 import { join } from 'node:path'
-import { EXIT_MEANINGS } from '../src/cli/build-program.ts'
+import { EXIT_MEANINGS } from '../src/cli/global-options-and-errors.ts'
 import { ERRORS, EXIT, type ErrorEntry } from '../src/core/errors.ts'
 
 /** Returns the expected content of docs/errors.md. */

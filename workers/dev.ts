@@ -13,7 +13,7 @@ import { isPortOpen, until } from '../src/process/wait.ts'
 import { connectClient } from '../src/temporal/connection.ts'
 import { registerSearchAttributes } from '../src/temporal/search-attributes.ts'
 import { DEFAULT_WEB_PORT } from '../src/server/urls.ts'
-import { startWebServer } from '../src/server/serve.ts'
+import { startWebServer } from '../src/server/listen.ts'
 import { installRuntime, parseRoles, startWorker } from './worker.ts'
 import { openServices } from './services.ts'
 

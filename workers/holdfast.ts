@@ -23,7 +23,7 @@ process.stdout.on('error', (error: NodeJS.ErrnoException) => {
 // Loaded lazily, because the worker's libraries and the Temporal client take longer to load than most commands take to run.
 const wiring: CliWiring = {
   openServices: async (config) => (await import('./services.ts')).openServices(config),
-  serve: async (options) => (await import('./serve.ts')).serve(options),
+  serve: async (options) => (await import('./worker-command.ts')).serve(options),
   dev: async (options) => (await import('./dev.ts')).dev(options),
 }
 // A database runs the WAL commands once per segment and waits for them, so they start without loading the other commands.

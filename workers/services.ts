@@ -15,7 +15,7 @@ import { createVerifier, type Signer } from '../src/repository/catalog/signing.t
 import { openSigner } from '../src/config/keys.ts'
 import { getConfigEntry } from '../src/config/lookup.ts'
 import { type Config, isPostgres, type RepositoryConfig, type SiteConfig, type SourceConfig } from '../src/config/schema.ts'
-import type { BandwidthConfig } from '../src/config/schema/limits.ts'
+import type { BandwidthConfig } from '../src/config/schema/windows-and-bandwidth.ts'
 import { resolveSecret } from '../src/config/secrets.ts'
 import { parseSizeBytes } from '../src/core/format.ts'
 import { HoldfastError } from '../src/core/errors.ts'
@@ -27,7 +27,7 @@ import { createSemaphore } from '../src/repository/stream/semaphore.ts'
 import { createBandwidthLimiter } from '../src/repository/stream/upload.ts'
 import { openStore } from '../src/repository/stores/open.ts'
 import type { Store } from '../src/repository/stores/store.ts'
-import { openWalArchive } from '../src/repository/replicas.ts'
+import { openWalArchive } from '../src/repository/select-readable-replica.ts'
 
 export interface WiredServices extends Services {
   close(): Promise<void>

@@ -9,7 +9,7 @@ import { run } from '../src/process/run.ts'
  * @param file - The workflow entry file. Defaults to Holdfast's own workflows.
  */
 export async function bundleWorkflows(signal?: AbortSignal, file?: string): Promise<string> {
-  const program = fileURLToPath(new URL('./bundle.ts', import.meta.url))
+  const program = fileURLToPath(new URL('./bundle-program.ts', import.meta.url))
   const options = { timeoutMs: 120_000, signal }
   const { stdout, truncated } = await run({ program: process.execPath, args: file ? [program, file] : [program] }, options)
   if (truncated) throw errors.unexpected(`the bundle of the workflows is longer than ${stdout.length} bytes and was cut`)

@@ -3,10 +3,10 @@ import { workflowInfo } from '@temporalio/workflow'
 import type { PlannedSetMember, SetMemberBackup } from '../activities/backup/sets.ts'
 import type { ParsedInput } from '../src/contract/inputs.ts'
 import { omissionWarnings } from '../src/core/omissions.ts'
-import { control, dataWorker } from './lib/activities.ts'
+import { control, dataWorker } from './lib/activity-options.ts'
 import { defineWorkflow, runChild } from './lib/define-workflow.ts'
 import { tolerate, workflowFailure } from './lib/failure.ts'
-import type { Run } from './lib/run.ts'
+import type { Run } from './lib/run-state.ts'
 
 /**
  * Backs up all sources of a recovery set, and writes one record for the set. First records the current position of every source (the

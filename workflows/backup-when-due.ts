@@ -1,6 +1,6 @@
 /** The workflow that starts a backup when enough data has been written. */
 import type { WorkflowResult } from '../src/contract/results.ts'
-import { control, dataWorker } from './lib/activities.ts'
+import { control, dataWorker } from './lib/activity-options.ts'
 import { parseInput, runChild } from './lib/define-workflow.ts'
 
 /**

@@ -1,19 +1,19 @@
 /** The backup workflow: preflight, dump, checksum and publish, followed by verification, replication and retention. */
 import { CancellationScope, isCancellation, sleep, workflowInfo } from '@temporalio/workflow'
 import type { ResolvedSource } from '../activities/backup/backup.ts'
-import type { OperationKind } from '../src/contract/constants.ts'
+import type { OperationKind } from '../src/contract/queues-and-roles.ts'
 import type { ParsedInput } from '../src/contract/inputs.ts'
 import type { BackupResult, PruneSummary } from '../src/contract/results.ts'
 import type { PointKind } from '../src/core/ids.ts'
 import { isDegrading } from '../src/core/omissions.ts'
 import type { VerificationDepth } from '../src/core/records.ts'
 import { shrinkWarning } from '../src/core/shrink.ts'
-import { cleanupWorker, control, controlCleanup, dataWorker } from './lib/activities.ts'
+import { cleanupWorker, control, controlCleanup, dataWorker } from './lib/activity-options.ts'
 import { describeMissingRecord } from './lib/audit.ts'
 import { defineWorkflow, runChild } from './lib/define-workflow.ts'
 import { rootFailure, tolerate, workflowFailure } from './lib/failure.ts'
-import { withLocks } from './lib/lock.ts'
-import { type Run, unlessEmpty } from './lib/run.ts'
+import { withLocks } from './lib/with-locks.ts'
+import { type Run, unlessEmpty } from './lib/run-state.ts'
 import { listPruned } from './retention.ts'
 
 /**

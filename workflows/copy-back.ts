@@ -1,8 +1,8 @@
 /** The workflow that copies tables from a restored instance into the live database. */
-import { dataWorker } from './lib/activities.ts'
+import { dataWorker } from './lib/activity-options.ts'
 import { defineWorkflow } from './lib/define-workflow.ts'
 import { findInstanceHost } from './lib/instance-host.ts'
-import { withLocks } from './lib/lock.ts'
+import { withLocks } from './lib/with-locks.ts'
 
 /** Copies tables from a restored instance into the live database. Runs on the instance's host, and waits for the lock of the source. */
 export const copyBack = defineWorkflow('copyBack', {

@@ -1,8 +1,8 @@
 /** The workflows that delete one recovery point, and place or release a hold on it. */
-import { control, findRepositoryWorker } from './lib/activities.ts'
+import { control, findRepositoryWorker } from './lib/activity-options.ts'
 import { defineWorkflow } from './lib/define-workflow.ts'
 import { workflowFailure } from './lib/failure.ts'
-import { withLocks } from './lib/lock.ts'
+import { withLocks } from './lib/with-locks.ts'
 
 /**
  * Deletes one recovery point. The outcome is degraded if an object lock, a hold or a dependent backup prevents the deletion.

@@ -1,5 +1,5 @@
 /** The workflow that removes a restored instance. */
-import { dataWorker } from './lib/activities.ts'
+import { dataWorker } from './lib/activity-options.ts'
 import { defineWorkflow } from './lib/define-workflow.ts'
 import { findInstanceHost } from './lib/instance-host.ts'
 

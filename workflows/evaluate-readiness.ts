@@ -1,6 +1,6 @@
 /** The workflow that checks whether a failover group is ready for a failover. */
 import { probeAndPlan } from './failover-steps/probe-and-plan.ts'
-import { control } from './lib/activities.ts'
+import { control } from './lib/activity-options.ts'
 import { defineWorkflow } from './lib/define-workflow.ts'
 
 /**

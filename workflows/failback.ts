@@ -4,9 +4,9 @@ import { awaitApprovedPlan, buildReadyPlan, probeAndPlan } from './failover-step
 import { rebuildSite } from './failover-steps/rewind-or-clone.ts'
 import { createStepRunner } from './failover-steps/step-runner.ts'
 import { createPhaseTimer, rejoinAsStandby, switchOver } from './failover-steps/switch-over.ts'
-import { control } from './lib/activities.ts'
+import { control } from './lib/activity-options.ts'
 import { defineWorkflow, runChild } from './lib/define-workflow.ts'
-import { withLocks } from './lib/lock.ts'
+import { withLocks } from './lib/with-locks.ts'
 
 /**
  * Returns a failover group to its configured primary site. First exports the writes that exist only on that site, and rebuilds the site as

@@ -3,9 +3,9 @@ import { createOperatorControl } from './failover-steps/operator-actions.ts'
 import { awaitApprovedPlan, buildReadyPlan } from './failover-steps/probe-and-plan.ts'
 import { createStepRunner } from './failover-steps/step-runner.ts'
 import { createPhaseTimer, rejoinAsStandby, switchOver } from './failover-steps/switch-over.ts'
-import { control } from './lib/activities.ts'
+import { control } from './lib/activity-options.ts'
 import { defineWorkflow } from './lib/define-workflow.ts'
-import { withLocks } from './lib/lock.ts'
+import { withLocks } from './lib/with-locks.ts'
 
 /**
  * Fences the primary, promotes the standby and redirects clients. The outcome is degraded if operators skipped a step, accepted missing

@@ -2,9 +2,9 @@
 import { workflowInfo } from '@temporalio/workflow'
 import type { ImportScan } from '../activities/backup/import.ts'
 import type { ImportedBackup } from '../src/contract/results.ts'
-import { control, controlCleanup, type DataWorker, findRepositoryWorker } from './lib/activities.ts'
+import { control, controlCleanup, type DataWorker, findRepositoryWorker } from './lib/activity-options.ts'
 import { defineWorkflow } from './lib/define-workflow.ts'
-import type { Run } from './lib/run.ts'
+import type { Run } from './lib/run-state.ts'
 
 /**
  * Imports existing backups as recovery points with their original timestamps. The originals are not changed. The outcome is degraded if

@@ -2,12 +2,12 @@
 import { isCancellation } from '@temporalio/workflow'
 import type { DecryptionCheck, KeyCheck, RotationReport } from '../src/contract/results.ts'
 import { plural } from '../src/core/format.ts'
-import { control, type DataWorker, findRepositoryWorker } from './lib/activities.ts'
+import { control, type DataWorker, findRepositoryWorker } from './lib/activity-options.ts'
 import { defineWorkflow } from './lib/define-workflow.ts'
 import { rootFailure, toErrorCode, workflowFailure } from './lib/failure.ts'
-import { withLocks } from './lib/lock.ts'
-import { retrievePoints } from './lib/retrieve.ts'
-import type { Run } from './lib/run.ts'
+import { withLocks } from './lib/with-locks.ts'
+import { retrievePoints } from './lib/await-retrieval.ts'
+import type { Run } from './lib/run-state.ts'
 
 /**
  * Rotates the encryption keys of one or all sources, so that the currently configured age recipients can decrypt every recovery point. With

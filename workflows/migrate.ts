@@ -3,10 +3,10 @@ import { CancellationScope, isCancellation } from '@temporalio/workflow'
 import type { ParsedInput } from '../src/contract/inputs.ts'
 import { omissionWarnings } from '../src/core/omissions.ts'
 import { formatInPlaceCommand } from '../src/core/shell.ts'
-import { control, type DataWorker, dataWorker } from './lib/activities.ts'
+import { control, type DataWorker, dataWorker } from './lib/activity-options.ts'
 import { defineWorkflow, runChild } from './lib/define-workflow.ts'
 import { rootFailure, workflowFailure } from './lib/failure.ts'
-import type { Run } from './lib/run.ts'
+import type { Run } from './lib/run-state.ts'
 
 /**
  * Takes a backup, then runs the migration and its check. If either fails, restores the backup in place.

@@ -1,7 +1,7 @@
 /** The workflow that sends notifications about incidents. A schedule starts it every minute. */
 import { workflowInfo } from '@temporalio/workflow'
 import type { BackupPing, DeliveryFailure, NotificationMessage, NotifyState } from '../src/contract/notify.ts'
-import { control, controlWith } from './lib/activities.ts'
+import { control, controlWith } from './lib/activity-options.ts'
 import { defineWorkflow } from './lib/define-workflow.ts'
 import { tolerate } from './lib/failure.ts'
 

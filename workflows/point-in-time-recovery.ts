@@ -2,11 +2,11 @@
 import { workflowInfo } from '@temporalio/workflow'
 import type { ParsedInput } from '../src/contract/inputs.ts'
 import type { RecoveryReport } from '../src/contract/results.ts'
-import { cleanupWorker, findRepositoryWorker } from './lib/activities.ts'
+import { cleanupWorker, findRepositoryWorker } from './lib/activity-options.ts'
 import { defineWorkflow } from './lib/define-workflow.ts'
-import { withReplicaFallback } from './lib/replica-fallback.ts'
-import { requireReadable, withLocksAndRetrieval } from './lib/retrieve.ts'
-import type { Run } from './lib/run.ts'
+import { withReplicaFallback } from './lib/retry-on-replica.ts'
+import { requireReadable, withLocksAndRetrieval } from './lib/await-retrieval.ts'
+import type { Run } from './lib/run-state.ts'
 
 /**
  * Restores a base backup to a new instance and replays WAL up to the target. The report shows where replay stopped, and the commands that

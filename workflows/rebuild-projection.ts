@@ -1,5 +1,5 @@
 /** The workflow that rebuilds a projection, which is a read model that an application derives from its events. */
-import { control, dataWorker } from './lib/activities.ts'
+import { control, dataWorker } from './lib/activity-options.ts'
 import { defineWorkflow } from './lib/define-workflow.ts'
 
 /**

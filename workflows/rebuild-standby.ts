@@ -5,10 +5,10 @@ import { createOperatorControl } from './failover-steps/operator-actions.ts'
 import { probeAndPlan } from './failover-steps/probe-and-plan.ts'
 import { NO_LOST_WRITES, rebuildSite, removeOldData } from './failover-steps/rewind-or-clone.ts'
 import { createStepRunner, type GroupJob } from './failover-steps/step-runner.ts'
-import { control, siteWorker } from './lib/activities.ts'
+import { control, siteWorker } from './lib/activity-options.ts'
 import { defineWorkflow } from './lib/define-workflow.ts'
 import { tolerate, workflowFailure } from './lib/failure.ts'
-import { withLocks } from './lib/lock.ts'
+import { withLocks } from './lib/with-locks.ts'
 
 const DATA_KIND_LABELS = { nothing: 'new data', standby: 'a standby', own: 'data that may exist nowhere else' }
 /** How long to wait for a restarted standby to resume streaming. After this timeout, the standby is rebuilt. */

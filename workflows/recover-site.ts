@@ -3,10 +3,10 @@ import type { PlannedSetMember } from '../activities/backup/sets.ts'
 import type { WorkflowInput } from '../src/contract/inputs.ts'
 import type { RecoveredMember, RestoreReport } from '../src/contract/results.ts'
 import { NEW_INSTANCE_FINGERPRINT, type SetMember } from '../src/core/sets.ts'
-import { control, dataWorker } from './lib/activities.ts'
+import { control, dataWorker } from './lib/activity-options.ts'
 import { defineWorkflow, runChild } from './lib/define-workflow.ts'
 import { explainMissingWorker, tolerate, workflowFailure } from './lib/failure.ts'
-import type { Run } from './lib/run.ts'
+import type { Run } from './lib/run-state.ts'
 
 /**
  * Restores all members of a recovery set in dependency order. Needs only the configuration, the keys and the repositories.

@@ -2,13 +2,13 @@
 import { isCancellation } from '@temporalio/workflow'
 import type { ReplicationActivities } from '../activities/replicas/replicate.ts'
 import type { ReplicationSummary } from '../src/contract/results.ts'
-import { control, type DataWorker, findRepositoryWorker } from './lib/activities.ts'
+import { control, type DataWorker, findRepositoryWorker } from './lib/activity-options.ts'
 import { describeMissingRecord } from './lib/audit.ts'
 import { defineWorkflow, runChild } from './lib/define-workflow.ts'
 import { rootFailure, tolerate } from './lib/failure.ts'
-import { withLocks } from './lib/lock.ts'
-import { type ArchivedPoint, retrievePoints } from './lib/retrieve.ts'
-import { type Run, unlessEmpty } from './lib/run.ts'
+import { withLocks } from './lib/with-locks.ts'
+import { type ArchivedPoint, retrievePoints } from './lib/await-retrieval.ts'
+import { type Run, unlessEmpty } from './lib/run-state.ts'
 import { listPruned } from './retention.ts'
 
 type ReplicaTarget = Awaited<ReturnType<ReplicationActivities['listReplicaTargets']>>['targets'][number]

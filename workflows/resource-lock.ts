@@ -16,9 +16,9 @@ import {
   type LockView,
   preemptSignal,
   releaseSignal,
-} from '../src/contract/messages.ts'
-import { PRIORITY } from '../src/contract/constants.ts'
-import { controlWith } from './lib/activities.ts'
+} from '../src/contract/updates-and-signals.ts'
+import { PRIORITY } from '../src/contract/queues-and-roles.ts'
+import { controlWith } from './lib/activity-options.ts'
 
 /**
  * The activity that checks whether a run is still open. It is retried without limit, because a failure of the lock workflow would let a

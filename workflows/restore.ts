@@ -6,14 +6,14 @@ import type { ParsedInput, RestoreInputOptions } from '../src/contract/inputs.ts
 import type { RestoreReport } from '../src/contract/results.ts'
 import { formatInPlaceCommand } from '../src/core/shell.ts'
 import { prepareStandbyForRestore } from './failover-steps/standby-during-restore.ts'
-import { cleanupWorker, control, dataWorker, rollbackWorker } from './lib/activities.ts'
+import { cleanupWorker, control, dataWorker, rollbackWorker } from './lib/activity-options.ts'
 import { describeMissingRecord } from './lib/audit.ts'
 import { defineWorkflow, runChild } from './lib/define-workflow.ts'
 import { rootFailure, toErrorCode, tolerate, workflowFailure } from './lib/failure.ts'
-import { withLocks } from './lib/lock.ts'
-import { type PointLocation, withReplicaFallback } from './lib/replica-fallback.ts'
-import { requireReadable, withLocksAndRetrieval } from './lib/retrieve.ts'
-import { type Run, unlessEmpty } from './lib/run.ts'
+import { withLocks } from './lib/with-locks.ts'
+import { type PointLocation, withReplicaFallback } from './lib/retry-on-replica.ts'
+import { requireReadable, withLocksAndRetrieval } from './lib/await-retrieval.ts'
+import { type Run, unlessEmpty } from './lib/run-state.ts'
 
 type RestoreInput = ParsedInput<'restore'>
 

@@ -2,13 +2,13 @@
 import { isCancellation } from '@temporalio/workflow'
 import type { ParsedInput } from '../src/contract/inputs.ts'
 import type { PruneSummary, RetentionReport } from '../src/contract/results.ts'
-import { isRetentionDegraded } from '../src/core/retention.ts'
-import { control, findRepositoryWorker } from './lib/activities.ts'
+import { isRetentionDegraded } from '../src/core/retention-policy.ts'
+import { control, findRepositoryWorker } from './lib/activity-options.ts'
 import { writeAuditRecord } from './lib/audit.ts'
 import { defineWorkflow } from './lib/define-workflow.ts'
 import { workflowFailure } from './lib/failure.ts'
-import { withLocks } from './lib/lock.ts'
-import { type Run, unlessEmpty } from './lib/run.ts'
+import { withLocks } from './lib/with-locks.ts'
+import { type Run, unlessEmpty } from './lib/run-state.ts'
 import type { WalPruneReport } from '../src/core/wal-retention.ts'
 
 /**

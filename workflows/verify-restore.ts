@@ -4,13 +4,13 @@ import type { ParsedInput } from '../src/contract/inputs.ts'
 import type { VerificationResult } from '../src/contract/results.ts'
 import { isRestoreDepth, type VerificationDepth } from '../src/core/records.ts'
 import { doubleQuote } from '../src/core/shell.ts'
-import { control, findRepositoryWorker } from './lib/activities.ts'
+import { control, findRepositoryWorker } from './lib/activity-options.ts'
 import { describeMissingRecord } from './lib/audit.ts'
 import { defineWorkflow } from './lib/define-workflow.ts'
 import { rootFailure, workflowFailure } from './lib/failure.ts'
-import { withReplicaFallback } from './lib/replica-fallback.ts'
-import { requireReadable, withLocksAndRetrieval } from './lib/retrieve.ts'
-import { type Run, unlessEmpty } from './lib/run.ts'
+import { withReplicaFallback } from './lib/retry-on-replica.ts'
+import { requireReadable, withLocksAndRetrieval } from './lib/await-retrieval.ts'
+import { type Run, unlessEmpty } from './lib/run-state.ts'
 
 /**
  * Verifies a recovery point and records the result. At the depths `restore` and `full`, the recovery point is restored to an isolated

@@ -1,5 +1,5 @@
 /** The workflow that switches the WAL segment of a source. */
-import { control, dataWorker } from './lib/activities.ts'
+import { control, dataWorker } from './lib/activity-options.ts'
 import { defineWorkflow } from './lib/define-workflow.ts'
 
 /** Archives the current WAL segment, which bounds the data loss of a mostly idle source. */

@@ -1,6 +1,6 @@
 /** Activities that take a backup: preflight, snapshot and upload. Each may be retried while a stale attempt is still running. */
 import { Context } from '@temporalio/activity'
-import { selectBasePoint } from '../../src/repository/catalog/select-base.ts'
+import { selectBasePoint } from '../../src/repository/catalog/select-backup-base.ts'
 import { reservationKey } from '../../src/repository/catalog/layout.ts'
 import { type StagedBackup, writeStagedBackup } from '../../src/repository/catalog/pending-backup.ts'
 import { listRecipients } from '../../src/config/keys.ts'
@@ -17,7 +17,7 @@ import { loadDriver } from '../../src/drivers/registry.ts'
 import { writeCanary } from '../../src/failover/checks/canary.ts'
 import { type ArtifactSink, createArtifactSink } from '../../src/repository/stream/artifact-sink.ts'
 import { createArtifactSource } from '../../src/repository/stream/artifact-source.ts'
-import { type AttemptContext, withContext, withProgress } from '../runtime/context.ts'
+import { type AttemptContext, withContext, withProgress } from '../runtime/heartbeat-context.ts'
 import { getSlotRequest } from '../runtime/concurrency-limit.ts'
 import {
   resolveLiveHost,
@@ -29,7 +29,7 @@ import {
 } from './source-host.ts'
 import { countStoredBytes, createPublishActivities } from './publish.ts'
 import { openSourceRepository, type Services, getSourceConfig } from '../runtime/services.ts'
-import { resolveSite } from '../failover/sites.ts'
+import { resolveSite } from '../failover/resolve-site.ts'
 
 /** Where and how the activities of a source run. Without `host`, any data worker runs them. */
 export interface ResolvedSource {

@@ -4,7 +4,7 @@ import type { ImportResult } from '../../src/contract/results.ts'
 import { errors } from '../../src/core/errors.ts'
 import type { ImportableBackup } from '../../src/drivers/capabilities.ts'
 import { type BackupRef, checkQuota, listStanzaLabels, stageBackup } from './backup.ts'
-import { withContext } from '../runtime/context.ts'
+import { withContext } from '../runtime/heartbeat-context.ts'
 import { openSourceRepository, type Services, getSourceConfig } from '../runtime/services.ts'
 
 /** Maximum number of backups to import in one run. This bounds the size of the workflow history. */

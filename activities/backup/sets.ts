@@ -1,15 +1,15 @@
 /** Activities that plan, record and find recovery sets, which are groups of sources that are backed up together. */
 import { createHash } from 'node:crypto'
-import { formatSetId } from '../../src/repository/catalog/recovery-sets.ts'
+import { formatSetId } from '../../src/repository/catalog/set-records.ts'
 import { getConfigEntry, listSourceRepositories } from '../../src/config/lookup.ts'
 import { type Config, isCluster } from '../../src/config/schema.ts'
 import { errors, messageOf } from '../../src/core/errors.ts'
 import type { Manifest } from '../../src/core/records.ts'
 import { NEW_INSTANCE_FINGERPRINT, sortByDependencies, evaluateSetCheck, type SetMember, type SetRecord } from '../../src/core/sets.ts'
-import { withContext } from '../runtime/context.ts'
+import { withContext } from '../runtime/heartbeat-context.ts'
 import { resolveLiveHost, resolveRestoreHost } from './source-host.ts'
 import { type Services, getSourceConfig } from '../runtime/services.ts'
-import { withRepositoryTimeout } from '../../src/repository/replicas.ts'
+import { withRepositoryTimeout } from '../../src/repository/select-readable-replica.ts'
 
 /** A source in a recovery set. `after` names the members that must be restored before it. */
 export interface PlannedSetMember {

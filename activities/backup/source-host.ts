@@ -10,7 +10,7 @@ import {
 import { errors, messageOf } from '../../src/core/errors.ts'
 import { readPosition, withSite } from '../../src/failover/site.ts'
 import { getSourceConfig } from '../runtime/services.ts'
-import { resolveSite } from '../failover/sites.ts'
+import { resolveSite } from '../failover/resolve-site.ts'
 
 /** Returns the name and configuration of the failover group that a source belongs to, if any. */
 export function findGroupOfSource(config: Config, source: string): [string, FailoverGroupConfig] | undefined {

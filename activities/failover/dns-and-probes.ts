@@ -9,10 +9,10 @@ import { type Site, siteConnectionString } from '../../src/failover/site.ts'
 import { findSignsOfLife, isListening } from '../../src/failover/fence/connection-probes.ts'
 import { fenceByCommand, releaseCommandFence } from '../../src/failover/fence/command-fence.ts'
 import { createDnsProvider } from '../../src/failover/dns/provider.ts'
-import { withContext } from '../runtime/context.ts'
-import { buildPlan, type PlanRequest } from './plan.ts'
+import { withContext } from '../runtime/heartbeat-context.ts'
+import { buildPlan, type PlanRequest } from './build-plan.ts'
 import type { Services } from '../runtime/services.ts'
-import { createSiteActivities, getFailoverGroup, resolveSite, type SiteJob, type SiteRef } from './sites.ts'
+import { createSiteActivities, getFailoverGroup, resolveSite, type SiteJob, type SiteRef } from './resolve-site.ts'
 
 /** The failover activities that run on the control queue. */
 export type FailoverActivities = ReturnType<typeof createFailoverActivities>

@@ -14,16 +14,16 @@ import {
   type DrainOptions,
   prepareSwitchover,
 } from '../../src/failover/promote/drain.ts'
-import { fenceSite } from '../../src/failover/fence/fence.ts'
+import { fenceSite } from '../../src/failover/fence/block-restart.ts'
 import { awaitReplayPast, promoteStandby } from '../../src/failover/promote/promote.ts'
-import { readSlotFiles } from '../../src/failover/replication.ts'
+import { readSlotFiles } from '../../src/failover/lag-and-slots.ts'
 import { revokePromotion, unfenceSite } from '../../src/failover/promote/abort.ts'
 import { inspectSite } from '../../src/failover/site.ts'
 import { isAccessiblePath } from '../../src/repository/stores/missing-files.ts'
 import { requireSiteDown, signsOfLife } from './dns-and-probes.ts'
 import { createRebuildActivities } from './rebuild-standby.ts'
 import type { Services } from '../runtime/services.ts'
-import { createSiteActivities, createWalCommands, getOtherSiteName, getStopTimeoutMs, type SiteJob } from './sites.ts'
+import { createSiteActivities, createWalCommands, getOtherSiteName, getStopTimeoutMs, type SiteJob } from './resolve-site.ts'
 
 interface ReplayTarget {
   mustReach?: { lsn: string; timeline: number }

@@ -5,16 +5,16 @@ import { errors, messageOf } from '../../src/core/errors.ts'
 import { formatKeyTimestamp } from '../../src/core/ids.ts'
 import { readArchiveCommand } from '../../src/failover/archive-status.ts'
 import { archiveReadyFiles } from '../../src/failover/promote/drain.ts'
-import { fenceSite } from '../../src/failover/fence/fence.ts'
+import { fenceSite } from '../../src/failover/fence/block-restart.ts'
 import { findDivergence, tryFindDivergence, hasDiverged } from '../../src/failover/rebuild/divergence.ts'
 import { removeOldDataIfExported, findUnexportedCopy, type DivergencePoint } from '../../src/failover/rebuild/old-data-dir.ts'
 import { exportLostWrites, type LostWritesReport } from '../../src/failover/lost-writes/export.ts'
-import { getRebuildPaths } from '../../src/failover/rebuild/state.ts'
+import { getRebuildPaths } from '../../src/failover/rebuild/progress-file.ts'
 import { reclone } from '../../src/failover/rebuild/reclone.ts'
 import { awaitStreaming, classifySiteData, createDataDirectory, hasCluster, rejoinAsStandby } from '../../src/failover/rebuild/standby.ts'
 import { rewind } from '../../src/failover/rebuild/rewind.ts'
 import { inspectSite, listSitePids, type Site } from '../../src/failover/site.ts'
-import { ensureSlot } from '../../src/failover/replication.ts'
+import { ensureSlot } from '../../src/failover/lag-and-slots.ts'
 import { pathExists } from '../../src/repository/stores/missing-files.ts'
 import { createArtifactSink } from '../../src/repository/stream/artifact-sink.ts'
 import {
@@ -24,7 +24,7 @@ import {
   type SiteJob,
   type SiteServices,
   type SiteWalCommands,
-} from './sites.ts'
+} from './resolve-site.ts'
 import { getSourceConfig } from '../runtime/services.ts'
 
 interface RebuildInput {

@@ -17,7 +17,7 @@ import {
 } from '../../src/repository/stream/age-header.ts'
 import { checkDecryptable } from '../../src/repository/stream/artifact-source.ts'
 import type { Store } from '../../src/repository/stores/store.ts'
-import { type AttemptContext, withContext } from '../runtime/context.ts'
+import { type AttemptContext, withContext } from '../runtime/heartbeat-context.ts'
 import { getSourceConfig, openRecoveryPoint, openSourceRepository, type Services } from '../runtime/services.ts'
 
 type RotationProblem = RotationReport['problems'][number]

@@ -2,8 +2,8 @@
 import type { ReplicatedPoint } from '../../src/repository/catalog/replicate.ts'
 import { createVerifier } from '../../src/repository/catalog/signing.ts'
 import { listArchiveRepositories, listReplicaTargets, listReplicatedArchives, type ReplicaSettings } from '../../src/config/lookup.ts'
-import { resolveRetentionRules } from '../../src/config/retention-rules.ts'
-import { selectPointsToReplicate, type ReplicationSelection } from '../../src/core/replicas.ts'
+import { resolveRetentionRules } from '../../src/config/merge-retention-settings.ts'
+import { selectPointsToReplicate, type ReplicationSelection } from '../../src/core/replication-policy.ts'
 import { errors, HoldfastError } from '../../src/core/errors.ts'
 import { replicateWal } from '../../src/repository/wal/replicate.ts'
 import {
@@ -13,9 +13,9 @@ import {
   readPointInventory,
   type WalArchiveAnalysis,
 } from '../retention/prune-wal.ts'
-import { type AttemptContext, withProgress } from '../runtime/context.ts'
+import { type AttemptContext, withProgress } from '../runtime/heartbeat-context.ts'
 import { getSourceConfig, openSourceRepository, type Services } from '../runtime/services.ts'
-import { partitionByReadability, type PendingRetrieval } from '../restore/retrieve.ts'
+import { partitionByReadability, type PendingRetrieval } from '../restore/retrieve-archived.ts'
 
 interface ReplicationRoute {
   source: string

@@ -3,7 +3,7 @@ import { getConfigEntry } from '../../src/config/lookup.ts'
 import type { Config } from '../../src/config/schema.ts'
 import { type ApplicationState, openApplication, rebuildProjection } from '../../src/applications/application.ts'
 import { resolveSecret } from '../../src/config/secrets.ts'
-import { withContext } from '../runtime/context.ts'
+import { withContext } from '../runtime/heartbeat-context.ts'
 import { type Services, getSourceConfig } from '../runtime/services.ts'
 
 /** An application or projection, with the host that runs its commands. Without `host`, any data worker runs them. */

@@ -7,8 +7,8 @@ import type { CopyBackResult, RestoredTable } from '../../src/contract/results.t
 import { copyTablesBack, previewTables } from '../../src/table-restore/copy-tables.ts'
 import { formatCopyBackCommand } from '../../src/core/shell.ts'
 import { errors } from '../../src/core/errors.ts'
-import { withProgress } from '../runtime/context.ts'
-import { instanceDir } from './instances.ts'
+import { withProgress } from '../runtime/heartbeat-context.ts'
+import { instanceDir } from './instance-dirs.ts'
 import { type Services, getSourceConfig } from '../runtime/services.ts'
 
 /**

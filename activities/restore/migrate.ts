@@ -3,7 +3,7 @@ import { errors } from '../../src/core/errors.ts'
 import type { Command } from '../../src/process/command.ts'
 import { markerEnv, stopMarked } from '../../src/process/find-processes.ts'
 import { run } from '../../src/process/run.ts'
-import { type AttemptContext, withContext, withProgress } from '../runtime/context.ts'
+import { type AttemptContext, withContext, withProgress } from '../runtime/heartbeat-context.ts'
 import { refuseSelfRestore } from './restore.ts'
 import { type Services, getSourceConfig } from '../runtime/services.ts'
 

@@ -17,7 +17,7 @@ import type { Manifest } from '../../src/core/records.ts'
 import type { DriverContext } from '../../src/core/progress.ts'
 import { deleteUnrecordedWal, deleteWalFiles } from '../../src/repository/wal/prune.ts'
 import { type ArchivedWalFile, listWalFiles } from '../../src/repository/wal/list.ts'
-import { withProgress, getActivityHost } from '../runtime/context.ts'
+import { withProgress, getActivityHost } from '../runtime/heartbeat-context.ts'
 import { getSourceConfig, resolveRepositoryName, type Services } from '../runtime/services.ts'
 import type { WalPrunePlan, WalPruneReport } from '../../src/core/wal-retention.ts'
 

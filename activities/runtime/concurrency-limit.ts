@@ -7,7 +7,7 @@
 import { Context } from '@temporalio/activity'
 import type { ActivityExecuteInput, ActivityInboundCallsInterceptor, Next } from '@temporalio/worker'
 import { NORMAL_PRIORITY, type SemaphoreTaskOptions, type Semaphore } from '../../src/repository/stream/semaphore.ts'
-import { reportProgress } from './context.ts'
+import { reportProgress } from './heartbeat-context.ts'
 
 const LONG_ACTIVITIES = [
   'importBackup',

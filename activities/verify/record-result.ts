@@ -4,7 +4,7 @@ import type { Catalog } from '../../src/repository/catalog/catalog.ts'
 import { writeIfPossible } from '../../src/repository/catalog/signed-records.ts'
 import { amendError, HoldfastError, messageOf } from '../../src/core/errors.ts'
 import type { Manifest, VerificationDepth, VerificationRecord } from '../../src/core/records.ts'
-import type { AttemptContext } from '../runtime/context.ts'
+import type { AttemptContext } from '../runtime/heartbeat-context.ts'
 import { openSourceRepository, type Services } from '../runtime/services.ts'
 
 interface FailedRestore {

@@ -1,10 +1,10 @@
 /** Starts a run and shows its progress until it ends. Ctrl-C stops only the display, never the run. */
 import type { WorkflowHandle } from '@temporalio/client'
 import type { WorkflowType } from '../contract/inputs.ts'
-import { type RunCompletion, type RunView, type StepView, viewQuery } from '../contract/messages.ts'
+import { type RunCompletion, type RunView, type StepView, viewQuery } from '../contract/updates-and-signals.ts'
 import type { WorkflowResult } from '../contract/results.ts'
 import { messageOf } from '../core/errors.ts'
-import { isRetentionDegraded } from '../core/retention.ts'
+import { isRetentionDegraded } from '../core/retention-policy.ts'
 import { startRun, validateWorkflowInput } from '../temporal/runs/control.ts'
 import { formatProgress, readActivityProgress } from '../temporal/runs/describe.ts'
 import { formatWorkflowResult, type Lines } from '../temporal/runs/format.ts'

@@ -3,8 +3,8 @@ import { formatBytes, formatConfigSize, formatDuration } from '../core/format.ts
 import type { RepositoryUsage } from '../core/quota.ts'
 import type { CatalogListing } from '../repository/catalog/list.ts'
 import { formatHealthHeadline, formatReasonTitle, type SourceOverview, type Overview } from '../status/health.ts'
-import { describeMissedObjective, type SourceStatus } from '../status/source-status.ts'
-import type { SourceStats } from '../status/source-stats.ts'
+import { describeMissedObjective, type SourceStatus } from '../status/recovery-objectives.ts'
+import type { SourceStats } from '../status/growth-stats.ts'
 import { formatColumns } from './output.ts'
 
 /** Formats a table with the health and the newest recovery point of each source. */

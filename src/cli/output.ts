@@ -1,5 +1,5 @@
 /** Writes command output: one JSON document with `--json`, an updating progress line in a terminal, and plain lines in a pipe. */
-import type { Failure } from '../temporal/runs/failure.ts'
+import type { Failure } from '../temporal/runs/convert-failure.ts'
 
 export interface CommandOutput {
   /** True in an interactive terminal, where the progress line can be overwritten. */

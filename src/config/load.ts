@@ -6,7 +6,7 @@ import { errors, type HoldfastError } from '../core/errors.ts'
 import { isAccessiblePath } from '../repository/stores/missing-files.ts'
 import { explainIssue } from './error-messages.ts'
 import { validateSemantics } from './validate.ts'
-import { type ConfigPath, type ConfigProblem, findLine, formatConfigPath, type LocatedProblem } from './problems.ts'
+import { type ConfigPath, type ConfigProblem, findLine, formatConfigPath, type LocatedProblem } from './locate-problems.ts'
 import { type Config, configSchema } from './schema.ts'
 import { isVerbatimKey, mapFileReferences } from './secrets.ts'
 

@@ -11,7 +11,7 @@ import { kindOfSchedule } from '../core/ids.ts'
 import { sortByDependencies } from '../core/sets.ts'
 import { isArchiveClass } from '../core/storage-classes.ts'
 import { parseDateRange, parseWeeklyWindow } from '../core/time-windows.ts'
-import { type ConfigPath, didYouMean } from './problems.ts'
+import { type ConfigPath, didYouMean } from './locate-problems.ts'
 import { SCHEDULE_RULES } from './schema/retention.ts'
 import { usesPgbackrest } from './schema/sources.ts'
 

@@ -3,7 +3,7 @@
  * connection strings.
  */
 import { z } from 'zod'
-import { POINT_KINDS, VERIFICATION_DEPTHS } from './constants.ts'
+import { POINT_KINDS, VERIFICATION_DEPTHS } from './queues-and-roles.ts'
 
 const source = z.string().min(1, 'use the name of a source in holdfast.yaml, like orders')
 const group = z.string().min(1, 'use the name of a group in failoverGroups of holdfast.yaml, like orders')

@@ -6,7 +6,7 @@ import type { TransitionPlan } from '../core/storage-classes.ts'
 import type { ErrorCode } from '../core/errors.ts'
 import type { FailbackReport, FailoverReport, FailoverPlan, StandbyReport } from './failover.ts'
 import type { PitrTarget, WorkflowType } from './inputs.ts'
-import type { RunCompletion } from './messages.ts'
+import type { RunCompletion } from './updates-and-signals.ts'
 import type { NotifyState } from './notify.ts'
 import type { WalPruneReport } from '../core/wal-retention.ts'
 

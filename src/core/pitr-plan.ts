@@ -14,7 +14,7 @@ import {
   segmentName,
   segmentNumberAt,
   listTimelineSpans,
-} from './wal.ts'
+} from './wal-lsns.ts'
 
 /** A recovery target. Exactly one field must be set, apart from the optional `timeline`. */
 export interface RecoveryTargetSpec {

@@ -13,7 +13,7 @@ import {
   type SegmentRange,
   listContiguousRanges,
   listTimelineSpans,
-} from './wal.ts'
+} from './wal-lsns.ts'
 import type { EntryGap } from './wal-entry-ranges.ts'
 
 /** The files to prune from a `holdfast wal push` archive. */

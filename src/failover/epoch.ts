@@ -10,7 +10,7 @@ import { chmod, mkdir, readdir, readFile, stat, writeFile } from 'node:fs/promis
 import { join } from 'node:path'
 import { amendError, errors, HoldfastError } from '../core/errors.ts'
 import { type Command, describeCommand } from '../process/command.ts'
-import { DENIED, listPids, readAsOwners, readProc, readStatus, sendSignal } from '../process/proc.ts'
+import { DENIED, listPids, readAsOwners, readProc, readStatus, sendSignal } from '../process/procfs.ts'
 import { run, type RunOptions, type RunResult } from '../process/run.ts'
 import { until } from '../process/wait.ts'
 import { syncFolder, writeSynced } from '../repository/stores/durable-files.ts'

@@ -1,7 +1,7 @@
 /** Names WAL files, reads timeline histories, and collects the segments of a timeline from pg_wal and the archive into one directory. */
 import { mkdir, open, readdir, readFile, rm, symlink } from 'node:fs/promises'
 import { join } from 'node:path'
-import { parseHistory, segmentName, segmentNumberAt } from '../core/wal.ts'
+import { parseHistory, segmentName, segmentNumberAt } from '../core/wal-lsns.ts'
 import { ifMissing } from '../repository/stores/missing-files.ts'
 
 /** Fetches a segment from the archive to the path `into`. Resolves to false if the archive does not have it. */

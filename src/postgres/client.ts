@@ -4,14 +4,14 @@ import pg from 'pg'
 import { errors, type HoldfastError, messageOf } from '../core/errors.ts'
 import { currentWatchdog, watchRequest } from '../process/watchdog.ts'
 import { type ConnectionParams, describeConnection, parseConnection } from './conninfo.ts'
-import { beginSession, sessionName, setSessionQuery, startupOptions } from './session.ts'
+import { beginSession, sessionName, setSessionQuery, startupOptions } from './session-settings.ts'
 
 export { describeConnection, formatConnection, parseConnection, pgEnvironment, withDatabase, type ConnectionParams } from './conninfo.ts'
 
 /** A node-postgres client. Open it with `connect` or `withClient`. */
 export type Client = pg.Client
 
-// Injected to avoid an import cycle: this module imports session.ts, whose watchdog queries need a connection.
+// Injected to avoid an import cycle: this module imports session-settings.ts, whose watchdog queries need a connection.
 setSessionQuery((connection, sql, name) =>
   withClient(connection, { signal: AbortSignal.timeout(15_000) }, async (client) => (await client.query(sql, [name])).rows.length),
 )
@@ -26,7 +26,7 @@ export interface ConnectOptions {
 }
 
 /**
- * Opens a session with the fixed settings and safe search path of session.ts. The caller must close it with `closeSession`. If the
+ * Opens a session with the fixed settings and safe search path of session-settings.ts. The caller must close it with `closeSession`. If the
  * connection is lost later, the running query rejects and the process does not crash.
  *
  * @throws SOURCE_UNREACHABLE if connecting fails. Not retryable for rejected credentials or an unknown database.

@@ -3,8 +3,8 @@ import { hash } from 'node:crypto'
 import { join } from 'node:path'
 import { errors } from '../core/errors.ts'
 import { run } from '../process/run.ts'
-import { selectionArguments, type TableSelection } from './relations.ts'
-import { programEnvironment } from './session.ts'
+import { selectionArguments, type TableSelection } from './table-selection.ts'
+import { programEnvironment } from './session-settings.ts'
 import { blankAttverOptions } from './sql.ts'
 
 export interface SchemaHashOptions {

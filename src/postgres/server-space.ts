@@ -1,7 +1,7 @@
 /** Checks free disk space on a PostgreSQL server. The server runs `df` itself, because it may be on another machine. */
 import { errors } from '../core/errors.ts'
 import { type Client, queryColumn, queryRow } from './client.ts'
-import { NO_EVENT_TRIGGERS } from './session.ts'
+import { NO_EVENT_TRIGGERS } from './session-settings.ts'
 
 interface SpaceRequirement {
   /** Path of the tablespace, relative to the data directory. */

@@ -4,7 +4,7 @@ import { join } from 'node:path'
 import { setTimeout as delay } from 'node:timers/promises'
 import { errors } from '../core/errors.ts'
 import { ifMissing } from '../repository/stores/missing-files.ts'
-import { DENIED, listPids, processExists, readAsOwners, readOwner, readProc, readStatus, sendSignal } from './proc.ts'
+import { DENIED, listPids, processExists, readAsOwners, readOwner, readProc, readStatus, sendSignal } from './procfs.ts'
 import { until } from './wait.ts'
 
 /** A process that was found by its working directory. */

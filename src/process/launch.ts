@@ -5,7 +5,7 @@ import { basename } from 'node:path'
 import { setTimeout as delay } from 'node:timers/promises'
 import { errors, type HoldfastError } from '../core/errors.ts'
 import { type Command, describeCommand, requireProgram } from './command.ts'
-import { createUsageProbe, sendSignal } from './proc.ts'
+import { createUsageProbe, sendSignal } from './procfs.ts'
 import { until } from './wait.ts'
 import { currentWatchdog, progressWatchdog } from './watchdog.ts'
 

@@ -2,9 +2,9 @@
 import type { FastifyError } from 'fastify'
 import { hasZodFastifySchemaValidationErrors } from 'fastify-type-provider-zod'
 import { html } from 'ghtml'
-import type { Principal } from './auth.ts'
+import type { Principal } from './token-roles.ts'
 import { errors, EXIT } from '../core/errors.ts'
-import { type Failure, failureOf } from '../temporal/runs/failure.ts'
+import { type Failure, failureOf } from '../temporal/runs/convert-failure.ts'
 import { renderNextStep, renderPage } from './pages/components.ts'
 
 /** An RFC 9457 problem document, extended with Holdfast's error code and hint. */

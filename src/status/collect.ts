@@ -9,9 +9,9 @@ import { newestFirst } from '../core/select-point.ts'
 import { readCertificateExpiries } from './certificates.ts'
 import { assessHealth, type Overview } from './health.ts'
 import { buildSourceFacts, type SourceFacts } from './overview.ts'
-import { type CatalogProvider, type ListingCaches, listRecoveryPoints, readRestoreSeconds } from './points.ts'
-import type { ObservedWindows } from './source-status.ts'
-import { createTemporalInspector, emptyTemporalState } from './temporal.ts'
+import { type CatalogProvider, type ListingCaches, listRecoveryPoints, readRestoreSeconds } from './list-points.ts'
+import type { ObservedWindows } from './recovery-objectives.ts'
+import { createTemporalInspector, emptyTemporalState } from './read-temporal.ts'
 import { createKeyedCache } from './cache.ts'
 
 /** The dependencies of {@link createOverviewCollector}. */

@@ -1,6 +1,6 @@
 /** Derives the readiness of failover groups and describes runs that wait for an operator. Performs no I/O. */
 import type { FailoverPlan } from '../contract/failover.ts'
-import type { RunView } from '../contract/messages.ts'
+import type { RunView } from '../contract/updates-and-signals.ts'
 import { quoteShellArg } from '../core/shell.ts'
 import type { RunListing } from '../temporal/runs/describe.ts'
 

@@ -12,7 +12,7 @@ import { runName } from '../temporal/runs/format.ts'
 import { SCHEDULE_PREFIX } from '../temporal/plan-schedules.ts'
 import { isGroupReady } from './failover-groups.ts'
 import { failedRuns, getRunSeriesKey, isManualRun, type Observations, type Remedy, type SourceFacts } from './overview.ts'
-import { describeMissedObjective, missesRpo } from './source-status.ts'
+import { describeMissedObjective, missesRpo } from './recovery-objectives.ts'
 
 /**
  * The health states, from worst to best. Only `recoverable` is healthy. `missed` means that recovery is possible but misses the recovery

@@ -5,10 +5,10 @@ import type { RepositoryUsage } from '../core/quota.ts'
 import type { CertificateExpiry } from './certificates.ts'
 import { type GroupOverview, SWITCH_WORKFLOWS, type WaitingRun } from './failover-groups.ts'
 import type { KeyCheckStatus } from './key-check.ts'
-import type { ReplicaStatus } from './points.ts'
+import type { ReplicaStatus } from './list-points.ts'
 import type { QueueStatus } from './task-queues.ts'
-import type { ScheduleStatus } from './schedules.ts'
-import { computeObjectiveStatus, computeSourceStatus, countWalGaps, type ObjectiveInput, type SourceStatus } from './source-status.ts'
+import type { ScheduleStatus } from './schedule-health.ts'
+import { computeObjectiveStatus, computeSourceStatus, countWalGaps, type ObjectiveInput, type SourceStatus } from './recovery-objectives.ts'
 import type { RunListing } from '../temporal/runs/describe.ts'
 
 /** The backup activity of one day. If several states apply, the precedence is `failed`, `verified`, `backup`, `none`. */

@@ -1,7 +1,7 @@
 /** The task queues that a configuration needs, and the workers that poll them. */
 import type { Client } from '@temporalio/client'
 import type { Config } from '../config/schema.ts'
-import { CONTROL_QUEUE, DATA_QUEUE, hostQueue } from '../contract/constants.ts'
+import { CONTROL_QUEUE, DATA_QUEUE, hostQueue } from '../contract/queues-and-roles.ts'
 
 /** A task queue that the configuration requires. */
 export interface RequiredQueue {

@@ -5,7 +5,7 @@
  * function, because after SET ROLE that code could switch back to the session's role.
  */
 import { type Client, queryColumn } from '../postgres/client.ts'
-import { NO_EVENT_TRIGGERS, USER_SEARCH_PATH } from '../postgres/session.ts'
+import { NO_EVENT_TRIGGERS, USER_SEARCH_PATH } from '../postgres/session-settings.ts'
 import { quoteIdentifier } from '../postgres/sql.ts'
 import { generateTempName } from './sessions.ts'
 

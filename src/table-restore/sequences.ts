@@ -5,7 +5,7 @@
 import { errors } from '../core/errors.ts'
 import { plural } from '../core/format.ts'
 import { queryColumn, queryRows } from '../postgres/client.ts'
-import type { TableRestorePlan } from './plan.ts'
+import type { TableRestorePlan } from './choose-strategy.ts'
 import { countRows, type TableRestoreSessions } from './sessions.ts'
 import type { TableInfo } from './table-info.ts'
 

@@ -3,7 +3,7 @@ import { randomBytes } from 'node:crypto'
 import { pipeline } from 'node:stream/promises'
 import { from as copyFrom, to as copyTo } from 'pg-copy-streams'
 import { type Client, formatConnection, parseConnection, queryColumn, withClient } from '../postgres/client.ts'
-import { NO_EVENT_TRIGGERS } from '../postgres/session.ts'
+import { NO_EVENT_TRIGGERS } from '../postgres/session-settings.ts'
 
 export interface TableRestoreSessions {
   restored: Client

@@ -1,6 +1,6 @@
 /** Reads the description of a table from the system catalogs of the restored instance or the live database. */
 import { type Client, queryColumn } from '../postgres/client.ts'
-import { USER_SEARCH_PATH } from '../postgres/session.ts'
+import { USER_SEARCH_PATH } from '../postgres/session-settings.ts'
 
 /** The description of a table from the system catalogs. Names are quoted for SQL, except in the fields that start with `bare`. */
 export interface TableInfo {

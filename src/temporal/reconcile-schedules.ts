@@ -1,5 +1,5 @@
 /** Creates, updates and deletes Temporal schedules to match the configuration. */
-import { CONTROL_QUEUE } from '../contract/constants.ts'
+import { CONTROL_QUEUE } from '../contract/queues-and-roles.ts'
 import { hash } from 'node:crypto'
 import type { Client, ScheduleDescription, ScheduleOptions, ScheduleOptionsStartWorkflowAction } from '@temporalio/client'
 import type { Workflow } from '@temporalio/common'

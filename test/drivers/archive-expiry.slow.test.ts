@@ -10,7 +10,7 @@ import type { WalRetentionRequest } from '../../src/drivers/capabilities.ts'
 import { expireArchive } from '../../src/drivers/postgres-physical/pgbackrest/prune-wal.ts'
 import { hasBundledWal } from '../../src/drivers/postgres-physical/bundled-wal.ts'
 import { openStanza } from '../../src/drivers/postgres-physical/pgbackrest/stanza.ts'
-import { segmentNumberBefore, parseLsn, segmentName } from '../../src/core/wal.ts'
+import { segmentNumberBefore, parseLsn, segmentName } from '../../src/core/wal-lsns.ts'
 import { until } from '../../src/process/wait.ts'
 import { createPhysicalSource, withRestoredInstance, type PhysicalSource, quiet, STANZA } from '../support/physical.ts'
 

@@ -13,7 +13,7 @@ import { type TreeEntry, readEntries } from '../../src/drivers/files/tree-index.
 import { toText, toFsPath } from '../../src/drivers/files/paths.ts'
 import { getIndexPath, getTreePath } from '../../src/drivers/files/extract.ts'
 import { SELECT_ALL, walkTree } from '../../src/drivers/files/selection.ts'
-import { archiveTree, parseTarMessages } from '../../src/drivers/files/archive.ts'
+import { archiveTree, parseTarMessages } from '../../src/drivers/files/tar.ts'
 import { createArtifactSource } from '../../src/repository/stream/artifact-source.ts'
 import { contextFor, failures, nextRequest, takePoint } from '../conformance/driver.ts'
 import { dir, driverOf, put, repository, root, useFolder } from '../support/files/in-place.ts'

@@ -4,7 +4,7 @@ import { createServer } from 'node:net'
 import { join } from 'node:path'
 import { expect, it } from 'vitest'
 import { createOmissions, excludedBy, isDegrading, omissionLines } from '../../src/core/omissions.ts'
-import { withOmissions } from '../../src/drivers/kit/confirm.ts'
+import { withOmissions } from '../../src/drivers/kit/confirm-in-place.ts'
 import { contextFor } from '../conformance/driver.ts'
 import { diff, driverOf, live, put, requestFor, restoreOver, root, take, text, useFolder } from '../support/files/in-place.ts'
 

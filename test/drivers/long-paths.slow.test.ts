@@ -13,7 +13,7 @@ import {
   scratchSocketDir,
   startInstance,
   stopInstance,
-} from '../../src/postgres/instance.ts'
+} from '../../src/postgres/isolated-instance.ts'
 import { ensureScratch, startScratch, withScratch } from '../../src/drivers/redis/restore.ts'
 import { run } from '../../src/process/run.ts'
 import { REDIS_PROGRAMS } from '../support/redis.ts'

@@ -2,7 +2,7 @@
 import { join } from 'node:path'
 import { afterAll, beforeAll, expect, it } from 'vitest'
 import { POSTGRES_BIN } from '../../scripts/toolbox/postgres.ts'
-import { createRestorePointWithBarrier } from '../../src/drivers/postgres-physical/restore-point.ts'
+import { createRestorePointWithBarrier } from '../../src/drivers/postgres-physical/backup-end-barrier.ts'
 import { closeLogicalCases, cluster, openLogicalCases, programsWith, root } from '../support/logical-cases.ts'
 
 beforeAll(() => openLogicalCases())

@@ -14,7 +14,7 @@ import {
   quiet,
 } from '../support/physical.ts'
 import { withCommandLines } from '../support/spawned.ts'
-import { writeRestoreConfig } from '../../src/drivers/postgres-physical/pgbackrest/config.ts'
+import { writeRestoreConfig } from '../../src/drivers/postgres-physical/pgbackrest/config-file.ts'
 
 const cipherPass = randomBytes(24).toString('base64url')
 let s3: S3Server

@@ -14,7 +14,7 @@ import { until } from '../../src/process/wait.ts'
 import type { PhysicalSource } from '../support/physical.ts'
 import { backrestPids, createPhysicalSource, pauseArchiver, quiet, STANZA, withRestoredInstance } from '../support/physical.ts'
 import { withClient } from '../../src/postgres/client.ts'
-import { readArchiveHealth } from '../../src/drivers/postgres-physical/archiver.ts'
+import { readArchiveHealth } from '../../src/drivers/postgres-physical/archiver-health.ts'
 
 let source: PhysicalSource
 let first: Manifest

@@ -9,7 +9,7 @@ import type { ConfirmedJob } from '../../src/drivers/driver.ts'
 import type { RocksdbSourceConfig } from '../../src/drivers/rocksdb/config.ts'
 import { inPlace } from '../../src/drivers/rocksdb/in-place.ts'
 import { createSilentContext } from '../../src/core/progress.ts'
-import { openScratchJournal } from '../../src/drivers/vault/scratch.ts'
+import { openScratchJournal } from '../../src/drivers/vault/scratch-seal.ts'
 
 let dir: string
 /** Each synced path, and which of the folders `store` and `staged` existed at that time. */

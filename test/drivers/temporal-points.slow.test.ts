@@ -12,7 +12,7 @@ import { readBundle } from '../../src/drivers/temporal/bundles.ts'
 import { SELECTABLE_PARTS } from '../../src/drivers/temporal/restore.ts'
 import { run } from '../../src/process/run.ts'
 import { until } from '../../src/process/wait.ts'
-import { History } from '../../src/temporal/namespace-session.ts'
+import { History } from '../../src/temporal/source-namespace.ts'
 import { contextFor, failures, nextRequest, takePoint } from '../conformance/driver.ts'
 import { openTemporalBench, type TemporalBench } from '../support/temporal.ts'
 

@@ -10,7 +10,7 @@ import type { Source } from '../../src/drivers/source.ts'
 import type { DriverRestoreOptions, RestoredInstance } from '../../src/drivers/job.ts'
 import { processesIn, stopProcessesIn } from '../../src/process/find-processes.ts'
 import { until } from '../../src/process/wait.ts'
-import { createNamespaceEndpoint } from '../../src/temporal/namespace-session.ts'
+import { createNamespaceEndpoint } from '../../src/temporal/source-namespace.ts'
 import { contextFor, describeDriver, type DriverHarness, failures, type Tampering } from '../conformance/driver.ts'
 import { bindInPlace } from '../support/bound-in-place.ts'
 import { openTemporalBench, describeSampleSchedules, type TemporalBench } from '../support/temporal.ts'
@@ -57,8 +57,8 @@ function schedule(name: string, id: string, red: RegExp, alter: (state: Record<s
       const altered = structuredClone(JSON.parse(JSON.stringify(before))) as Record<string, unknown>
       alter(altered)
       const { Schedule } = (await import(
-        '../../src/temporal/namespace-session.ts'
-      )) as typeof import('../../src/temporal/namespace-session.ts')
+        '../../src/temporal/source-namespace.ts'
+      )) as typeof import('../../src/temporal/source-namespace.ts')
       await update(target, Schedule.fromObject(altered))
     },
     undo: (target) => update(target, before),

@@ -5,8 +5,8 @@ import { join } from 'node:path'
 import { afterAll, beforeAll, beforeEach, describe, expect, it } from 'vitest'
 import { freePort } from '../../scripts/toolbox/ports.ts'
 import { type Cluster, createCluster, createAccessibleTempDir } from '../../scripts/toolbox/postgres.ts'
-import { findServer } from '../../src/cli/init/find-server.ts'
-import type { DoctorCheck } from '../../src/cli/doctor/checks.ts'
+import { findServer } from '../../src/cli/init/find-server-and-databases.ts'
+import type { DoctorCheck } from '../../src/cli/doctor/report.ts'
 import { answer, refusal } from '../support/cli.ts'
 
 const PASSWORD = `it's a \\secret`

@@ -11,7 +11,7 @@ import { backupGrants, fenceGrants, replicationGrants, verifyGrants } from '../.
 import { parseConfig } from '../../src/config/load.ts'
 import { VERSION } from '../../src/core/version.ts'
 import { type Client, formatConnection, parseConnection, withClient } from '../../src/postgres/client.ts'
-import { readArchiveHealth, checkArchiveHealth } from '../../src/drivers/postgres-physical/archiver.ts'
+import { readArchiveHealth, checkArchiveHealth } from '../../src/drivers/postgres-physical/archiver-health.ts'
 import { run } from '../../src/process/run.ts'
 
 const PAGE = readFileSync(new URL('../../docs/failover.md', import.meta.url), 'utf8')

@@ -3,7 +3,17 @@ import type { WorkflowHandle } from '@temporalio/client'
 import { createBackupActivities } from '../../activities/backup/backup.ts'
 import type { Services } from '../../activities/runtime/services.ts'
 import type { Config } from '../../src/config/schema.ts'
-import { abort, approve, attestFenced, pause, resume, retryStep, type RunView, skipStep, viewQuery } from '../../src/contract/messages.ts'
+import {
+  abort,
+  approve,
+  attestFenced,
+  pause,
+  resume,
+  retryStep,
+  type RunView,
+  skipStep,
+  viewQuery,
+} from '../../src/contract/updates-and-signals.ts'
 import type { Source } from '../../src/drivers/source.ts'
 import { until } from '../../src/process/wait.ts'
 import { createMemoryStore } from '../support/memory-store.ts'

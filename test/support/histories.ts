@@ -2,7 +2,7 @@
 import fc from 'fast-check'
 import { POINT_KINDS, formatPointId } from '../../src/core/ids.ts'
 import type { PointSummary } from '../../src/core/records.ts'
-import type { KeepRules, RetentionRules } from '../../src/core/retention.ts'
+import type { KeepRules, RetentionRules } from '../../src/core/retention-policy.ts'
 import { failed, NOW, point, verified } from './retention.ts'
 
 export const SOURCES = ['orders', 'users'] as const

@@ -1,10 +1,10 @@
 /** The web page with a real PostgreSQL source named `shop`, a Temporal server and a worker. */
 import type { OpenSample } from '../../scripts/sources/sample.ts'
 import { createCluster } from '../../scripts/toolbox/postgres.ts'
-import { createToken } from '../../src/server/auth.ts'
+import { createToken } from '../../src/server/token-roles.ts'
 import { loadConfig } from '../../src/config/load.ts'
 import { reconcileSchedules } from '../../src/temporal/reconcile-schedules.ts'
-import { startWebServer } from '../../src/server/serve.ts'
+import { startWebServer } from '../../src/server/listen.ts'
 import { openServices } from '../../workers/services.ts'
 import { openSourceStack } from './source-stack.ts'
 

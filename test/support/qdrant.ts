@@ -2,7 +2,7 @@
 import { QdrantClient } from '@qdrant/js-client-rest'
 import { type QdrantSourceConfig, qdrantSource } from '../../src/drivers/qdrant/config.ts'
 import { driver } from '../../src/drivers/qdrant/driver.ts'
-import { canonicalJson, normalizePoint } from '../../src/drivers/qdrant/points.ts'
+import { canonicalJson, normalizePoint } from '../../src/drivers/qdrant/sample-points.ts'
 import { openSource, type Source } from '../../src/drivers/source.ts'
 
 export const clientOf = (url: string, apiKey?: string): QdrantClient =>

@@ -1,6 +1,6 @@
 /** Tests which recovery point and repository are selected if some recovery points are in archive storage. */
 import { describe, expect, it } from 'vitest'
-import { createPointSelectionActivities } from '../../activities/restore/select-point.ts'
+import { createPointSelectionActivities } from '../../activities/restore/resolve-point.ts'
 import type { Services } from '../../activities/runtime/services.ts'
 import { parseConfig } from '../../src/config/load.ts'
 import { HoldfastError } from '../../src/core/errors.ts'

@@ -1,5 +1,5 @@
 import { expect, it } from 'vitest'
-import { withProgress } from '../../activities/runtime/context.ts'
+import { withProgress } from '../../activities/runtime/heartbeat-context.ts'
 import type { Artifact } from '../../src/core/records.ts'
 import { inActivity } from '../support/activity.ts'
 

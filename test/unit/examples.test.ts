@@ -3,7 +3,7 @@ import { readdirSync, readFileSync } from 'node:fs'
 import { describe, expect, it } from 'vitest'
 import { parse } from 'yaml'
 import { loadConfig } from '../../src/config/load.ts'
-import { resolveRetentionRules } from '../../src/config/retention-rules.ts'
+import { resolveRetentionRules } from '../../src/config/merge-retention-settings.ts'
 import type { Config } from '../../src/config/schema.ts'
 import { planSchedules } from '../../src/temporal/plan-schedules.ts'
 

@@ -1,10 +1,10 @@
 /** Tests that activities reject invalid requests with a next step that fits the request. */
 import { describe, expect, it } from 'vitest'
 import { createBackupActivities } from '../../activities/backup/backup.ts'
-import { instanceDir } from '../../activities/restore/instances.ts'
+import { instanceDir } from '../../activities/restore/instance-dirs.ts'
 import { createRestoreActivities } from '../../activities/restore/restore.ts'
 import type { Services } from '../../activities/runtime/services.ts'
-import { getFailoverGroup } from '../../activities/failover/sites.ts'
+import { getFailoverGroup } from '../../activities/failover/resolve-site.ts'
 import type { Config } from '../../src/config/schema.ts'
 import type { HoldfastError } from '../../src/core/errors.ts'
 import { bucketSource } from '../../src/drivers/bucket/config.ts'

@@ -1,7 +1,7 @@
 import fc from 'fast-check'
 import { describe, expect, it } from 'vitest'
 import type { PointSummary } from '../../src/core/records.ts'
-import { planRetention, type RetentionRules } from '../../src/core/retention.ts'
+import { planRetention, type RetentionRules } from '../../src/core/retention-policy.ts'
 import { anyRules, histories, SOURCES, withMore } from '../support/histories.ts'
 import { NOW } from '../support/retention.ts'
 

@@ -2,7 +2,7 @@
 import fc from 'fast-check'
 import { expect, it } from 'vitest'
 import type { PointSummary } from '../../src/core/records.ts'
-import { planRetention } from '../../src/core/retention.ts'
+import { planRetention } from '../../src/core/retention-policy.ts'
 import { checkShrink, findShrinkHold, findUnacceptedShrink } from '../../src/core/shrink.ts'
 import { failed, NOW, point, verified } from '../support/retention.ts'
 

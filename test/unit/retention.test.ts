@@ -1,6 +1,6 @@
 import { describe, expect, it } from 'vitest'
 import type { PointSummary } from '../../src/core/records.ts'
-import { planRetention, type RetentionRules } from '../../src/core/retention.ts'
+import { planRetention, type RetentionRules } from '../../src/core/retention-policy.ts'
 import { failed, NONE, NOW, point, verified } from '../support/retention.ts'
 
 const plan = (points: PointSummary[], rules: Partial<RetentionRules> = {}, healthy = true) =>

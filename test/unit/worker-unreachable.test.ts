@@ -2,7 +2,7 @@
 import { ActivityFailure, ChildWorkflowFailure, TimeoutFailure, type TimeoutType } from '@temporalio/common'
 import { WorkflowFailedError } from '@temporalio/client'
 import { expect, test } from 'vitest'
-import { failureOf } from '../../src/temporal/runs/failure.ts'
+import { failureOf } from '../../src/temporal/runs/convert-failure.ts'
 import { explainMissingWorker } from '../../workflows/lib/failure.ts'
 
 const timedOut = (type: TimeoutType) => {

@@ -11,7 +11,7 @@ import { dataPrefix, manifestKey, reservationKey } from '../../src/repository/ca
 import { writeStagedBackup as stageCapture } from '../../src/repository/catalog/pending-backup.ts'
 import { createProgram } from '../../src/cli/program.ts'
 import { logicalSource, physicalSource } from '../../src/config/schema.ts'
-import { type RunView, viewQuery } from '../../src/contract/messages.ts'
+import { type RunView, viewQuery } from '../../src/contract/updates-and-signals.ts'
 import { SEARCH_ATTRIBUTES } from '../../src/contract/search-attributes.ts'
 import { EXIT } from '../../src/core/errors.ts'
 import type { EngineBackupReference } from '../../src/core/records.ts'

@@ -2,7 +2,15 @@
 import { afterAll, beforeAll, expect, test } from 'vitest'
 import type { WorkflowHandle } from '@temporalio/client'
 import type { FailbackReport, LostWrites } from '../../src/contract/failover.ts'
-import { approve, type RunCompletion, reject, retryStep, type RunView, skipStep, viewQuery } from '../../src/contract/messages.ts'
+import {
+  approve,
+  type RunCompletion,
+  reject,
+  retryStep,
+  type RunView,
+  skipStep,
+  viewQuery,
+} from '../../src/contract/updates-and-signals.ts'
 import { until } from '../../src/process/wait.ts'
 import { failoverGroupFakes } from '../support/workflows/pair.ts'
 import { nonRetryableFailure, sourceFakes } from '../support/workflows/source.ts'

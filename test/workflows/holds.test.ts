@@ -1,6 +1,6 @@
 /** Tests stale attempts of the real hold activity in a real run. */
 import { afterAll, beforeAll, expect, test } from 'vitest'
-import { createRetentionActivities } from '../../activities/retention/retention.ts'
+import { createRetentionActivities } from '../../activities/retention/prune-and-hold-points.ts'
 import type { Services } from '../../activities/runtime/services.ts'
 import { createMemoryStore } from '../support/memory-store.ts'
 import { addPoint, catalogOn } from '../support/catalog.ts'

@@ -1,8 +1,8 @@
 /** Tests mutual exclusion and preemption between runs. */
 import type { WorkflowHandle } from '@temporalio/client'
 import { afterAll, beforeAll, describe, expect, test } from 'vitest'
-import { lockQuery, type LockView, type RunView, viewQuery } from '../../src/contract/messages.ts'
-import { PRIORITY } from '../../src/contract/constants.ts'
+import { lockQuery, type LockView, type RunView, viewQuery } from '../../src/contract/updates-and-signals.ts'
+import { PRIORITY } from '../../src/contract/queues-and-roles.ts'
 import { until } from '../../src/process/wait.ts'
 import { failoverGroupFakes, PLAN } from '../support/workflows/pair.ts'
 import { createGate, awaitFailureDetails, FINGERPRINT, nonRetryableFailure, sourceFakes } from '../support/workflows/source.ts'

@@ -2,7 +2,7 @@
 import { Context } from '@temporalio/activity'
 import type { Client, ScheduleHandle } from '@temporalio/client'
 import { afterAll, afterEach, beforeAll, beforeEach, expect, test } from 'vitest'
-import { createNotifyActivities } from '../../activities/runtime/notify.ts'
+import { createNotifyActivities } from '../../activities/notify/detect-and-send.ts'
 import type { RepositoryDriver, Services } from '../../activities/runtime/services.ts'
 import { parseConfig } from '../../src/config/load.ts'
 import type { Config } from '../../src/config/schema.ts'

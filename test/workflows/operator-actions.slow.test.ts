@@ -13,9 +13,9 @@ import {
   type RunView,
   skipStep,
   viewQuery,
-} from '../../src/contract/messages.ts'
+} from '../../src/contract/updates-and-signals.ts'
 import { until } from '../../src/process/wait.ts'
-import { failureOf as shownBy } from '../../src/temporal/runs/failure.ts'
+import { failureOf as shownBy } from '../../src/temporal/runs/convert-failure.ts'
 import { failoverGroupFakes, PLAN } from '../support/workflows/pair.ts'
 import { failureOf, openStage, type Stage } from '../support/workflows/stage.ts'
 

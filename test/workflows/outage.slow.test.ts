@@ -2,7 +2,7 @@
 import { access, writeFile } from 'node:fs/promises'
 import { join } from 'node:path'
 import { afterAll, beforeAll, describe, expect, test } from 'vitest'
-import type { RunCompletion } from '../../src/contract/messages.ts'
+import type { RunCompletion } from '../../src/contract/updates-and-signals.ts'
 import type { RecoveryReport, RestoreReport } from '../../src/contract/results.ts'
 import { processesIn } from '../../src/process/find-processes.ts'
 import { withClient } from '../support/session.ts'

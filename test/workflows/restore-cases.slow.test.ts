@@ -1,7 +1,7 @@
 /** Less common cases of restores and verifications. restore.test.ts has the main paths. */
 import type { WorkflowHandle } from '@temporalio/client'
 import { afterAll, beforeAll, describe, expect, test } from 'vitest'
-import { type RunCompletion, lockQuery, type LockView } from '../../src/contract/messages.ts'
+import { type RunCompletion, lockQuery, type LockView } from '../../src/contract/updates-and-signals.ts'
 import type { RestoreReport } from '../../src/contract/results.ts'
 import { SEARCH_ATTRIBUTES } from '../../src/contract/search-attributes.ts'
 import { failoverGroupFakes, PLAN } from '../support/workflows/pair.ts'

@@ -2,7 +2,7 @@
 import { ListObjectVersionsCommand, PutObjectCommand } from '@aws-sdk/client-s3'
 import type { WorkflowHandle } from '@temporalio/client'
 import { afterAll, beforeAll, describe, expect, test } from 'vitest'
-import { viewQuery } from '../../src/contract/messages.ts'
+import { viewQuery } from '../../src/contract/updates-and-signals.ts'
 import { SEARCH_ATTRIBUTES } from '../../src/contract/search-attributes.ts'
 import { HoldfastError } from '../../src/core/errors.ts'
 import { formatPointId } from '../../src/core/ids.ts'

@@ -2,10 +2,10 @@
 import { condition, defineUpdate, setHandler } from '@temporalio/workflow'
 import { z } from 'zod'
 import type { FailoverPlan } from '../../src/contract/failover.ts'
-import { type Attestation, type StepAction, UPDATES, type UpdateResponse } from '../../src/contract/messages.ts'
+import { type Attestation, type StepAction, UPDATES, type UpdateResponse } from '../../src/contract/updates-and-signals.ts'
 import type { ErrorCode } from '../../src/core/errors.ts'
 import { workflowFailure } from '../lib/failure.ts'
-import type { Run } from '../lib/run.ts'
+import type { Run } from '../lib/run-state.ts'
 
 type StepDecision = 'retry' | 'skip'
 

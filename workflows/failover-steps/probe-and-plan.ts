@@ -1,9 +1,9 @@
 /** Prepares the plan of a failover: probes both sites, builds and checks the plan, and waits for operators to approve it. */
 import type { FailoverMode, FailoverPlan, SiteFacts } from '../../src/contract/failover.ts'
-import { checkLagLimit } from '../../src/core/lag-limit.ts'
-import { control, siteWorker } from '../lib/activities.ts'
+import { checkLagLimit } from '../../src/core/failover-lag-limit.ts'
+import { control, siteWorker } from '../lib/activity-options.ts'
 import { tolerate, workflowFailure } from '../lib/failure.ts'
-import type { Run } from '../lib/run.ts'
+import type { Run } from '../lib/run-state.ts'
 import type { OperatorControl } from './operator-actions.ts'
 
 /** Activity options for probing a site. A failed probe is retried once, because a crashed worker may already have been replaced. */

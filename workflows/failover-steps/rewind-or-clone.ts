@@ -3,7 +3,7 @@
  * fails, clones the primary instead.
  */
 import type { LostWrites } from '../../src/contract/failover.ts'
-import { siteWorker } from '../lib/activities.ts'
+import { siteWorker } from '../lib/activity-options.ts'
 import { rootFailure, workflowFailure } from '../lib/failure.ts'
 import type { GroupJob } from './step-runner.ts'
 

@@ -3,10 +3,10 @@
  * back the replaced data, and is rebuilt afterwards.
  */
 import type { SiteFacts, StandbyReport } from '../../src/contract/failover.ts'
-import { control, siteWorker } from '../lib/activities.ts'
+import { control, siteWorker } from '../lib/activity-options.ts'
 import { runChild } from '../lib/define-workflow.ts'
 import { rootFailure, tolerate, workflowFailure } from '../lib/failure.ts'
-import type { Run } from '../lib/run.ts'
+import type { Run } from '../lib/run-state.ts'
 import { probeAllSites, probeAndPlan } from './probe-and-plan.ts'
 
 /**

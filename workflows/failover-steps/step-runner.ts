@@ -2,7 +2,7 @@
 import { isCancellation } from '@temporalio/workflow'
 import type { FailoverPlan } from '../../src/contract/failover.ts'
 import { rootFailure } from '../lib/failure.ts'
-import type { Run } from '../lib/run.ts'
+import type { Run } from '../lib/run-state.ts'
 import type { OperatorControl } from './operator-actions.ts'
 
 /** The context of the steps that execute a plan on a failover group. */

@@ -7,11 +7,11 @@ import {
   type PhaseDurations,
   type SwitchReport,
 } from '../../src/contract/failover.ts'
-import { control, siteWorker } from '../lib/activities.ts'
+import { control, siteWorker } from '../lib/activity-options.ts'
 import { tolerate } from '../lib/failure.ts'
-import { unlessEmpty } from '../lib/run.ts'
-import { archiveInheritedWal, archiveRemainingWal, awaitStreamedWal, describeDataLoss, drainWal } from './drain.ts'
-import { fenceOldPrimarySite, rollBackFence } from './fence.ts'
+import { unlessEmpty } from '../lib/run-state.ts'
+import { archiveInheritedWal, archiveRemainingWal, awaitStreamedWal, describeDataLoss, drainWal } from './drain-and-data-loss.ts'
+import { fenceOldPrimarySite, rollBackFence } from './fence-or-attest.ts'
 import type { GroupJob, SwitchJob } from './step-runner.ts'
 
 type PhaseTimer = ReturnType<typeof createPhaseTimer>

@@ -3,9 +3,9 @@ import { CancellationScope } from '@temporalio/workflow'
 import type { WorkflowType } from '../../src/contract/inputs.ts'
 import type { VerificationResult } from '../../src/contract/results.ts'
 import type { RunOutcome } from '../../src/contract/search-attributes.ts'
-import { CONTROL_RETRY, controlWith } from './activities.ts'
+import { CONTROL_RETRY, controlWith } from './activity-options.ts'
 import { rootFailure } from './failure.ts'
-import { type Run, unlessEmpty } from './run.ts'
+import { type Run, unlessEmpty } from './run-state.ts'
 
 /**
  * Workflows that do not retry their audit record if the repository is unreachable. They need only read access to the repository, and the

@@ -5,12 +5,12 @@
 import { executeChild, isCancellation, workflowInfo } from '@temporalio/workflow'
 import { z } from 'zod'
 import { type ParsedInput, type WorkflowInput, WORKFLOWS, type WorkflowType } from '../../src/contract/inputs.ts'
-import type { RunCompletion } from '../../src/contract/messages.ts'
+import type { RunCompletion } from '../../src/contract/updates-and-signals.ts'
 import type { WorkflowResult } from '../../src/contract/results.ts'
 import { type AuditSubject, writeAuditRecord } from './audit.ts'
 import { explainMissingWorker, rootFailure, workflowFailure } from './failure.ts'
-import { type LockOptions, withLocks } from './lock.ts'
-import { Run } from './run.ts'
+import { type LockOptions, withLocks } from './with-locks.ts'
+import { Run } from './run-state.ts'
 
 type WithoutCompletion<R> = R extends RunCompletion ? Omit<R, keyof RunCompletion> : R
 

@@ -1,7 +1,7 @@
 /** Finds the host of a restored instance. An instance stays on its host even if the primary moves. */
 import { isCancellation } from '@temporalio/workflow'
 import type { ParsedInput } from '../../src/contract/inputs.ts'
-import { control, dataWorker, siteWorker } from './activities.ts'
+import { control, dataWorker, siteWorker } from './activity-options.ts'
 import { rootFailure, workflowFailure } from './failure.ts'
 
 /**

@@ -1,7 +1,7 @@
 /** Implements the commands for failover groups: `failover`, `failback` and `standby`. */
 import type { OptionValues } from 'commander'
 import { EXIT } from '../../core/errors.ts'
-import type { CliCommand } from '../build-program.ts'
+import type { CliCommand } from '../global-options-and-errors.ts'
 import { byOption, type CommandContext, DETACH_OPTION, REASON_OPTION } from '../context.ts'
 import { runWorkflow } from '../follow.ts'
 

@@ -5,7 +5,7 @@ import type { DecryptionCheck, WorkflowResult } from '../../contract/results.ts'
 import { abbreviateRecipient } from '../../core/age-recipients.ts'
 import { errors } from '../../core/errors.ts'
 import { generateSigningKey } from '../../repository/catalog/signing.ts'
-import type { CliCommand } from '../build-program.ts'
+import type { CliCommand } from '../global-options-and-errors.ts'
 import { type CommandContext, DETACH_OPTION, RETRIEVE_OPTION } from '../context.ts'
 import { writeNewFile } from '../init/create-installation.ts'
 

@@ -2,7 +2,7 @@
 import { loadConfig } from '../../config/load.ts'
 import type { NotificationMessage } from '../../contract/notify.ts'
 import { errors, EXIT, messageOf } from '../../core/errors.ts'
-import type { CliCommand } from '../build-program.ts'
+import type { CliCommand } from '../global-options-and-errors.ts'
 import type { CommandContext } from '../context.ts'
 
 /** Registers `notify`. */

@@ -1,7 +1,7 @@
 /** Implements `prune`, which applies the retention rules on demand. */
 import type { RetentionReport } from '../../contract/results.ts'
 import { formatBytes } from '../../core/format.ts'
-import type { CliCommand } from '../build-program.ts'
+import type { CliCommand } from '../global-options-and-errors.ts'
 import type { WalPruneReport } from '../../core/wal-retention.ts'
 
 /** Registers `prune`. */

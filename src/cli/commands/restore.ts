@@ -11,7 +11,7 @@ import {
   formatWarnings,
   formatWorkflowResult,
 } from '../../temporal/runs/format.ts'
-import type { CliCommand } from '../build-program.ts'
+import type { CliCommand } from '../global-options-and-errors.ts'
 import { byOption, collectRepeated, type CommandContext, DETACH_OPTION, withInterruptSignal } from '../context.ts'
 import { runWorkflow } from '../follow.ts'
 import { restoreOffline } from '../offline/restore.ts'

@@ -1,11 +1,11 @@
 /** Implements `run`, which shows, follows and steers workflow runs. */
 import type { OptionValues } from 'commander'
-import { type RunView, UPDATES, viewQuery } from '../../contract/messages.ts'
+import { type RunView, UPDATES, viewQuery } from '../../contract/updates-and-signals.ts'
 import { errors, EXIT } from '../../core/errors.ts'
 import { cancelRun, updateRun } from '../../temporal/runs/control.ts'
 import { describeRun, formatProgress } from '../../temporal/runs/describe.ts'
 import { formatWarnings } from '../../temporal/runs/format.ts'
-import type { CliCommand } from '../build-program.ts'
+import type { CliCommand } from '../global-options-and-errors.ts'
 import { byOption, type CommandContext, REASON_OPTION, withTemporalClient } from '../context.ts'
 import { followRun, formatRunPhase, formatStep } from '../follow.ts'
 

@@ -6,7 +6,7 @@ import { formatProgress, readActivityProgress, type RunListing } from '../../tem
 import { createOverviewCollector } from '../../status/collect.ts'
 import type { Overview } from '../../status/health.ts'
 import { type CommandContext, type OpenedServices, withServices } from '../context.ts'
-import type { CliCommand } from '../build-program.ts'
+import type { CliCommand } from '../global-options-and-errors.ts'
 import {
   formatReplicas,
   formatRepositoryUsage,

@@ -16,7 +16,7 @@ import { listWalFiles, summarizeWalArchive, type WalArchiveSummary } from '../..
 import { fetchWal } from '../../repository/wal/fetch.ts'
 import type { ReadableWalArchive } from '../../repository/wal/layout.ts'
 import { pushWal } from '../../repository/wal/push.ts'
-import { buildProgram, type CliCommand, type Program } from '../build-program.ts'
+import { buildProgram, type CliCommand, type Program } from '../global-options-and-errors.ts'
 import type { CliWiring, CommandContext } from '../context.ts'
 import { type CommandOutput, formatColumns } from '../output.ts'
 

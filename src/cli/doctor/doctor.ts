@@ -2,9 +2,9 @@
 import type { Config } from '../../config/schema.ts'
 import { errors } from '../../core/errors.ts'
 import { type CommandContext, type OpenedServices, withServices } from '../context.ts'
-import { checkConfig, checkSecrets } from './config.ts'
-import { DOCTOR_AREAS, type DoctorArea, createDoctorRecorder, type DoctorCheck, type DoctorRecorder } from './checks.ts'
-import { checkRepositories, checkTemporal } from './services.ts'
+import { checkConfig, checkSecrets } from './keys-and-secrets.ts'
+import { DOCTOR_AREAS, type DoctorArea, createDoctorRecorder, type DoctorCheck, type DoctorRecorder } from './report.ts'
+import { checkRepositories, checkTemporal } from './repositories-and-temporal.ts'
 import { checkServers, checkSources } from './sources.ts'
 import { checkTools } from './tools.ts'
 

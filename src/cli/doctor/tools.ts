@@ -4,7 +4,7 @@ import { type Config, isPostgres, type SourceConfig } from '../../config/schema.
 import type { RequiredProgram } from '../../drivers/driver.ts'
 import { loadDriver } from '../../drivers/registry.ts'
 import { run } from '../../process/run.ts'
-import type { DoctorRecorder } from './checks.ts'
+import type { DoctorRecorder } from './report.ts'
 
 const TIMEOUT_MS = 30_000
 const SITE_PROGRAMS = ['psql', 'initdb', 'pg_rewind', 'pg_basebackup', 'pg_controldata', 'pg_waldump']

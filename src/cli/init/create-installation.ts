@@ -3,7 +3,7 @@ import { mkdir, rm, writeFile } from 'node:fs/promises'
 import { basename, dirname, join, resolve } from 'node:path'
 import { generateSigningKey } from '../../repository/catalog/signing.ts'
 import { DEFAULT_CONFIG_FILE } from '../../config/load.ts'
-import { repositorySchema } from '../../config/schema/storage.ts'
+import { repositorySchema } from '../../config/schema/repositories.ts'
 import { formatBytes } from '../../core/format.ts'
 import { errors, type HoldfastError } from '../../core/errors.ts'
 import { quoteShellArg } from '../../core/shell.ts'
@@ -12,7 +12,7 @@ import { checkAgeKeys } from '../../repository/stream/artifact-sink.ts'
 import { run } from '../../process/run.ts'
 import { isAccessiblePath } from '../../repository/stores/missing-files.ts'
 import { initRepository } from '../../repository/stores/open.ts'
-import type { DiscoveredDatabase, DiscoveredServer } from './find-server.ts'
+import type { DiscoveredDatabase, DiscoveredServer } from './find-server-and-databases.ts'
 
 type InitPaths = Awaited<ReturnType<typeof planInitPaths>>
 

@@ -1,7 +1,7 @@
 /** Schemas of the settings that all sources have, regardless of driver: repository, replicas, schedules, retention and verification. */
 import { z } from 'zod'
 import { POINT_KINDS } from '../../core/ids.ts'
-import { windowsSchema } from './limits.ts'
+import { windowsSchema } from './windows-and-bandwidth.ts'
 import { retention, scheduleRules } from './retention.ts'
 import { command, duration, name, size, taskHost } from './values.ts'
 

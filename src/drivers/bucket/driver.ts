@@ -5,7 +5,7 @@
 import type { Driver } from '../driver.ts'
 import { backUpToPacks } from './backup.ts'
 import type { BucketSourceConfig } from './config.ts'
-import { backUpToCopyBucket } from './copy-backup.ts'
+import { backUpToCopyBucket } from './backup-to-copy-bucket.ts'
 import { getConfiguredCopyBucket } from './copy-bucket.ts'
 import { inPlace } from './in-place.ts'
 import { preflight } from './preflight.ts'

@@ -1,7 +1,7 @@
 /** Runs the preflight and the backup of a `command` source. The output of the `backup` command is stored only if it exits with code 0. */
 import { errors } from '../../core/errors.ts'
 import type { Artifact, Inventory } from '../../core/records.ts'
-import { startChain } from '../../process/chain.ts'
+import { startChain } from '../../process/pipeline.ts'
 import { requireProgram } from '../../process/command.ts'
 import type { BackupJob, BackupOutput, PreflightResult } from '../job.ts'
 import { requiredCheck } from '../kit/checks.ts'

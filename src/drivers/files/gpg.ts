@@ -4,7 +4,7 @@
  */
 import { errors, HoldfastError } from '../../core/errors.ts'
 import type { Artifact } from '../../core/records.ts'
-import { startChain } from '../../process/chain.ts'
+import { startChain } from '../../process/pipeline.ts'
 import type { Command } from '../../process/command.ts'
 import type { RestoreJob } from '../job.ts'
 import type { FilesSourceConfig } from './config.ts'

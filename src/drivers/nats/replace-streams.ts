@@ -24,7 +24,7 @@ import {
   type StreamInfo,
 } from './client.ts'
 import type { NatsSourceConfig } from './config.ts'
-import { createLastSequenceLookup, type LastSequenceLookup, repositionFollowers, withResumeSequences } from './followers.ts'
+import { createLastSequenceLookup, type LastSequenceLookup, repositionFollowers, withResumeSequences } from './mirror-followers.ts'
 import { digestJson } from './inventory.ts'
 import { isolateStreamConfig, listChangedFields, loadStream, recreateMissingConsumers, RESTORE_MARKER_KEY } from './load-stream.ts'
 import { JOURNAL_STREAM_PREFIX, sortOriginsFirst } from './stream-selection.ts'

@@ -12,7 +12,7 @@ import type { Artifact, Inventory } from '../../core/records.ts'
 import { buildRunName, terminateNamedSessions } from '../../postgres/backup-sessions.ts'
 import { type Client, describeConnection, queryColumn, queryRows, withClient } from '../../postgres/client.ts'
 import { resolveDumpPrograms } from '../../postgres/programs.ts'
-import { recordUndumpedTables } from '../../postgres/relations.ts'
+import { recordUndumpedTables } from '../../postgres/table-selection.ts'
 import { translateLockTimeout, withReaders } from '../../postgres/snapshot-readers.ts'
 import { runAllOrStop } from '../../process/concurrency.ts'
 import { asPolling } from '../../process/watchdog.ts'
@@ -31,7 +31,7 @@ import {
   startDump,
   storeGlobals,
 } from './dump/pg-dump.ts'
-import { findReusablePieces } from './dump/split-archive.ts'
+import { findReusablePieces } from './dump/split-and-reuse-tables.ts'
 
 /** Access to the snapshot of a running backup. An event store uses this access to dump its additional parts. */
 interface BackupSnapshot extends Pick<DumpJob, 'signal' | 'onWarning'> {

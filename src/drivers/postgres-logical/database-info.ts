@@ -6,7 +6,7 @@ import { errors } from '../../core/errors.ts'
 import type { Manifest } from '../../core/records.ts'
 import { type Client, queryRow } from '../../postgres/client.ts'
 import { findBinDir, parseMajorVersion, readServerVersion } from '../../postgres/programs.ts'
-import type { TableSelection } from '../../postgres/relations.ts'
+import type { TableSelection } from '../../postgres/table-selection.ts'
 import { quoteIdentifier, quoteLiteral } from '../../postgres/sql.ts'
 import type { RestoreJob } from '../job.ts'
 

@@ -8,7 +8,7 @@ import { Blake3Hasher } from '@napi-rs/blake-hash'
 import { errors, hasErrorCode, type HoldfastError, messageOf } from '../../core/errors.ts'
 import { parseConnection } from '../../postgres/client.ts'
 import { findBinDir } from '../../postgres/programs.ts'
-import { startChain } from '../../process/chain.ts'
+import { startChain } from '../../process/pipeline.ts'
 import type { Command } from '../../process/command.ts'
 import { run } from '../../process/run.ts'
 import type { ArtifactSink } from '../../repository/stream/artifact-sink.ts'
@@ -18,7 +18,7 @@ import { digestOfFile } from '../kit/digest.ts'
 import { inferBackupTime, isSystemCallError, listImportFiles } from '../kit/import-files.ts'
 import type { LogicalSourceConfig } from './config.ts'
 import { readDatabaseInfo, type RecordedDatabase, type RecordedSource, toRecordedDatabase } from './database-info.ts'
-import { type ScriptSummary, summarizeScript } from './dump/sql-script.ts'
+import { type ScriptSummary, summarizeScript } from './dump/parse-sql-script.ts'
 
 /** Additional rules for the dumps of an event store. */
 interface DumpImportRules {

@@ -24,9 +24,9 @@ import {
   dropSlots,
   swapDatabaseNames,
 } from './database-swap.ts'
-import { findSplitArchive } from './dump/split-archive.ts'
+import { findSplitArchive } from './dump/split-and-reuse-tables.ts'
 import type { LoadJob } from './load/load-job.ts'
-import { loadDatabase, loadRoles } from './load/load.ts'
+import { loadDatabase, loadRoles } from './load/roles-and-database.ts'
 import { listIncompleteObjects } from './load/materialized-views.ts'
 import { MISSING_WARNING, NOT_VALID_WARNING } from './load/retry-failed.ts'
 import { cronOmittedWarning, hasCron, isCronEntry } from './pg-cron.ts'

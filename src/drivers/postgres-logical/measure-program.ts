@@ -14,8 +14,8 @@ import { existsSync, readFileSync, renameSync, writeFileSync } from 'node:fs'
 import { messageOf } from '../../core/errors.ts'
 import type { TocEntry } from '../../postgres/dump-toc.ts'
 import { RowDigest } from '../../postgres/row-digest.ts'
-import { createArchiveReader, measureDirectoryDump, readChunksSync, TruncatedArchiveError } from './dump/archive-reader.ts'
-import { createSplitter } from './dump/split-archive.ts'
+import { createArchiveReader, measureDirectoryDump, readChunksSync, TruncatedArchiveError } from './dump/measure-archive.ts'
+import { createSplitter } from './dump/split-and-reuse-tables.ts'
 
 const readStdin = () => readChunksSync(0, Buffer.alloc(256 * 1024))
 

@@ -9,8 +9,8 @@ import {
   resolvePostgresUser,
   scratchSocketDir,
   startInstance,
-} from '../../postgres/instance.ts'
-import { longRunningEnvironment } from '../../postgres/session.ts'
+} from '../../postgres/isolated-instance.ts'
+import { longRunningEnvironment } from '../../postgres/session-settings.ts'
 import { quoteIdentifier } from '../../postgres/sql.ts'
 import { run } from '../../process/run.ts'
 import type { RestoredInstance, RestoreJob, RestoreOutput, ScratchJob } from '../job.ts'
@@ -19,7 +19,7 @@ import type { LogicalSourceConfig } from './config.ts'
 import { findRestoreBinDir, readRecordedSource } from './database-info.ts'
 import { estimateDumpFraction } from './load/load-archive.ts'
 import type { LoadJob } from './load/load-job.ts'
-import { loadDatabase, loadRoles } from './load/load.ts'
+import { loadDatabase, loadRoles } from './load/roles-and-database.ts'
 import { allowCron, hasCron } from './pg-cron.ts'
 
 /**

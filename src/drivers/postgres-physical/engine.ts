@@ -1,7 +1,7 @@
 /** The interface between the shared code of the physical driver and an engine, which takes the backups and archives the WAL. */
 import type { DriverContext } from '../../core/progress.ts'
 import type { Manifest } from '../../core/records.ts'
-import type { WalArchiveListing } from '../../core/wal.ts'
+import type { WalArchiveListing } from '../../core/wal-lsns.ts'
 import type { Client } from '../../postgres/client.ts'
 import type { PointInTime } from '../capabilities.ts'
 import type { Driver, RequiredProgram } from '../driver.ts'

@@ -1,10 +1,10 @@
 /** Read-only checks of a cluster before a physical backup. */
 import { parseDurationSeconds } from '../../core/format.ts'
 import { type Client, queryRow, withClient } from '../../postgres/client.ts'
-import { checkClusterExtensions, checkCollations } from '../../postgres/preflight.ts'
+import { checkClusterExtensions, checkCollations } from '../../postgres/collations-and-extensions.ts'
 import type { Job, PreflightResult, SourcePreflightCheck } from '../job.ts'
 import { adviceCheck, requiredCheck, warningCheck } from '../kit/checks.ts'
-import { checkArchiveHealth, readArchiveHealth } from './archiver.ts'
+import { checkArchiveHealth, readArchiveHealth } from './archiver-health.ts'
 import type { PhysicalSourceConfig } from './config.ts'
 import type { ClusterSummary, PhysicalEngine } from './engine.ts'
 

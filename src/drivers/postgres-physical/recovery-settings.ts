@@ -8,7 +8,7 @@ import { errors } from '../../core/errors.ts'
 import { quoteShellArg } from '../../core/shell.ts'
 import { run } from '../../process/run.ts'
 import type { ReplayStopTarget } from '../job.ts'
-import { giveToPostgres, resolvePostgresUser } from '../../postgres/instance.ts'
+import { giveToPostgres, resolvePostgresUser } from '../../postgres/isolated-instance.ts'
 import { parseControlData } from '../../postgres/programs.ts'
 
 /** Where replay stops: at a restore target, or at the end of the backup (`immediate`). */

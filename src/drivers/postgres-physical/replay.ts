@@ -7,7 +7,7 @@ import { errors, type HoldfastError } from '../../core/errors.ts'
 import { until } from '../../process/wait.ts'
 import type { DriverContext } from '../../core/progress.ts'
 import { queryRow, withClient } from '../../postgres/client.ts'
-import { findRunningInstance } from '../../postgres/instance.ts'
+import { findRunningInstance } from '../../postgres/isolated-instance.ts'
 
 export interface ReplayStopPosition {
   lsn: string

@@ -4,7 +4,7 @@ import { join } from 'node:path'
 import { errors, hasErrorCode } from '../../core/errors.ts'
 import { choosePitrBase, describeTarget, parseRecoveryTarget } from '../../core/pitr-plan.ts'
 import type { Manifest } from '../../core/records.ts'
-import { newestSegment, parseLsn, segmentName, segmentNumberBefore, timelineAt, type WalArchiveListing } from '../../core/wal.ts'
+import { newestSegment, parseLsn, segmentName, segmentNumberBefore, timelineAt, type WalArchiveListing } from '../../core/wal-lsns.ts'
 import { formatConnection, withClient } from '../../postgres/client.ts'
 import {
   configurePreloadLibraries,
@@ -13,16 +13,16 @@ import {
   scratchSocketDir,
   startInstance,
   stopInstance,
-} from '../../postgres/instance.ts'
-import { listCollationWarnings } from '../../postgres/preflight.ts'
+} from '../../postgres/isolated-instance.ts'
+import { listCollationWarnings } from '../../postgres/collations-and-extensions.ts'
 import { findBinDir } from '../../postgres/programs.ts'
 import type { DriverRestoreOptions, ReplayStopTarget, RestoredInstance, RestoreJob, RestoreOutput } from '../job.ts'
 import { requireFreeSpace } from '../kit/free-space.ts'
 import { downloadBundledWal, hasBundledWal, preferBundledWal } from './bundled-wal.ts'
 import type { PhysicalSourceConfig } from './config.ts'
 import { type InstanceDirs, type PhysicalEngine, type RestorableBackup, withWalDelivery } from './engine.ts'
-import { installGuard } from './install-guard.ts'
-import { pitrBaseFromManifest } from './pitr-plan.ts'
+import { installGuard } from './install-wal-guard.ts'
+import { pitrBaseFromManifest } from './pitr-bases.ts'
 import {
   getRequiredSettings,
   RESTORED_INSTANCE_SETTINGS,

@@ -14,7 +14,7 @@ import {
   listCollections,
   type SnapshotFile,
 } from './collections.ts'
-import { type CollectionContent, type PointDigest, scrollPoints } from './points.ts'
+import { type CollectionContent, type PointDigest, scrollPoints } from './sample-points.ts'
 
 /**
  * The record of one snapshot request to a Qdrant node. It is stored before the request is sent, so that cleanup can find the snapshot even

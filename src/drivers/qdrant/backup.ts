@@ -19,7 +19,7 @@ import {
   filterUnchangedPoints,
   scrollPoints,
   toJsonLine,
-} from './points.ts'
+} from './sample-points.ts'
 import { downloadSnapshot } from './snapshot-transfer.ts'
 
 /** A backup job with its nodes, and the results that it has collected so far. */

@@ -28,7 +28,7 @@ import {
   requireCompatibleVersion,
 } from './load-collection.ts'
 import { collectionInventoryKey, digestSettings, findArtifacts, requireArtifact, selectCollectionsToRestore } from './manifest.ts'
-import { digestJson } from './points.ts'
+import { digestJson } from './sample-points.ts'
 import { type CollectionPlan, deleteUploadedSnapshot, removeStagedCollections, stageCollections, stagingPrefix } from './stage.ts'
 import { compareCollection, getExpectedFacts } from './verify.ts'
 

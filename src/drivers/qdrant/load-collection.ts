@@ -10,7 +10,7 @@ import type { QdrantNodes, QdrantServer } from './client.ts'
 import { type CollectionSettings, getShardInfo, hasCollection, SLOW } from './collections.ts'
 import type { QdrantSourceConfig } from './config.ts'
 import { findArtifacts, partName, requireArtifact } from './manifest.ts'
-import { parseJson } from './points.ts'
+import { parseJson } from './sample-points.ts'
 import { uploadSnapshot } from './snapshot-transfer.ts'
 
 export type QdrantRestoreJob = RestoreJob<QdrantSourceConfig>

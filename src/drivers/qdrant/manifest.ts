@@ -3,7 +3,7 @@ import { errors } from '../../core/errors.ts'
 import type { Artifact, Manifest } from '../../core/records.ts'
 import type { DriverRestoreOptions } from '../job.ts'
 import type { CollectionSettings } from './collections.ts'
-import { digestJson } from './points.ts'
+import { digestJson } from './sample-points.ts'
 
 /**
  * The kinds of artifact that a backup stores for each collection. A snapshot artifact also has the fields `snapshot` (its name), `sha256`,

@@ -25,7 +25,7 @@ import {
   listSourceCollections,
   SLOW,
 } from './collections.ts'
-import { digestCollection, digestJson, takeSample } from './points.ts'
+import { digestCollection, digestJson, takeSample } from './sample-points.ts'
 
 /**
  * Snapshots each selected collection on each node. The result names the temporary collection that lists the snapshots for the upload step.

@@ -9,7 +9,7 @@ import { countPoints, getCollectionInfo, getServerVersion } from './collections.
 import type { QdrantSourceConfig } from './config.ts'
 import { getBackupVersion } from './load-collection.ts'
 import { collectionInventoryKey, digestSettings, exportInventoryKey } from './manifest.ts'
-import { canonicalJson, digestCollection, getPoints, listSampleMismatches, parseJson, type QdrantPoint } from './points.ts'
+import { canonicalJson, digestCollection, getPoints, listSampleMismatches, parseJson, type QdrantPoint } from './sample-points.ts'
 import { openRecordedServer, openScratchRecord, type ScratchRecord, sampleFilePath } from './restore.ts'
 
 export async function verify(job: VerifyJob<QdrantSourceConfig>): Promise<VerificationCheck[]> {

@@ -2,7 +2,7 @@
 import { errors, messageOf } from '../../core/errors.ts'
 import { createOmissions } from '../../core/omissions.ts'
 import type { Artifact } from '../../core/records.ts'
-import { startChain } from '../../process/chain.ts'
+import { startChain } from '../../process/pipeline.ts'
 import type { BackupJob, BackupOutput } from '../job.ts'
 import { CLUSTER_PART, configPart, diffListings, digestFiles, FILES_PART, listNodeFiles, STATE_PART, sumFileBytes } from './artifacts.ts'
 import { buildNodeCommand, clusterInfoSchema, listNodes, type RaftNode, sh } from './client.ts'

@@ -3,7 +3,7 @@ import { rm } from 'node:fs/promises'
 import { dirname, join } from 'node:path'
 import { errors, hasErrorCode } from '../../core/errors.ts'
 import type { Manifest } from '../../core/records.ts'
-import { startChain } from '../../process/chain.ts'
+import { startChain } from '../../process/pipeline.ts'
 import type { InPlace } from '../driver.ts'
 import { readPart } from '../kit/manifest.ts'
 import {

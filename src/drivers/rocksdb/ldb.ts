@@ -2,7 +2,7 @@
  * Runs `ldb`, the RocksDB command-line tool, and parses its output. The output is checked too, because the exit code alone is unreliable.
  */
 import { errors, type HoldfastError } from '../../core/errors.ts'
-import { startChain } from '../../process/chain.ts'
+import { startChain } from '../../process/pipeline.ts'
 import { type RunResult, run } from '../../process/run.ts'
 import type { RocksdbJob } from './config.ts'
 

@@ -4,7 +4,7 @@ import { link, mkdir, readdir, readFile, readlink, realpath, rm, stat } from 'no
 import { dirname, join, relative } from 'node:path'
 import { Blake3Hasher } from '@napi-rs/blake-hash'
 import { errors, type HoldfastError } from '../../core/errors.ts'
-import { DENIED, listPids, readProc } from '../../process/proc.ts'
+import { DENIED, listPids, readProc } from '../../process/procfs.ts'
 import { copyLargeFile } from '../../process/watchdog.ts'
 import { ifMissing } from '../../repository/stores/missing-files.ts'
 

@@ -9,7 +9,7 @@ import { createOmissions, excludedBy } from '../../core/omissions.ts'
 import type { Artifact, Inventory } from '../../core/records.ts'
 import { mapOrdered } from '../../process/concurrency.ts'
 import { run } from '../../process/run.ts'
-import { type ExecutionInfo, type NamespaceSession, paginate } from '../../temporal/namespace-session.ts'
+import { type ExecutionInfo, type NamespaceSession, paginate } from '../../temporal/source-namespace.ts'
 import type { BackupJob, BackupOutput, PreflightResult, SourcePreflightCheck } from '../job.ts'
 import { adviceCheck, warningCheck } from '../kit/checks.ts'
 import {

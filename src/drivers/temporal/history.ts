@@ -10,7 +10,7 @@ import {
   ifNotFound,
   type NamespaceSession,
   paginate,
-} from '../../temporal/namespace-session.ts'
+} from '../../temporal/source-namespace.ts'
 
 export interface FetchedHistory {
   info: ExecutionInfo

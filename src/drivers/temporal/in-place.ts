@@ -1,7 +1,7 @@
 /** Restores the settings, search attributes and schedules of a live namespace in place, after checking for conflicts. */
 import { errors } from '../../core/errors.ts'
 import { connectionSettings } from '../../temporal/connection.ts'
-import { type NamespaceSession, withNamespaceSession } from '../../temporal/namespace-session.ts'
+import { type NamespaceSession, withNamespaceSession } from '../../temporal/source-namespace.ts'
 import type { ConfirmedJob, InPlace, InPlaceCommitResult, LiveTarget } from '../driver.ts'
 import { requireChecksPassed } from '../kit/checks.ts'
 import { withServerDir } from '../kit/scratch-server.ts'

@@ -10,7 +10,7 @@ import {
   type NamespaceSession,
   toProtoDuration,
   withNamespaceSession,
-} from '../../temporal/namespace-session.ts'
+} from '../../temporal/source-namespace.ts'
 import type { Job } from '../job.ts'
 import type { TemporalSourceConfig } from './config.ts'
 

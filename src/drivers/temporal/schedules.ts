@@ -13,7 +13,7 @@ import {
   paginate,
   Schedule,
   SearchAttributes,
-} from '../../temporal/namespace-session.ts'
+} from '../../temporal/source-namespace.ts'
 import type { RestoreJob } from '../job.ts'
 
 /** A schedule in protobufjs JSON. Only the fields that the driver reads are declared. */

@@ -4,7 +4,7 @@
 import { readFile, writeFile } from 'node:fs/promises'
 import { join } from 'node:path'
 import { blake3Hex } from '../../repository/catalog/signing.ts'
-import { type NamespaceSession, withNamespaceSession } from '../../temporal/namespace-session.ts'
+import { type NamespaceSession, withNamespaceSession } from '../../temporal/source-namespace.ts'
 import type { ScratchJob } from '../job.ts'
 import { ensureServer, findFreePorts, startDetached } from '../kit/scratch-server.ts'
 import type { TemporalSourceConfig } from './config.ts'

@@ -3,7 +3,7 @@ import { readFile, stat } from 'node:fs/promises'
 import { messageOf } from '../../core/errors.ts'
 import type { VerificationCheck } from '../../core/records.ts'
 import { blake3Hex } from '../../repository/catalog/signing.ts'
-import type { NamespaceSession } from '../../temporal/namespace-session.ts'
+import type { NamespaceSession } from '../../temporal/source-namespace.ts'
 import type { UserDefinedCheck } from '../job.ts'
 import { compareFacts, equalCheck, runCheck } from '../kit/checks.ts'
 import {

@@ -8,7 +8,7 @@ import { requireManifestPart } from '../kit/manifest.ts'
 import { sendSnapshot } from './active-node.ts'
 import { FORCE_SNAPSHOT_PATH, hasHttpStatus, openVault, type VaultJob } from './client.ts'
 import type { ScratchServerConfig, VaultSourceConfig } from './config.ts'
-import { ensureUnsealed, openScratchJournal, requireNotSourceNode, sealAfterRestore, sealScratch } from './scratch.ts'
+import { ensureUnsealed, openScratchJournal, requireNotSourceNode, sealAfterRestore, sealScratch } from './scratch-seal.ts'
 import { requireSealingToken, withRestoredToken } from './scratch-token.ts'
 import { type RaftSnapshotInfo, validateSnapshotFile } from './snapshot-archive.ts'
 

@@ -8,7 +8,7 @@ import { encodePath, openVault, type VaultClient } from './client.ts'
 import type { VaultSourceConfig } from './config.ts'
 import { compareInventory } from './inventory.ts'
 import { snapshotFilePath } from './restore.ts'
-import { ensureUnsealed, openScratchJournal, sealScratch } from './scratch.ts'
+import { ensureUnsealed, openScratchJournal, sealScratch } from './scratch-seal.ts'
 import { withRestoredToken } from './scratch-token.ts'
 import { validateSnapshotFile } from './snapshot-archive.ts'
 

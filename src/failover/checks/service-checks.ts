@@ -2,7 +2,7 @@
 import type { CheckConfig } from '../../config/schema.ts'
 import { errors, messageOf } from '../../core/errors.ts'
 import { secondsSince } from '../../core/format.ts'
-import { runUserSql } from '../../postgres/checks.ts'
+import { runUserSql } from '../../postgres/verification-checks.ts'
 import { withResponse } from '../../process/http.ts'
 
 export interface ProbeOutcome {

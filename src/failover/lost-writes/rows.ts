@@ -4,7 +4,7 @@
  */
 import { join } from 'node:path'
 import { type Client, queryColumn, queryRows, queryValue } from '../../postgres/client.ts'
-import { longRunningEnvironment } from '../../postgres/session.ts'
+import { longRunningEnvironment } from '../../postgres/session-settings.ts'
 import { quoteIdentifier } from '../../postgres/sql.ts'
 import type { ArtifactSink } from '../../repository/stream/artifact-sink.ts'
 import type { RowChangeCounts } from './wal-scan.ts'

@@ -3,9 +3,9 @@ import { readFile, rm } from 'node:fs/promises'
 import { join } from 'node:path'
 import type { Readable } from 'node:stream'
 import { errors } from '../../core/errors.ts'
-import { formatLsn, parseLsn } from '../../core/wal.ts'
+import { formatLsn, parseLsn } from '../../core/wal-lsns.ts'
 import { parseMajorVersion, readProgramVersion } from '../../postgres/programs.ts'
-import { startChain } from '../../process/chain.ts'
+import { startChain } from '../../process/pipeline.ts'
 import {
   type CollectedSegments,
   collectSegments,

@@ -2,14 +2,14 @@
 import { readdir } from 'node:fs/promises'
 import { join } from 'node:path'
 import { errors, ignoreErrorCodes } from '../../core/errors.ts'
-import { parseHistory, parseLsn, parseSegmentTimeline } from '../../core/wal.ts'
+import { parseHistory, parseLsn, parseSegmentTimeline } from '../../core/wal-lsns.ts'
 import { type Client, queryValue } from '../../postgres/client.ts'
 import { ifMissing, pathExists } from '../../repository/stores/missing-files.ts'
 import { readSiteControlData } from '../control-data.ts'
 import { readPosition, type Site, withSite } from '../site.ts'
 import { findBranchLsn, historyFileName, readHistoryFile } from '../wal-files.ts'
 import { type DivergencePoint, isDataDirReplaced, readOldDataRecord, standbySignalPath } from './old-data-dir.ts'
-import { getRebuildPaths } from './state.ts'
+import { getRebuildPaths } from './progress-file.ts'
 
 /**
  * Finds where a fenced site diverged from the current primary, using the primary's timeline history.

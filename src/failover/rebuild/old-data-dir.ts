@@ -2,16 +2,16 @@
 import { lstat, mkdir, readdir, realpath, rm } from 'node:fs/promises'
 import { dirname, join } from 'node:path'
 import { errors } from '../../core/errors.ts'
-import type { TimelineFork } from '../../core/wal.ts'
+import type { TimelineFork } from '../../core/wal-lsns.ts'
 import { requireFreeSpace } from '../../drivers/kit/free-space.ts'
 import { processesIn, stopProcessesIn } from '../../process/find-processes.ts'
 import { run } from '../../process/run.ts'
 import { readJson, renameDurably, writeDurably } from '../../repository/stores/durable-files.ts'
 import { ifMissing, pathExists } from '../../repository/stores/missing-files.ts'
 import { readSiteControlData } from '../control-data.ts'
-import { readPidFile, removeSharedMemory } from '../fence/stop.ts'
+import { readPidFile, removeSharedMemory } from '../fence/stop-server.ts'
 import { type Site, siteUser } from '../site.ts'
-import { clearRebuildProgress, getRebuildPaths, readRebuildProgress, type RebuildPaths } from './state.ts'
+import { clearRebuildProgress, getRebuildPaths, readRebuildProgress, type RebuildPaths } from './progress-file.ts'
 
 /** The position on the old primary's timeline at which the sites diverged. WAL after it exists only on the old primary. */
 export type DivergencePoint = TimelineFork

@@ -17,8 +17,8 @@ import { runUnderEpoch } from '../epoch.ts'
 import { formatSiteConnection, type Site, siteConnectionString, siteUser } from '../site.ts'
 import { copyDataDirectory, type DivergencePoint, ensureOldDataCopy, removeFolder } from './old-data-dir.ts'
 import { formatSetting } from './standby.ts'
-import { makeStartableAsPrimary, markRebuildBegun, type RebuildPaths } from './state.ts'
-import { ensurePlaceholderDir, type RebuildRequest, type RebuildResult, runRebuild } from './steps.ts'
+import { makeStartableAsPrimary, markRebuildBegun, type RebuildPaths } from './progress-file.ts'
+import { ensurePlaceholderDir, type RebuildRequest, type RebuildResult, runRebuild } from './shared-steps.ts'
 
 export interface RewindRequest extends RebuildRequest {
   /** Command that fetches WAL that the site has recycled. Defaults to the site's own `restore_command`. */

@@ -8,7 +8,7 @@ import { listCatalog, rebuildIndex } from './list.ts'
 import { pointNotFoundError, publishManifest, readManifest } from './manifests.ts'
 import { deleteAttemptLeftovers, sweepOrphans } from './orphans.ts'
 import { reserveId } from './pending-backup.ts'
-import { listSets, publishSet } from './recovery-sets.ts'
+import { listSets, publishSet } from './set-records.ts'
 import { compareReplicas, replicateAnnotations, replicatePoint } from './replicate.ts'
 import type { CatalogContext } from './signed-records.ts'
 

@@ -13,7 +13,7 @@ import { type ReplicateObjectsOptions, type ReplicationTotals, replicateObjects 
 import { dataPrefix, manifestKey, pointPrefix, sourcePrefix, isManifest, listPointObjects, type PointObject } from './layout.ts'
 import { type PublishOptions, readManifest, writeManifest } from './manifests.ts'
 import { misplacedRecordError, type CatalogProblem, type CatalogReadContext, readOrReport, readRecord } from './signed-records.ts'
-import { SETS_PREFIX, readSet } from './recovery-sets.ts'
+import { SETS_PREFIX, readSet } from './set-records.ts'
 import { blake3Hex } from './signing.ts'
 import { putAnnotation, requireAnnotationKey } from './annotations.ts'
 

@@ -4,7 +4,7 @@ import { open, readdir, rename, rm } from 'node:fs/promises'
 import { basename, dirname, join } from 'node:path'
 import { Blake3Hasher } from '@napi-rs/blake-hash'
 import { errors, HoldfastError, messageOf } from '../../core/errors.ts'
-import { processExists } from '../../process/proc.ts'
+import { processExists } from '../../process/procfs.ts'
 import { createArtifactSource } from '../stream/artifact-source.ts'
 import { archivePrefix, findWalRecord, parseWalName, type ReadableWalArchive, type WalRecord, type FetchableWalArchive } from './layout.ts'
 

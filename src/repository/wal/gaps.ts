@@ -5,7 +5,7 @@
  * Such names count as a sequence only if they match the configured pattern, or if at least half of them are consecutive.
  */
 import { compareEntryRanges, type EntryRange, parseEntryRange, type EntryGap, findEntryGaps } from '../../core/wal-entry-ranges.ts'
-import { listBranchTimelines, listContiguousRanges, listTimelineSpans, segmentName, type WalArchiveListing } from '../../core/wal.ts'
+import { listBranchTimelines, listContiguousRanges, listTimelineSpans, segmentName, type WalArchiveListing } from '../../core/wal-lsns.ts'
 
 /** A range of missing WAL segments. A recovery that needs these segments stops before the segment `from`. */
 export interface WalGap {

@@ -1,6 +1,6 @@
 /** Lists the contents of a WAL archive: its timelines, gaps and damaged records. */
 import { mapConcurrently } from '../../process/concurrency.ts'
-import { type WalArchiveListing, DEFAULT_SEGMENT_BYTES, parseSegmentTimeline } from '../../core/wal.ts'
+import { type WalArchiveListing, DEFAULT_SEGMENT_BYTES, parseSegmentTimeline } from '../../core/wal-lsns.ts'
 import { archivePrefix, findWalRecord, parseWalKey, parseWalName, type ReadableWalArchive, walRecordKey } from './layout.ts'
 import { detectSeries, type SegmentSeries, findWalGaps, type WalGap } from './gaps.ts'
 import { compareKeys } from '../stores/store.ts'

@@ -1,11 +1,11 @@
 /** The MCP tools that create, verify and list backups. Tool and field names follow an external specification (Meridian's plan). */
 import { z } from 'zod'
-import { POINT_KINDS } from '../../contract/constants.ts'
+import { POINT_KINDS } from '../../contract/queues-and-roles.ts'
 import type { WorkflowInput } from '../../contract/inputs.ts'
 import { omissionSchema } from '../../core/records.ts'
 import { newestFirst } from '../../core/select-point.ts'
-import { listRecoveryPoints, readOmissions } from '../../status/points.ts'
-import { computeSourceStats } from '../../status/source-stats.ts'
+import { listRecoveryPoints, readOmissions } from '../../status/list-points.ts'
+import { computeSourceStats } from '../../status/growth-stats.ts'
 import {
   type AddTool,
   MAX_WAIT_MS,

@@ -3,8 +3,8 @@ import { z } from 'zod'
 import { getConfigEntry } from '../../config/lookup.ts'
 import { errors } from '../../core/errors.ts'
 import { describeRun } from '../../temporal/runs/describe.ts'
-import { diffRecoveryPoints, listRecoveryPoints } from '../../status/points.ts'
-import { planRecoveryToTime } from '../../status/recovery-plan.ts'
+import { diffRecoveryPoints, listRecoveryPoints } from '../../status/list-points.ts'
+import { planRecoveryToTime } from '../../status/estimate-recovery.ts'
 import {
   type AddTool,
   type McpContext,

@@ -1,7 +1,7 @@
 /** Renders the page layout and shared HTML components. The `html` tag escapes `${…}` and inserts `!${…}` as raw HTML. */
 import type { FastifyReply } from 'fastify'
 import { html } from 'ghtml'
-import type { Principal } from '../auth.ts'
+import type { Principal } from '../token-roles.ts'
 import { formatBytes, formatDuration, formatLocalTime, getLocalTimeZone, plural } from '../../core/format.ts'
 import { runName } from '../../temporal/runs/format.ts'
 import type { Health, SourceOverview } from '../../status/health.ts'

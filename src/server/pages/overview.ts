@@ -3,11 +3,11 @@ import { html } from 'ghtml'
 import { runName } from '../../temporal/runs/format.ts'
 import type { GroupOverview, WaitingRun } from '../../status/failover-groups.ts'
 import { formatHealthHeadline, sortByHealth, type SourceOverview, type Overview } from '../../status/health.ts'
-import { getEventsUrl } from '../events.ts'
+import { getEventsUrl } from '../live-updates.ts'
 import { runPagePath } from '../urls.ts'
 import type { FormContext } from './forms.ts'
 import { dayStrip, HEALTH_LABELS, healthBadge, renderPage, runTable } from './components.ts'
-import { failingChecks, groupBadge, groupFigures, getReadinessLabel } from './group.ts'
+import { failingChecks, groupBadge, groupFigures, getReadinessLabel } from './failover-group.ts'
 import { renderReasons, sourceFigures } from './source.ts'
 
 const MAX_RUNS_SHOWN = 20

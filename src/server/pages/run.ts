@@ -1,8 +1,8 @@
 /** Renders the page of a run: pending decisions, progress, result and operator actions. */
 import { html } from 'ghtml'
-import type { UpdateName } from '../auth.ts'
+import type { UpdateName } from '../token-roles.ts'
 import { WORKFLOWS, type WorkflowType } from '../../contract/inputs.ts'
-import { UPDATES } from '../../contract/messages.ts'
+import { UPDATES } from '../../contract/updates-and-signals.ts'
 import { quoteShellArg } from '../../core/shell.ts'
 import { formatLocalTime, formatDuration } from '../../core/format.ts'
 import type { RestoreReport } from '../../contract/results.ts'

@@ -4,8 +4,8 @@ import { formatBytes, formatDuration, plural } from '../../core/format.ts'
 import { isDegrading, omittedNames } from '../../core/omissions.ts'
 import type { Omission } from '../../core/records.ts'
 import type { HealthReason, SourceOverview, Overview } from '../../status/health.ts'
-import { missesRpo, missesRto } from '../../status/source-status.ts'
-import { getEventsUrl } from '../events.ts'
+import { missesRpo, missesRto } from '../../status/recovery-objectives.ts'
+import { getEventsUrl } from '../live-updates.ts'
 import { type FormContext, startForm } from './forms.ts'
 import {
   commandSnippet,

@@ -1,11 +1,11 @@
 /** Reads the state and progress of one run from Temporal and, if a worker answers, from the workflow's query handler. */
 import type { Client, WorkflowExecutionDescription, WorkflowHandle } from '@temporalio/client'
 import { defaultPayloadConverter } from '@temporalio/common'
-import { type RunView, viewQuery } from '../../contract/messages.ts'
+import { type RunView, viewQuery } from '../../contract/updates-and-signals.ts'
 import { formatBytes } from '../../core/format.ts'
 import { messageOf } from '../../core/errors.ts'
 import type { Progress } from '../../core/progress.ts'
-import { type Failure, failureOf } from './failure.ts'
+import { type Failure, failureOf } from './convert-failure.ts'
 import { requireHoldfastRun } from './control.ts'
 
 /** A run as Temporal lists it. */

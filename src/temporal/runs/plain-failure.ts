@@ -1,5 +1,6 @@
 /**
- * Defines the `Failure` that users see. Unlike failure.ts, this module does not load the Temporal client, so the WAL commands can use it.
+ * Defines the `Failure` that users see. Unlike convert-failure.ts, this module does not load the Temporal client, so the WAL commands can
+ * use it.
  */
 import { ERRORS, type ErrorCode } from '../../core/errors.ts'
 

@@ -3,7 +3,7 @@
  * allowed.
  */
 import type { WorkflowHandle } from '@temporalio/client'
-import { abort, retryStep, type RunView, viewQuery } from '../../../src/contract/messages.ts'
+import { abort, retryStep, type RunView, viewQuery } from '../../../src/contract/updates-and-signals.ts'
 import { SEARCH_ATTRIBUTES } from '../../../src/contract/search-attributes.ts'
 
 const EVERY_MS = 500

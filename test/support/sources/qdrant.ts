@@ -1,6 +1,6 @@
 /** A sample source on a stand-in for Qdrant, with two collections, one of which has an alias. */
 import type { OpenSample } from '../../../scripts/sources/sample.ts'
-import { canonicalJson, normalizePoint } from '../../../src/drivers/qdrant/points.ts'
+import { canonicalJson, normalizePoint } from '../../../src/drivers/qdrant/sample-points.ts'
 import { clientOf, fillRich, leftOn } from '../qdrant.ts'
 import { startQdrantStandIn } from '../stand-ins/qdrant/start.ts'
 

@@ -1,5 +1,5 @@
 /** Wraps real activities for use among fakes, converting their errors as the worker's interceptor does. */
-import { toFailure } from '../../../activities/runtime/errors.ts'
+import { toFailure } from '../../../activities/runtime/error-interceptor.ts'
 import type { Fakes } from './stage.ts'
 
 export function withFailureConversion(activities: Fakes): Fakes {

@@ -3,7 +3,7 @@ import { createReplicationActivities } from '../../../activities/replicas/replic
 import { createVerifyActivities } from '../../../activities/verify/verify.ts'
 import { createPitrActivities } from '../../../activities/restore/point-in-time.ts'
 import { createRestoreActivities } from '../../../activities/restore/restore.ts'
-import { createRetentionActivities } from '../../../activities/retention/retention.ts'
+import { createRetentionActivities } from '../../../activities/retention/prune-and-hold-points.ts'
 import type { RepositoryDriver, Services } from '../../../activities/runtime/services.ts'
 import { HoldfastError } from '../../../src/core/errors.ts'
 import { newestFirst } from '../../../src/core/select-point.ts'

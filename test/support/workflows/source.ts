@@ -1,7 +1,7 @@
 /** Fake activities for a source, and a gate that blocks an activity until the test releases it. */
 import { ApplicationFailure } from '@temporalio/common'
 import { ActivityFailure, ChildWorkflowFailure, WorkflowFailedError } from '@temporalio/client'
-import { withProgress } from '../../../activities/runtime/context.ts'
+import { withProgress } from '../../../activities/runtime/heartbeat-context.ts'
 import { asFailure } from '../../../src/core/errors.ts'
 import { until } from '../../../src/process/wait.ts'
 import type { Fakes } from './stage.ts'

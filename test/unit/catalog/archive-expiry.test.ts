@@ -1,6 +1,6 @@
 /** Tests that WAL expiry considers every source that shares the archive, and is skipped while anything is unhealthy. */
 import { beforeEach, describe, expect, it } from 'vitest'
-import { createRetentionActivities } from '../../../activities/retention/retention.ts'
+import { createRetentionActivities } from '../../../activities/retention/prune-and-hold-points.ts'
 import type { Services } from '../../../activities/runtime/services.ts'
 import { logicalSource, physicalSource } from '../../../src/config/schema.ts'
 import type { ArchiveExpiry } from '../../../src/contract/results.ts'

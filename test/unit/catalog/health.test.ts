@@ -1,6 +1,6 @@
 /** Tests how verification results block the pruning of a source's recovery points. */
 import { beforeEach, describe, expect, it } from 'vitest'
-import { createRetentionActivities } from '../../../activities/retention/retention.ts'
+import { createRetentionActivities } from '../../../activities/retention/prune-and-hold-points.ts'
 import type { Services } from '../../../activities/runtime/services.ts'
 import { logicalSource } from '../../../src/config/schema.ts'
 import type { VerificationRecord } from '../../../src/core/records.ts'

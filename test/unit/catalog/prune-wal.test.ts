@@ -3,7 +3,7 @@
  * the archive are considered.
  */
 import { beforeEach, describe, expect, it } from 'vitest'
-import { createRetentionActivities } from '../../../activities/retention/retention.ts'
+import { createRetentionActivities } from '../../../activities/retention/prune-and-hold-points.ts'
 import type { Services } from '../../../activities/runtime/services.ts'
 import { manifestKey } from '../../../src/repository/catalog/layout.ts'
 import { configSchema } from '../../../src/config/schema.ts'

@@ -1,5 +1,5 @@
 import { expect, it } from 'vitest'
-import { formatSetId } from '../../../src/repository/catalog/recovery-sets.ts'
+import { formatSetId } from '../../../src/repository/catalog/set-records.ts'
 import type { SetRecord } from '../../../src/core/sets.ts'
 import { createMemoryStore } from '../../support/memory-store.ts'
 import { readObject } from '../../../src/repository/stores/store.ts'

@@ -1,7 +1,7 @@
 import { ApplicationFailure, CancelledFailure, WorkflowFailedError, WorkflowNotFoundError } from '@temporalio/client'
 import { NamespaceNotFoundError } from '@temporalio/common'
 import { describe, expect, it } from 'vitest'
-import { failureOf } from '../../../src/temporal/runs/failure.ts'
+import { failureOf } from '../../../src/temporal/runs/convert-failure.ts'
 import { createOutput } from '../../../src/cli/output.ts'
 import { asFailure, ERRORS, type ErrorCode, HoldfastError } from '../../../src/core/errors.ts'
 import { catchStreams, holdfast } from './support.ts'

@@ -4,7 +4,7 @@ import { formatColumns, createOutput } from '../../../src/cli/output.ts'
 import { Detached } from '../../../src/cli/context.ts'
 import { formatRunPhase, formatStep } from '../../../src/cli/follow.ts'
 import { formatProgress } from '../../../src/temporal/runs/describe.ts'
-import type { RunView } from '../../../src/contract/messages.ts'
+import type { RunView } from '../../../src/contract/updates-and-signals.ts'
 import { catchStreams } from './support.ts'
 
 describe('in a pipe', () => {

@@ -1,6 +1,6 @@
 import { describe, expect, it } from 'vitest'
 import { formatSourceStats } from '../../../src/cli/format-status.ts'
-import { computeSourceStats } from '../../../src/status/source-stats.ts'
+import { computeSourceStats } from '../../../src/status/growth-stats.ts'
 import type { PointSummary } from '../../../src/core/records.ts'
 
 const NOW = Date.parse('2025-10-18T22:00:00Z')

@@ -1,6 +1,6 @@
 import { describe, expect, it } from 'vitest'
 import { formatSourceTable, formatRecoveryWindows } from '../../../src/cli/format-status.ts'
-import { computeSourceStatus } from '../../../src/status/source-status.ts'
+import { computeSourceStatus } from '../../../src/status/recovery-objectives.ts'
 import type { PointSummary } from '../../../src/core/records.ts'
 import { overviewOf, well } from '../notify/support.ts'
 

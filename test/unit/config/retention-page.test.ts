@@ -3,7 +3,7 @@ import { readFileSync } from 'node:fs'
 import { expect, it } from 'vitest'
 import { parseDocument } from 'yaml'
 import { parseConfig } from '../../../src/config/load.ts'
-import { resolveRetentionRules } from '../../../src/config/retention-rules.ts'
+import { resolveRetentionRules } from '../../../src/config/merge-retention-settings.ts'
 
 const page = readFileSync(new URL('../../../docs/retention.md', import.meta.url), 'utf8')
 const [source = '', kinds = '', repositories = '', _shrink = '', limited = '', classes = ''] = [

@@ -1,6 +1,6 @@
 import { describe, expect, it } from 'vitest'
 import { parseConfig } from '../../../src/config/load.ts'
-import { resolveRetentionRules, listDefaultRetentionRules } from '../../../src/config/retention-rules.ts'
+import { resolveRetentionRules, listDefaultRetentionRules } from '../../../src/config/merge-retention-settings.ts'
 import type { HoldfastError } from '../../../src/core/errors.ts'
 
 const config = (...lines: string[]) => `repositories:

@@ -1,5 +1,5 @@
 import { expect, it } from 'vitest'
-import { checkLagLimit } from '../../../src/core/lag-limit.ts'
+import { checkLagLimit } from '../../../src/core/failover-lag-limit.ts'
 
 const at = (bytes?: number, seconds?: number) => ({
   ...{ known: true, text: 'behind' },

@@ -1,5 +1,5 @@
 import { describe, expect, it } from 'vitest'
-import { selectPointsToReplicate } from '../../../src/core/replicas.ts'
+import { selectPointsToReplicate } from '../../../src/core/replication-policy.ts'
 import type { PointSummary } from '../../../src/core/records.ts'
 import { findArchiveClass, planTransitions, type Transition } from '../../../src/core/storage-classes.ts'
 import { NONE, NOW, point, verified } from '../../support/retention.ts'

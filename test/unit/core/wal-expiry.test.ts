@@ -2,7 +2,7 @@
 import fc from 'fast-check'
 import { describe, expect, test } from 'vitest'
 import { choosePitrBase } from '../../../src/core/pitr-plan.ts'
-import { type WalArchiveListing, formatLsn, segmentName } from '../../../src/core/wal.ts'
+import { type WalArchiveListing, formatLsn, segmentName } from '../../../src/core/wal-lsns.ts'
 import { type ArchivedBackup, planWalExpiry } from '../../../src/core/wal-retention.ts'
 
 const SEGMENT = 16 * 1024 * 1024

@@ -1,6 +1,6 @@
 /** Tests that each WAL archiving setting is checked separately, and that a failed check names the fix. */
 import { expect, test } from 'vitest'
-import { type ArchiveHealth, checkArchiveHealth } from '../../../src/drivers/postgres-physical/archiver.ts'
+import { type ArchiveHealth, checkArchiveHealth } from '../../../src/drivers/postgres-physical/archiver-health.ts'
 
 const command = 'pgbackrest --stanza=orders archive-push %p'
 const healthy: ArchiveHealth = {

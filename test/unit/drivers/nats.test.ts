@@ -2,7 +2,7 @@ import fc from 'fast-check'
 import { describe, expect, it } from 'vitest'
 import { isOlder, type StreamConfig } from '../../../src/drivers/nats/client.ts'
 import { configDigest, createRanges, isInRanges } from '../../../src/drivers/nats/inventory.ts'
-import { withResumeSequences } from '../../../src/drivers/nats/followers.ts'
+import { withResumeSequences } from '../../../src/drivers/nats/mirror-followers.ts'
 import { doSubjectsOverlap } from '../../../src/drivers/nats/in-place.ts'
 import { natsSource } from '../../../src/drivers/nats/config.ts'
 import {

@@ -2,7 +2,7 @@ import { mkdir, mkdtemp, rm, symlink, writeFile } from 'node:fs/promises'
 import { tmpdir } from 'node:os'
 import { join } from 'node:path'
 import { afterAll, beforeAll, describe, expect, it } from 'vitest'
-import { configurePreloadLibraries, readPreloadLibraries } from '../../../src/postgres/instance.ts'
+import { configurePreloadLibraries, readPreloadLibraries } from '../../../src/postgres/isolated-instance.ts'
 import { selectInstallation, type PostgresInstallation, listInstallations } from '../../../src/postgres/programs.ts'
 
 let root: string

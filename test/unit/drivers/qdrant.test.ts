@@ -1,6 +1,6 @@
 import { describe, expect, it } from 'vitest'
 import { createUnorderedDigest } from '../../../src/drivers/kit/digest.ts'
-import { canonicalJson, isNear, normalizePoint, parseJson, scrollPoints } from '../../../src/drivers/qdrant/points.ts'
+import { canonicalJson, isNear, normalizePoint, parseJson, scrollPoints } from '../../../src/drivers/qdrant/sample-points.ts'
 import { selectCollections } from '../../../src/drivers/qdrant/collections.ts'
 import type { QdrantServer } from '../../../src/drivers/qdrant/client.ts'
 import { requireCompatibleVersion, requireSameOrNewerVersion } from '../../../src/drivers/qdrant/load-collection.ts'

@@ -1,5 +1,5 @@
 import { describe, expect, it } from 'vitest'
-import { summarizeScript } from '../../../src/drivers/postgres-logical/dump/sql-script.ts'
+import { summarizeScript } from '../../../src/drivers/postgres-logical/dump/parse-sql-script.ts'
 
 /** Yields the text in chunks of `size` bytes, regardless of line boundaries. */
 async function* pieces(text: string, size: number): AsyncGenerator<Buffer> {

@@ -1,7 +1,7 @@
 /** Tests the warning about replication slots that a failover would lose. */
 import { expect, it } from 'vitest'
 import type { SiteFacts } from '../../../src/contract/failover.ts'
-import { checkMissingSlots } from '../../../src/failover/plan.ts'
+import { checkMissingSlots } from '../../../src/failover/direction-and-preconditions.ts'
 
 const FACTS: SiteFacts = { reachable: true, running: true, role: 'standby', pinned: false, epoch: 0, walReadable: true, streaming: true }
 const slot = (name: string, kind: 'logical' | 'physical' = 'logical', synced = false) => ({ name, kind, synced })

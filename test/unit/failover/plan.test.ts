@@ -1,7 +1,7 @@
 /** Tests the failover decision for each state of a failover group. */
 import { describe, expect, it } from 'vitest'
 import type { SiteFacts } from '../../../src/contract/failover.ts'
-import { decideFailover, type FailoverPlanInput } from '../../../src/failover/plan.ts'
+import { decideFailover, type FailoverPlanInput } from '../../../src/failover/direction-and-preconditions.ts'
 
 const facts = (role: SiteFacts['role'], more: Partial<SiteFacts> = {}): SiteFacts => ({
   reachable: true,

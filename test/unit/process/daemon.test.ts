@@ -71,7 +71,7 @@ describe('a worker that is killed with SIGKILL', () => {
     const as = JSON.stringify({ ...command('sleep', sleep), user: user === 'nobody' ? user : undefined })
     const script = `
       import { run, startDaemon } from ${source('run.ts')}
-      import { startChain } from ${source('chain.ts')}
+      import { startChain } from ${source('pipeline.ts')}
       startChain([${as}, ${as}])
       await startDaemon(${as}, { logFile: ${JSON.stringify(join(dir, 'log'))} })
       await run(${as})`

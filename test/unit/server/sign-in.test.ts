@@ -1,7 +1,7 @@
 import { readFile, stat } from 'node:fs/promises'
 import { afterEach, beforeEach, describe, expect, it } from 'vitest'
 import { openSamplePage, type SamplePage } from '../../../scripts/sample-page.ts'
-import { createToken, revokeToken } from '../../../src/server/auth.ts'
+import { createToken, revokeToken } from '../../../src/server/token-roles.ts'
 import { buildSourceFacts } from '../../../src/status/overview.ts'
 
 const AT = '2026-03-10T12:00:00.000Z'

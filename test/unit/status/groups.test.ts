@@ -1,6 +1,6 @@
 import { describe, expect, it } from 'vitest'
 import type { FailoverPlan } from '../../../src/contract/failover.ts'
-import type { RunView } from '../../../src/contract/messages.ts'
+import type { RunView } from '../../../src/contract/updates-and-signals.ts'
 import { buildGroupOverview, isGroupReady, getCurrentSites, describeWaitingRun } from '../../../src/status/failover-groups.ts'
 import type { RunListing } from '../../../src/temporal/runs/describe.ts'
 

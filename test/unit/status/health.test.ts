@@ -3,7 +3,7 @@ import { afterAll, beforeAll, expect, it } from 'vitest'
 import { emptyObservations, openSamplePage, type SamplePage } from '../../../scripts/sample-page.ts'
 import { showStatus } from '../../../src/cli/commands/status.ts'
 import type { CommandOutput } from '../../../src/cli/output.ts'
-import { planNotifications } from '../../../src/notify/plan.ts'
+import { planNotifications } from '../../../src/notify/plan-messages-and-pings.ts'
 import {
   assessHealth,
   type Health,
@@ -16,7 +16,7 @@ import {
 import type { Observations, SourceFacts } from '../../../src/status/overview.ts'
 import { HEALTH_VALUES } from '../../../src/server/metrics.ts'
 import { HEALTH_LABELS } from '../../../src/server/pages/components.ts'
-import { createOverviewCache } from '../../../src/server/serve.ts'
+import { createOverviewCache } from '../../../src/server/listen.ts'
 import { AT, CHANNELS, configOf, minutesLater, runOf, well } from '../notify/support.ts'
 
 type State = Partial<Observations>

@@ -8,7 +8,7 @@ import {
   missesRpo,
   missesRto,
   computeObjectiveStatus,
-} from '../../../src/status/source-status.ts'
+} from '../../../src/status/recovery-objectives.ts'
 import { buildSourceFacts } from '../../../src/status/overview.ts'
 import { configOf, overviewOf as stateOf } from '../notify/support.ts'
 

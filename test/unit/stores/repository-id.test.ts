@@ -8,7 +8,7 @@ import { afterAll, afterEach, beforeAll, beforeEach, describe, expect, it } from
 import { createBackupActivities } from '../../../activities/backup/backup.ts'
 import { createReplicationActivities } from '../../../activities/replicas/replicate.ts'
 import { createKeyActivities } from '../../../activities/keys/check-and-rotate.ts'
-import { createRetentionActivities } from '../../../activities/retention/retention.ts'
+import { createRetentionActivities } from '../../../activities/retention/prune-and-hold-points.ts'
 import { initFolderRepository, initRepositories } from '../../../scripts/toolbox/repositories.ts'
 import { createProgram } from '../../../src/cli/program.ts'
 import { loadConfig } from '../../../src/config/load.ts'

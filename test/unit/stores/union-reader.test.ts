@@ -3,7 +3,7 @@ import { expect, it } from 'vitest'
 import { HoldfastError } from '../../../src/core/errors.ts'
 import { createMemoryStore, type MemoryStore } from '../../support/memory-store.ts'
 import { readObject } from '../../../src/repository/stores/store.ts'
-import { createUnionReader } from '../../../src/repository/fallback.ts'
+import { createUnionReader } from '../../../src/repository/try-repositories.ts'
 
 async function createStoreWith(...keys: string[]): Promise<MemoryStore> {
   const store = createMemoryStore()

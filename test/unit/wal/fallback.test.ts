@@ -4,7 +4,7 @@ import { HoldfastError } from '../../../src/core/errors.ts'
 import { createMemoryStore } from '../../support/memory-store.ts'
 import type { FetchableWalArchive } from '../../../src/repository/wal/layout.ts'
 import { verifier } from '../../support/catalog.ts'
-import { readWalWithFallback } from '../../../src/repository/fallback.ts'
+import { readWalWithFallback } from '../../../src/repository/try-repositories.ts'
 
 const createRepository = (replicaRepository?: string): FetchableWalArchive => ({
   archive: 'shop',

@@ -5,7 +5,7 @@
 import { messageOf } from '../../../core/errors.ts'
 import type { Artifact, Inventory } from '../../../core/records.ts'
 import type { Client } from '../../../postgres/client.ts'
-import { withTablesOnly } from '../../../postgres/session.ts'
+import { withTablesOnly } from '../../../postgres/session-settings.ts'
 import type { BackupJob, BackupOutput } from '../../job.ts'
 import { backUpDatabase } from '../backup.ts'
 import { type EventStoreConfig, listParts } from '../config.ts'

@@ -6,8 +6,8 @@ import { errors } from '../../../core/errors.ts'
 import type { DatabaseContent } from '../../../core/records.ts'
 import { withClient } from '../../../postgres/client.ts'
 import { RowDigest } from '../../../postgres/row-digest.ts'
-import { longRunningEnvironment } from '../../../postgres/session.ts'
-import { startChain } from '../../../process/chain.ts'
+import { longRunningEnvironment } from '../../../postgres/session-settings.ts'
+import { startChain } from '../../../process/pipeline.ts'
 
 /** Controls how the rows and sequences of a dump are loaded. Each method returns SQL. */
 export interface CopyHooks {

@@ -2,7 +2,7 @@
 import { errors, messageOf } from '../../../core/errors.ts'
 import type { Manifest } from '../../../core/records.ts'
 import { withClient } from '../../../postgres/client.ts'
-import { listRelations } from '../../../postgres/relations.ts'
+import { listRelations } from '../../../postgres/table-selection.ts'
 import type { ReplayStopTarget, RestoreJob, RestoreOutput } from '../../job.ts'
 import type { EventsConfig, EventStoreConfig } from '../config.ts'
 import { restoreDatabase } from '../restore.ts'

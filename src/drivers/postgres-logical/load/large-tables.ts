@@ -9,9 +9,9 @@ import { from as copyFrom } from 'pg-copy-streams'
 import type { Artifact } from '../../../core/records.ts'
 import { type Client, closeSession, connect } from '../../../postgres/client.ts'
 import { isLoadedDirectly, NUMBER_BYTES, parseCopyTarget, qualifiedEntryName, type TocEntry } from '../../../postgres/dump-toc.ts'
-import { startChain } from '../../../process/chain.ts'
+import { startChain } from '../../../process/pipeline.ts'
 import { runAllOrStop } from '../../../process/concurrency.ts'
-import { sizesByEntry } from '../dump/split-archive.ts'
+import { sizesByEntry } from '../dump/split-and-reuse-tables.ts'
 import type { LoadJob, LocalArchive } from './load-job.ts'
 
 /**

@@ -15,10 +15,10 @@ import {
 } from '../../../postgres/dump-toc.ts'
 import { unquoteIdentifier } from '../../../postgres/sql.ts'
 import type { RestoreJob } from '../../job.ts'
-import { findSplitArchive, readTocEntries, sizesByEntry } from '../dump/split-archive.ts'
+import { findSplitArchive, readTocEntries, sizesByEntry } from '../dump/split-and-reuse-tables.ts'
 import { loadTableInParallel, selectLargeTables, selectTablesToSplit, withFreeze } from './large-tables.ts'
 import { loadEnvironment, type LoadJob, type LocalArchive, withLoadSession } from './load-job.ts'
-import { matchRejectedDefinitions, prepareReload, runPgRestore } from './restore-errors.ts'
+import { matchRejectedDefinitions, prepareReload, runPgRestore } from './parse-restore-errors.ts'
 import {
   formatMissingWarnings,
   hasNoLoadedRows,

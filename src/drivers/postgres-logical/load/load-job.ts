@@ -4,7 +4,7 @@ import { type Client, withClient } from '../../../postgres/client.ts'
 import { withDatabase } from '../../../postgres/conninfo.ts'
 import type { TocEntry } from '../../../postgres/dump-toc.ts'
 import { parseMajorVersion } from '../../../postgres/programs.ts'
-import { NO_EVENT_TRIGGERS, programEnvironment } from '../../../postgres/session.ts'
+import { NO_EVENT_TRIGGERS, programEnvironment } from '../../../postgres/session-settings.ts'
 import type { RestoreJob } from '../../job.ts'
 
 export interface LoadJob extends Pick<RestoreJob<unknown>, 'manifest' | 'artifacts' | 'signal' | 'onProgress'> {

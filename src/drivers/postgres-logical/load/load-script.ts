@@ -10,10 +10,10 @@ import { join } from 'node:path'
 import { errors, type HoldfastError } from '../../../core/errors.ts'
 import type { TocEntry } from '../../../postgres/dump-toc.ts'
 import { blankAttverOptions, quoteIdentifier } from '../../../postgres/sql.ts'
-import { startChain } from '../../../process/chain.ts'
-import { findSectionOffsets, ScriptCursor } from '../dump/sql-script.ts'
+import { startChain } from '../../../process/pipeline.ts'
+import { findSectionOffsets, ScriptCursor } from '../dump/parse-sql-script.ts'
 import { loadEnvironment, type LoadJob } from './load-job.ts'
-import { TRANSIENT_ERROR } from './restore-errors.ts'
+import { TRANSIENT_ERROR } from './parse-restore-errors.ts'
 import { type RejectedDefinition, reloadRows, retryDefinitions } from './retry-failed.ts'
 
 /** A byte range of the script, and the session settings to apply first. */

@@ -6,7 +6,7 @@
 import { messageOf } from '../../../core/errors.ts'
 import { type Client, queryColumn } from '../../../postgres/client.ts'
 import { patchArchiveFile } from '../../../postgres/dump-toc.ts'
-import { withUserSearchPath } from '../../../postgres/session.ts'
+import { withUserSearchPath } from '../../../postgres/session-settings.ts'
 import { blankAttverOptions } from '../../../postgres/sql.ts'
 import { type LoadJob, type LocalArchive, withLoadSession } from './load-job.ts'
 

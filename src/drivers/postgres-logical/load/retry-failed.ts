@@ -7,7 +7,7 @@
 import { errors, messageOf } from '../../../core/errors.ts'
 import { type Client, queryColumn } from '../../../postgres/client.ts'
 import { hasInserts, loadTargetName, qualifiedEntryName, type TocEntry } from '../../../postgres/dump-toc.ts'
-import { withUserSearchPath } from '../../../postgres/session.ts'
+import { withUserSearchPath } from '../../../postgres/session-settings.ts'
 import { quoteIdentifier } from '../../../postgres/sql.ts'
 import { type LoadTarget, withLoadSession } from './load-job.ts'
 

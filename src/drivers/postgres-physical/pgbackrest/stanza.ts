@@ -6,8 +6,8 @@ import { Blake3Hasher } from '@napi-rs/blake-hash'
 import { errors, HoldfastError } from '../../../core/errors.ts'
 import type { DriverContext } from '../../../core/progress.ts'
 import type { EngineBackupReference } from '../../../core/records.ts'
-import { DEFAULT_SEGMENT_BYTES, inferSegmentBytes, parseHistory, type WalArchiveListing } from '../../../core/wal.ts'
-import { giveToPostgres } from '../../../postgres/instance.ts'
+import { DEFAULT_SEGMENT_BYTES, inferSegmentBytes, parseHistory, type WalArchiveListing } from '../../../core/wal-lsns.ts'
+import { giveToPostgres } from '../../../postgres/isolated-instance.ts'
 import { readLines } from '../../../process/output.ts'
 import { run } from '../../../process/run.ts'
 import type { InstanceDirs } from '../engine.ts'
@@ -22,7 +22,7 @@ import {
   type StanzaBackup,
   type StanzaLocation,
 } from './client.ts'
-import { readStanzaSettings } from './config.ts'
+import { readStanzaSettings } from './config-file.ts'
 
 export type Stanza = ReturnType<typeof openStanza>
 

@@ -1,6 +1,6 @@
 /** The crash lane for a failover group: planned and unplanned failover, failback, standby rebuild and restore in place. */
 import { rm } from 'node:fs/promises'
-import type { RunCompletion } from '../../../../src/contract/messages.ts'
+import type { RunCompletion } from '../../../../src/contract/updates-and-signals.ts'
 import type { FailbackReport, FailoverReport, StandbyReport } from '../../../../src/contract/failover.ts'
 import type { Config } from '../../../../src/config/schema.ts'
 import { formatErrorChain } from '../../../../scripts/causes.ts'

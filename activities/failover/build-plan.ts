@@ -1,0 +1,126 @@
+/** Builds the plan of a failover, failback or standby rebuild: direction, readiness checks, replication lag and DNS state. */
+import { blake3 } from '@napi-rs/blake-hash'
+import type { Config, FailoverGroupConfig, TrafficConfig } from '../../src/config/schema.ts'
+import type { FailoverMode, FailoverPlan, SiteFacts } from '../../src/contract/failover.ts'
+import { formatDuration, parseDurationSeconds, parseSizeBytes } from '../../src/core/format.ts'
+import { messageOf } from '../../src/core/errors.ts'
+import { type ReplicationLag, measureLag } from '../../src/failover/lag-and-slots.ts'
+import { checkServerHealth } from '../../src/failover/checks/archiver-and-slots.ts'
+import type { Site } from '../../src/failover/site.ts'
+import { checkMissingSlots, decideFailover, type FailoverDecision } from '../../src/failover/direction-and-preconditions.ts'
+import { isListening } from '../../src/failover/fence/connection-probes.ts'
+import { createDnsProvider } from '../../src/failover/dns/provider.ts'
+import { createWalCommands, getFailoverGroup, resolveSite } from './resolve-site.ts'
+
+/** The state of each site, by site name. */
+export type FactsBySite = Record<string, SiteFacts>
+
+/** The operation to plan, and the state of the sites as their workers reported it. */
+export interface PlanRequest {
+  group: string
+  mode: FailoverMode
+  facts: FactsBySite
+}
+
+/** Builds the failover plan that operators approve, without changing either site. Approvals refer to the plan by its `hash`. */
+export async function buildPlan(config: Config, { group: name, mode, facts }: PlanRequest, signal: AbortSignal): Promise<FailoverPlan> {
+  const group = getFailoverGroup(config, name)
+  const decision = decideFailover({ group: name, mode, home: group.primary, facts: await probeUnreachableSites(group, facts, signal) })
+  const { from, to, epoch } = decision
+  const [primary, standby] = [await resolveSite(group, from, signal), await resolveSite(group, to, signal)]
+  const measured = await measureLag(facts[from]?.role === 'primary' ? primary : undefined, standby)
+  const lag = summarizeLag(measured, facts, decision, createWalCommands(config, group, primary) !== undefined)
+
+  const checks = [...decision.checks]
+  const isSwitch = mode === 'planned' || mode === 'unplanned'
+  if (isSwitch) checks.push(...checkMissingSlots({ from, to, facts, own: group.database.slot }))
+  // Skipped in an unplanned failover, where these checks would prolong the outage without changing the decision.
+  if (mode === 'planned') checks.push(...(await checkRunningServers([primary, standby], facts)))
+  if ((mode === 'planned' || mode === 'rebuild') && !measured.streaming)
+    checks.push({ name: 'standby streams', ok: false, blocks: true, detail: `${to} does not stream from ${from}` })
+  // Blocks a planned switchover: clients would have no service while the standby fails to catch up with the fenced primary.
+  if (isSwitch && measured.held)
+    checks.push({ name: 'standby replays', ok: false, blocks: mode === 'planned', detail: `${to}: ${measured.held}` })
+  // A rebuild does not change DNS. A failed DNS check must not cause a healthy standby to be rebuilt.
+  const records = mode === 'rebuild' ? [] : await Promise.all(group.traffic.map((traffic) => inspectTraffic(traffic, signal)))
+  checks.push(...records.flatMap((record) => record.checks))
+
+  const { maxLag, objectives, approvals } = group
+  const plan: Omit<FailoverPlan, 'hash'> = {
+    group: name,
+    from,
+    to,
+    fromHost: primary.host,
+    toHost: standby.host,
+    epoch,
+    source: group.source,
+    fromReachable: facts[from]?.reachable ?? false,
+    fromRunning: facts[from]?.running ?? false,
+    lag,
+    traffic: records.map(({ state }) => state),
+    ...(/[smhd]$/.test(maxLag) ? { maxLagSeconds: parseDurationSeconds(maxLag) } : { maxLagBytes: parseSizeBytes(maxLag) }),
+    checks,
+    text: [
+      `fence ${from}`,
+      `archive what ${from} wrote last`,
+      `promote ${to}`,
+      ...group.traffic.map(({ record }) => `${record} to ${to}`),
+      lag.text,
+      ...checks.filter(({ ok }) => !ok).map((check) => `${check.name}: ${check.detail}`),
+    ],
+    rtoObjectiveSeconds: objectives && parseDurationSeconds(objectives.rto),
+    approvals: { count: approvals.count, withinMs: parseDurationSeconds(approvals.within) * 1000 },
+  }
+  return { ...plan, hash: blake3(JSON.stringify(plan)).toString('hex').slice(0, 12) }
+}
+
+async function checkRunningServers(sites: Site[], facts: FactsBySite): Promise<FailoverPlan['checks']> {
+  const running = sites.filter(({ name }) => ['primary', 'standby'].includes(facts[name]?.role ?? 'down'))
+  const found = (await Promise.all(running.map(checkServerHealth))).flat()
+  return found.map(({ name, ok, detail, next }) => ({ name, ok, blocks: false, detail: next ? `${detail}; ${next}` : detail }))
+}
+
+/**
+ * Probes the database port of each site whose worker is unreachable. A stopped worker does not justify a failover if the server still runs.
+ */
+async function probeUnreachableSites(group: FailoverGroupConfig, facts: FactsBySite, signal: AbortSignal): Promise<FactsBySite> {
+  const probes = Object.entries(facts).map(async ([name, siteFacts]) => {
+    if (siteFacts.reachable) return [name, siteFacts] as const
+    const site = await resolveSite(group, name, signal)
+    return [name, (await isListening(site)) ? { ...siteFacts, listensAt: `${site.address}:${site.port}` } : siteFacts] as const
+  })
+  return Object.fromEntries(await Promise.all(probes))
+}
+
+/**
+ * Summarizes the replication lag for a failover plan. The lag behind a stopped primary counts as known if the primary's WAL is readable, an
+ * archive exists, and the standby is on the same timeline. In that case the remaining WAL is archived and replayed before the promotion.
+ */
+function summarizeLag(lag: ReplicationLag, facts: FactsBySite, { from, to }: FailoverDecision, archived: boolean): FailoverPlan['lag'] {
+  const { receivedLsn, replayedLsn, primaryLsn, bytes = 0, seconds: age } = lag
+  const positions = { receivedLsn, replayedLsn, primaryLsn }
+  if (lag.known) {
+    const time = bytes > 0 && age !== undefined ? `, its last transaction is ${formatDuration(age)} old` : ''
+    return { ...positions, known: true, bytes, seconds: age, text: `${bytes} bytes of WAL behind${time}` }
+  }
+  const [old, standby] = [facts[from], facts[to]]
+  const drainable = archived && old?.reachable && old.walReadable && old.role === 'down'
+  if (drainable && standby?.role === 'standby' && standby.timeline === old.timeline)
+    return { ...positions, known: true, text: 'the old primary is down, but its WAL can be read, and is archived first' }
+  return { ...positions, known: false, text: `unknown lag: ${lag.why ?? 'no answer'}` }
+}
+
+/**
+ * Reads a DNS record and runs its checks. Failures do not block the plan, because an unreachable name server must not delay fencing. The
+ * record is read again when it is updated.
+ */
+async function inspectTraffic(config: TrafficConfig, signal: AbortSignal) {
+  const check = (name: string, detail: string) => ({ name: `traffic: ${name}`, ok: false, blocks: false, detail })
+  try {
+    const traffic = await createDnsProvider(config)
+    const broken = (await traffic.precheck({ signal })).filter(({ ok }) => !ok)
+    return { state: await traffic.current({ signal }), checks: broken.map(({ name, detail }) => check(name, detail)) }
+  } catch (error) {
+    return { state: null, checks: [check(config.record, messageOf(error))] }
+  }
+}

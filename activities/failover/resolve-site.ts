@@ -1,0 +1,137 @@
+/** Resolves the configuration of a failover site into the form that `src/failover` needs, including secrets and WAL archive commands. */
+import { dirname } from 'node:path'
+import type { Config, FailoverGroupConfig } from '../../src/config/schema.ts'
+import { resolveSecret } from '../../src/config/secrets.ts'
+import { parseDurationSeconds } from '../../src/core/format.ts'
+import { errors } from '../../src/core/errors.ts'
+import { giveToPostgres, resolvePostgresUser } from '../../src/postgres/isolated-instance.ts'
+import { withControlFileDir } from '../../src/failover/control-data.ts'
+import type { ArchivePush } from '../../src/failover/archive-status.ts'
+import { getRebuildPaths } from '../../src/failover/rebuild/progress-file.ts'
+import { resolveSiteBinDir, type Site } from '../../src/failover/site.ts'
+import type { ArchiveGet } from '../../src/failover/wal-files.ts'
+import type { Command } from '../../src/process/command.ts'
+import { run } from '../../src/process/run.ts'
+import { type AttemptContext, withContext } from '../runtime/heartbeat-context.ts'
+import type { Services } from '../runtime/services.ts'
+import { usesPgbackrest } from '../../src/config/schema/sources.ts'
+
+/**
+ * Returns the configuration of a failover group.
+ *
+ * @throws NOT_FOUND if the name is unknown.
+ */
+export function getFailoverGroup(config: Config, name: string): FailoverGroupConfig {
+  const group = config.failoverGroups[name]
+  if (group) return group
+  const known = Object.keys(config.failoverGroups)
+  const next =
+    known.length > 0 ? `choose one of ${known.join(', ')}` : 'add one to failoverGroups in holdfast.yaml: docs/failover.md shows how'
+  throw errors.notFound(
+    `There is no failover group "${name}"; ${known.length > 0 ? `the configuration has ${known.join(', ')}` : 'failoverGroups is empty'}`,
+    { object: name, next },
+  )
+}
+
+/**
+ * Returns a site with its passwords and program directory resolved.
+ *
+ * @throws NOT_FOUND if the group has no such site.
+ */
+export async function resolveSite(group: FailoverGroupConfig, name: string, signal?: AbortSignal): Promise<Site> {
+  const site = group.sites[name]
+  if (!site)
+    throw errors.notFound(`There is no site "${name}"; the failover group has ${Object.keys(group.sites).join(', ')}`, { object: name })
+  const binDir = await resolveSiteBinDir(site)
+  const password = group.database.password && (await resolveSecret(group.database.password))
+  const replicationPassword = group.database.replicationPassword && (await resolveSecret(group.database.replicationPassword))
+  return { ...site, name, binDir, database: { ...group.database, password, replicationPassword }, signal }
+}
+
+/** Returns the name of the group's other site. */
+export function getOtherSiteName(group: FailoverGroupConfig, name: string): string {
+  const other = Object.keys(group.sites).find((site) => site !== name)
+  if (!other) throw errors.configInvalid(`The failover group of ${name} has only one site`, { object: name })
+  return other
+}
+
+/** Returns the milliseconds that a clean shutdown may take before the processes are killed. */
+export function getStopTimeoutMs({ fence }: FailoverGroupConfig): number {
+  const stopFence = fence.find((entry) => entry.type === 'stop-instance')
+  return parseDurationSeconds(stopFence?.timeout ?? '10s') * 1000
+}
+
+/** Identifies a site in the input of an activity. */
+export interface SiteRef {
+  group: string
+  site: string
+}
+
+/** The dependencies of the steps that act on a site. */
+export type SiteServices = Pick<Services, 'config' | 'store'>
+
+/** The context of a step that acts on one site. */
+export interface SiteJob extends AttemptContext {
+  services: SiteServices
+  group: FailoverGroupConfig
+  site: Site
+  /** Resolves another site of the group. */
+  getSite(name: string): Promise<Site>
+  reportPhase(phase: string): void
+}
+
+type SiteStep = (job: SiteJob, input: never) => Promise<unknown>
+type SiteActivity<Step> = Step extends (job: SiteJob, input: infer Input) => infer Result ? (input: SiteRef & Input) => Result : never
+
+/**
+ * Wraps functions that act on a site as activities. Each activity takes the names of the group and the site, and passes the resolved site
+ * to its function.
+ */
+export function createSiteActivities<Steps extends Record<string, SiteStep>>(services: SiteServices, steps: Steps) {
+  const bind = (step: SiteStep) =>
+    withContext(async (input: SiteRef, context) => {
+      const group = getFailoverGroup(services.config, input.group)
+      const getSite = (name: string) => resolveSite(group, name, context.signal)
+      const reportPhase = (phase: string) => context.onProgress({ phase })
+      return step({ ...context, services, group, site: await getSite(input.site), getSite, reportPhase }, input as never)
+    })
+  const activities = Object.entries(steps).map(([name, step]) => [name, bind(step)])
+  return Object.fromEntries(activities) as { [Name in keyof Steps]: SiteActivity<Steps[Name]> }
+}
+
+/** The pgBackRest commands that write and read the WAL archive of a failover group on one site. */
+export interface SiteWalCommands {
+  push: ArchivePush
+  get: ArchiveGet
+  /** The `restore_command` for a rewind, which runs in a directory next to the data directory. PostgreSQL expands `%f` and `%p`. */
+  restoreCommand: string
+}
+
+/** Builds the archive commands from the group's pgBackRest source. Returns undefined if the group has no such source. */
+export function createWalCommands(config: Config, group: FailoverGroupConfig, site: Site): SiteWalCommands | undefined {
+  const source = group.source ? config.sources[group.source] : undefined
+  if (!usesPgbackrest(source)) return undefined
+  const configFile = site.pgbackrestConfig ?? source.pgbackrestConfig
+  const user = resolvePostgresUser(site.osUser)
+  const base = [
+    `--config=${configFile}`,
+    `--stanza=${source.stanza}`,
+    '--log-level-file=off',
+    '--log-level-console=off',
+    '--log-level-stderr=warn',
+  ]
+  const command = (args: string[]): Command => ({ program: 'pgbackrest', args: [...base, ...args], cwd: '/', user, env: { LC_ALL: 'C' } })
+  return {
+    push: ({ path, pgPath }) => command([`--pg1-path=${pgPath}`, 'archive-push', path]),
+    async get(segment, into) {
+      await giveToPostgres(dirname(into), site.osUser)
+      // pgBackRest exits with 1 if the archive lacks the segment. It also needs the control file, which a fenced site does not have in the
+      // usual location.
+      const { exitCode } = await withControlFileDir(site, (pgPath) =>
+        run(command([`--pg1-path=${pgPath}`, 'archive-get', segment, into]), { accept: [0, 1], signal: site.signal }),
+      )
+      return exitCode === 0
+    },
+    restoreCommand: `pgbackrest ${[...base, `--pg1-path=${getRebuildPaths(site.dataDir).rebuild}`].join(' ')} archive-get %f "%p"`,
+  }
+}

@@ -1,0 +1,88 @@
+/** Activities that detect incidents and send notifications and monitoring pings. */
+import type { Client } from '@temporalio/client'
+import { Context } from '@temporalio/activity'
+import type { PendingNotifications, NotificationMessage, BackupPing, NotifyState } from '../../src/contract/notify.ts'
+import type { WorkflowResult } from '../../src/contract/results.ts'
+import { errors } from '../../src/core/errors.ts'
+import { planNotifications } from '../../src/notify/plan-messages-and-pings.ts'
+import { sendPing, send } from '../../src/notify/send.ts'
+import { failureOf } from '../../src/temporal/runs/convert-failure.ts'
+import { createOverviewCollector } from '../../src/status/collect.ts'
+import type { RunListing } from '../../src/temporal/runs/describe.ts'
+import type { Overview } from '../../src/status/health.ts'
+import { failedRuns } from '../../src/status/overview.ts'
+import { SWITCH_WORKFLOWS } from '../../src/status/failover-groups.ts'
+import type { Services } from '../runtime/services.ts'
+
+/** The activities of the notification workflow. */
+export interface NotifyActivities {
+  /**
+   * Compares the current status with the state of the previous run, and returns the messages and pings that are due.
+   *
+   * @throws TEMPORAL_UNREACHABLE if runs cannot be listed, because their incidents would wrongly appear resolved.
+   */
+  detectIncidents(before: NotifyState | null): Promise<PendingNotifications>
+  /** Sends one message. `problem` describes a partial failure, such as email recipients that the server rejected. */
+  sendMessage(message: NotificationMessage): Promise<{ problem?: string }>
+  /** Pings the monitor of a source, or the heartbeat monitor if no source is given. */
+  ping(about: Partial<BackupPing>): Promise<void>
+}
+
+/** Creates the activities of the notification workflow. */
+export function createNotifyActivities(services: Services): NotifyActivities {
+  const { config } = services
+  const collect = createOverviewCollector({ config, services, client: async () => services.client })
+  const descriptionCache = new Map<string, string>()
+  return {
+    async detectIncidents(before) {
+      const overview = await collect()
+      if (overview.temporal !== undefined) throw errors.temporalUnreachable(overview.temporal)
+      const reasons = await describeFinishedRuns(overview, services.client, descriptionCache)
+      return planNotifications({ overview, reasons }, config, before ?? (await readLastNotifyState(services.client)))
+    },
+    async sendMessage(message) {
+      return { problem: await send(config, message, Context.current().cancellationSignal) }
+    },
+    ping: (about) => sendPing(config, about),
+  }
+}
+
+/**
+ * Reads the notification state from the result of the last completed run. Temporal should pass that result to the next scheduled run, but
+ * server 1.31 does not. Without the state, every incident would be reported again each minute.
+ */
+async function readLastNotifyState({ workflow }: Client): Promise<NotifyState | undefined> {
+  const query = "WorkflowType = 'notify' AND ExecutionStatus = 'Completed'"
+  for await (const { workflowId, runId } of workflow.list({ query, pageSize: 1 }))
+    return (await workflow.getHandle(workflowId, runId).result()) as WorkflowResult<'notify'>
+  return undefined
+}
+
+/** Returns a description of each finished run that a notification may mention, by workflow id. Each run is fetched only once. */
+async function describeFinishedRuns(overview: Overview, client: Client, cache: Map<string, string>): Promise<Map<string, string>> {
+  const { groups } = overview
+  const runs = [...overview.runs, ...overview.failures]
+  const causes = overview.reasons.map(({ run }) => runs.find(({ workflowId, outcome }) => workflowId === run && outcome === 'failed'))
+  const ended = [...failedRuns(overview), ...causes]
+  const switches = groups.map(({ group }) => runs.find(({ type, subject }) => subject === group && SWITCH_WORKFLOWS.includes(type)))
+  const reasons = new Map<string, string>()
+  for (const run of new Set([...ended, ...switches])) {
+    if (run?.endedAt === undefined) continue
+    // All failovers of a group have the same workflow id, so the key includes the start time.
+    const key = `${run.workflowId} ${run.startedAt}`
+    const description = cache.get(key) ?? (await describeRunResult(run, client))
+    cache.set(key, description)
+    reasons.set(run.workflowId, description)
+  }
+  for (const key of cache.keys()) if (!runs.some(({ workflowId, startedAt }) => key === `${workflowId} ${startedAt}`)) cache.delete(key)
+  return reasons
+}
+
+async function describeRunResult({ workflowId }: RunListing, client: Client): Promise<string> {
+  try {
+    const { to, rtoSeconds, loss } = (await client.workflow.getHandle(workflowId).result()) as WorkflowResult<'failover'>
+    return `${to} is the primary now, after ${Math.round(rtoSeconds)} s; ${loss.text}`
+  } catch (error) {
+    return failureOf(error).message
+  }
+}

@@ -1,0 +1,110 @@
+/** Resolves `latest`, `random` or an id to a recovery point and the repository to read it from. */
+import type { CatalogProblem } from '../../src/repository/catalog/signed-records.ts'
+import { parsePointKey } from '../../src/repository/catalog/layout.ts'
+import { listSourceRepositories } from '../../src/config/lookup.ts'
+import { errors, HoldfastError } from '../../src/core/errors.ts'
+import { type PointSelection, newestFirst, findNewestPoint, listPointWarnings } from '../../src/core/select-point.ts'
+import type { PointSummary } from '../../src/core/records.ts'
+import { chooseForRestore } from '../../src/core/shrink.ts'
+import { findArchiveClass } from '../../src/core/storage-classes.ts'
+import { type Services, getSourceConfig } from '../runtime/services.ts'
+import { type PointOrigin, searchRepositories, withRepositoryTimeout } from '../../src/repository/select-readable-replica.ts'
+
+/** The selected recovery point, warnings about it, and its repository. */
+export type ResolvedPoint = PointSelection & PointOrigin
+
+interface PointQuery {
+  source: string
+  /** The recovery point to select: `latest`, `random` or an id. */
+  recoveryPoint: string
+  /** If true, `latest` skips recovery points whose verification failed, unless no other exists. */
+  usable?: boolean
+  /** The only repository to search. If set, replicas are not used as a fallback. */
+  repository?: string
+  /** If true, `latest` and `random` skip recovery points in an archive storage class, unless no other exists. */
+  readable?: boolean
+}
+
+/** Creates the activities that select a recovery point and a fallback repository. */
+export function createPointSelectionActivities(services: Services) {
+  const { config } = services
+  return {
+    async resolvePoint({ source, recoveryPoint, usable = false, repository, readable = false }: PointQuery): Promise<ResolvedPoint> {
+      return searchRepositories(services, {
+        source,
+        repository,
+        select({ points, problems, onlyId: requested = recoveryPoint }) {
+          if (!points.some(({ id }) => id === requested)) refuseUntrusted(problems, requested)
+          const candidates = readable && isPointAlias(requested) ? preferReadable(points) : points
+          return (
+            (usable && requested === 'latest' && chooseForRestore(candidates, Date.now())) || choosePoint(candidates, source, requested)
+          )
+        },
+        describeFallback: (own, replica, failure) => describeFallback(own, replica, failure, recoveryPoint),
+      })
+    },
+
+    /**
+     * Returns the next repository that has the recovery point and is not in `tried`. In `tried`, `''` stands for the source's own
+     * repository.
+     */
+    async findNextReplica({ source, id, tried }: { source: string; id: string; tried: string[] }): Promise<{ repository?: string }> {
+      const own = getSourceConfig(config, source).repository
+      const untried = listSourceRepositories(getSourceConfig(config, source)).filter(
+        (name) => !tried.includes(name) && !(name === own && tried.includes('')),
+      )
+      for (const repository of untried) {
+        const has = async () => (await services.catalog(repository)).hasManifest(source, id)
+        // Skips an unreachable replica. The workflow reports the original error.
+        if (await withRepositoryTimeout(has(), repository).catch(() => false)) return { repository }
+      }
+      return {}
+    },
+  }
+}
+
+const isPointAlias = (requested: string) => requested === 'latest' || requested === 'random'
+
+/** Excludes recovery points in an archive storage class, unless that would exclude all of them. */
+function preferReadable(points: PointSummary[]): PointSummary[] {
+  const readable = points.filter((point) => findArchiveClass(point, points) === undefined)
+  return readable.length > 0 ? readable : points
+}
+
+/**
+ * Throws SIGNATURE_INVALID or INTEGRITY if a record of the recovery point was altered. The recovery point would otherwise be reported as
+ * missing.
+ */
+function refuseUntrusted(problems: readonly CatalogProblem[], id: string): void {
+  const problem = problems.find(({ key }) => parsePointKey(key)?.id === id)
+  if (problem)
+    throw new HoldfastError(problem.code === 'SIGNATURE_INVALID' ? 'SIGNATURE_INVALID' : 'INTEGRITY', problem.message, { object: id })
+}
+
+/**
+ * Builds the warning that a recovery point is read from a replica. Returns undefined if the recovery point was requested by id and exists
+ * only in the replica.
+ */
+function describeFallback(own: string, replica: string, { code, object, message }: HoldfastError, requested: string): string | undefined {
+  const isMissing = code === 'NOT_FOUND' && object === requested
+  if (isMissing && !isPointAlias(requested)) return undefined
+  return `${isMissing ? `${own} has no recovery point of it` : `Cannot read the recovery point from ${own} (${message})`}: the copy in ${replica} is used`
+}
+
+/**
+ * Selects a recovery point by `latest`, `random` or id.
+ *
+ * @throws NOT_FOUND if none matches.
+ */
+function choosePoint(points: PointSummary[], source: string, requested: string): PointSelection {
+  const sorted = points.toSorted(newestFirst)
+  const id = requested === 'random' ? sorted[Math.floor(Math.random() * sorted.length)]?.id : requested
+  const chosen = requested === 'latest' ? findNewestPoint(points) : sorted.find((point) => point.id === id)
+  if (chosen) return { id: chosen.id, warnings: listPointWarnings(chosen, points) }
+  throw errors.notFound(
+    sorted.length === 0
+      ? `${source} has no recovery point`
+      : `${source} has no recovery point "${requested}"; its newest is ${sorted[0]?.id}`,
+    { object: requested, next: sorted.length === 0 ? `holdfast backup ${source}` : `holdfast point list ${source}` },
+  )
+}

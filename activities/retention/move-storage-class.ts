@@ -1,0 +1,101 @@
+/** Moves the data of old recovery points to another storage class. Manifests and other metadata are not moved. */
+import type { Catalog } from '../../src/repository/catalog/catalog.ts'
+import { mapConcurrently } from '../../src/process/concurrency.ts'
+import { dataPrefix } from '../../src/repository/catalog/layout.ts'
+import { listOwnEncryptedArtifacts } from '../../src/repository/catalog/annotations.ts'
+import type { Config } from '../../src/config/schema.ts'
+import type { TransitionSummary } from '../../src/contract/results.ts'
+import { hasErrorCode } from '../../src/core/errors.ts'
+import type { Artifact, Manifest } from '../../src/core/records.ts'
+import { isArchiveClass, type Transition, type TransitionPlan } from '../../src/core/storage-classes.ts'
+import { readAgeHeader } from '../../src/repository/stream/age-header.ts'
+import { requireStoredObject } from '../../src/repository/stream/download.ts'
+import { type Store, listObjects } from '../../src/repository/stores/store.ts'
+import { withProgress, type AttemptContext } from '../runtime/heartbeat-context.ts'
+import { openSourceRepository, type Services } from '../runtime/services.ts'
+
+type MovePointsInput = { source: string; repository?: string; move: TransitionPlan['move'] }
+
+/** Returns the storage class transitions of a repository. Only S3 repositories have any. */
+export function getTransitions({ repositories }: Config, repository: string): readonly Transition[] {
+  const found = repositories[repository]
+  return found?.type === 's3' ? (found.transitions ?? []) : []
+}
+
+/** Creates the activity that moves recovery points between storage classes. */
+export function createStorageClassActivities(services: Services) {
+  return {
+    /**
+     * Moves the listed recovery points to their target storage classes. Idempotent: objects that are already in the target class are
+     * skipped.
+     */
+    async movePoints({ source, repository, move }: MovePointsInput): Promise<TransitionSummary> {
+      return withProgress(async (context) => {
+        const { store, catalog } = await openSourceRepository(services, source, repository)
+        const moved: TransitionSummary = { objects: 0, bytes: 0, locked: 0 }
+        for (const { id, storageClass } of move) {
+          await context.requireCurrent()
+          const manifest = await catalog.findManifest(source, id)
+          if (manifest && isArchiveClass(storageClass)) await saveEncryptionHeaders(store, catalog, manifest, context)
+          const artifactsByKey = new Map(manifest?.artifacts.map((artifact) => [artifact.key, artifact]))
+          // Objects in a different archive class cannot be moved. Objects that are already in the target class are included, because an
+          // earlier move may have left an old version.
+          const objects = await listObjects(store, dataPrefix(source, id))
+          const movable = objects.filter((object) => !isArchiveClass(object.storageClass) || object.storageClass === storageClass)
+          await mapConcurrently(movable, async ({ key, size }) => {
+            context.signal.throwIfAborted()
+            const problem = await findObjectProblem(store, key, artifactsByKey.get(key))
+            if (problem !== undefined) {
+              moved.mismatched = { objects: (moved.mismatched?.objects ?? 0) + 1, first: moved.mismatched?.first ?? problem }
+              return
+            }
+            const outcome = await store.classes?.moveTo(key, storageClass, context.signal)
+            if (outcome === 'locked') moved.locked += 1
+            if (outcome !== 'moved') return
+            moved.objects += 1
+            moved.bytes += size
+            context.onProgress({ phase: `${id} to ${storageClass}`, bytes: moved.bytes, parts: moved.objects })
+          })
+        }
+        return moved
+      })
+    },
+  }
+}
+
+/**
+ * Returns the reason why an object must not change its storage class, or undefined if the move is safe. A move rewrites the object, so a
+ * damaged object would then appear valid and could replace an intact older version.
+ */
+async function findObjectProblem(store: Store, key: string, artifact: Artifact | undefined): Promise<string | undefined> {
+  if (!artifact) return `the manifest of its recovery point does not list ${key}`
+  try {
+    await requireStoredObject(store, artifact)
+    return undefined
+  } catch (error) {
+    if (!hasErrorCode(error, 'INTEGRITY')) throw error
+    return error.message
+  }
+}
+
+/**
+ * Saves the encryption headers of a recovery point in a readable storage class before it is archived, so that a key rotation needs no
+ * retrieval. Does nothing if a key rotation record exists already. Unreadable headers do not prevent the move.
+ */
+async function saveEncryptionHeaders(
+  store: Store,
+  catalog: Catalog,
+  manifest: Manifest,
+  { workflowId, runId }: AttemptContext,
+): Promise<void> {
+  const { source, id, encryption } = manifest
+  const own = listOwnEncryptedArtifacts(manifest)
+  if (own.length === 0 || (await catalog.listKeyRotations(source, id)).length > 0) return
+  try {
+    const headers = await mapConcurrently(own, async ({ key }) => ({ key, header: (await readAgeHeader(store, key)).toString() }))
+    const rotation = { format: 'holdfast/v1', type: 'keys', source, id, at: new Date().toISOString(), headers } as const
+    await catalog.addKeyRotation({ ...rotation, recipients: encryption.recipients, workflowId, runId })
+  } catch (error) {
+    if (!hasErrorCode(error, 'INTEGRITY', 'NOT_FOUND', 'POINT_ARCHIVED')) throw error
+  }
+}

@@ -1,0 +1,241 @@
+/** Activities that plan retention, delete recovery points and host snapshots, and manage holds. */
+import type { Catalog } from '../../src/repository/catalog/catalog.ts'
+import { hasManualHold } from '../../src/repository/catalog/annotations.ts'
+import { listReplicatedArchives, listArchiveRetention } from '../../src/config/lookup.ts'
+import { resolveRetentionRules } from '../../src/config/merge-retention-settings.ts'
+import type { RetentionReport, SnapshotExpiry } from '../../src/contract/results.ts'
+import { errors, ignoreErrorCodes } from '../../src/core/errors.ts'
+import { findNewestPoint, findUnclearedFailures, isFutureDated } from '../../src/core/select-point.ts'
+import type { Hold, PointSummary } from '../../src/core/records.ts'
+import { planRetention } from '../../src/core/retention-policy.ts'
+import {
+  acceptShrinkCommand,
+  describeShrink,
+  findSecondShrink,
+  findShrinkHold,
+  findUnacceptedShrink,
+  parseShrinkThreshold,
+} from '../../src/core/shrink.ts'
+import { planTransitions } from '../../src/core/storage-classes.ts'
+import { createWalPruneActivities, getPitrWindow, readPointInventory } from './prune-wal.ts'
+import { withProgress } from '../runtime/heartbeat-context.ts'
+import { createStorageClassActivities, getTransitions } from './move-storage-class.ts'
+import { getSourceConfig, type RepositoryDriver, resolveRepositoryName, type Services } from '../runtime/services.ts'
+import { pointHeldError, pointNeededError } from '../../src/repository/catalog/delete.ts'
+
+type HoldRequest = Pick<Hold, 'source' | 'id' | 'held' | 'actor' | 'reason' | 'at'> & { repository?: string; acceptShrink?: boolean }
+
+/** Creates the activities for retention, deletion and holds, including WAL pruning and storage class moves. */
+export function createRetentionActivities(services: Services) {
+  const { config } = services
+  const openCatalog = (source: string, replica?: string) => services.catalog(resolveRepositoryName(config, source, replica))
+  return {
+    ...createStorageClassActivities(services),
+    ...createWalPruneActivities(services),
+
+    async listSources(): Promise<string[]> {
+      return Object.keys(config.sources)
+    },
+
+    planRetention: ({ source, repository }: { source: string; repository?: string }) => buildRetentionPlan(services, source, repository),
+
+    /**
+     * Checks that a recovery point may be deleted. Returns the label of its backup in the engine's own repository (pgBackRest), if any.
+     *
+     * @throws NOT_FOUND if it does not exist.
+     * @throws POINT_PROTECTED if it is on hold, another recovery point depends on it, or it is the last verified one.
+     */
+    async checkDeletable({ source, id, repository }: { source: string; id: string; repository?: string }): Promise<{ label?: string }> {
+      const points = await (await openCatalog(source, repository)).listPoints(source)
+      const point = points.find((candidate) => candidate.id === id)
+      if (!point) throw errors.notFound(`${source} has no recovery point "${id}"`, { object: id, next: `holdfast point list ${source}` })
+      const dependents = points.filter(({ parents }) => parents.includes(id)).map((dependent) => dependent.id)
+      if (dependents.length > 0) throw pointNeededError(id, dependents)
+      refuseIfShrinkHold('delete', source, id, points)
+      if (point.held) throw pointHeldError(source, id)
+      if (point.verified && points.filter(({ verified }) => verified).length === 1)
+        throw errors.pointProtected(`Cannot delete ${id}: it is the last verified recovery point of ${source}`, {
+          object: id,
+          next: `take and verify another one first: holdfast backup ${source} --verify full`,
+        })
+      return { label: point.label }
+    },
+
+    /**
+     * Deletes the recovery points in a retention plan, except base backups that point-in-time recovery needs. Idempotent. The result lists
+     * the recovery points that were kept because of an object lock, a hold or a dependent backup.
+     */
+    async deletePoints(planned: RetentionReport): Promise<RetentionReport> {
+      return withProgress(async (context) => {
+        const { source, repository } = planned
+        const catalog = await openCatalog(source, repository)
+        const driver = await services.repositoryDriver(source, context.host)
+        const report = await keepRequiredBaseBackups(services, planned, driver)
+        // A backup may have detected a shrink since the plan was made.
+        const shrinkHold = findShrinkHold(await catalog.listPoints(source))
+        const locked: string[] = []
+        const held: string[] = []
+        const needed: { id: string; by: string[] }[] = []
+        for (const [index, { id, label }] of report.delete.entries()) {
+          context.onProgress({ phase: `delete ${id}`, parts: index })
+          if (id === shrinkHold?.id) {
+            held.push(id)
+            continue
+          }
+          // Checked before the manifest is deleted. If the engine later refused the deletion, its backup would be left without a recovery
+          // point.
+          const by = label === undefined ? [] : ((await driver.externalRepository?.dependents(context, label)) ?? [])
+          if (by.length > 0) {
+            needed.push({ id, by })
+            continue
+          }
+          const result = await catalog.deletePoint(source, id).catch(ignoreErrorCodes('POINT_PROTECTED'))
+          if (!result) held.push(id)
+          else if (result.locked.length > 0) locked.push(id)
+          // Uses the label from the plan, because the manifest no longer exists if this step is retried.
+          else if (label !== undefined) await driver.externalRepository?.delete(context, label)
+        }
+        return { ...report, locked, held, needed: unlessEmpty(needed) }
+      })
+    },
+
+    /**
+     * Deletes old snapshots on the source's hosts. A snapshot is deleted only if it is older than the duration `keep` and a verified
+     * recovery point contains its data.
+     */
+    async expireSnapshots({ source, keep, dryRun }: { source: string; keep: string; dryRun: boolean }): Promise<SnapshotExpiry> {
+      return withProgress(async (context) => {
+        const catalog = await openCatalog(source)
+        const points = (await catalog.listPoints(source)).filter(({ verified }) => verified)
+        const verified = await Promise.all(points.map(async ({ id }) => (await catalog.readManifest(source, id)).manifest))
+        const driver = await services.driver(source)
+        return (await driver.snapshots?.prune?.(context, { keep, verified, dryRun })) ?? { removed: 0, unverified: 0 }
+      })
+    },
+
+    /**
+     * Places or releases a hold on a recovery point, or accepts a shrink (a sudden drop in the size of a source). The workflow supplies the
+     * timestamp `at`, so a retry is idempotent and a delayed attempt cannot override a newer record.
+     */
+    async holdPoint({ repository, acceptShrink: isAcceptance, ...hold }: HoldRequest): Promise<void> {
+      const { source, id } = hold
+      const catalog = await openCatalog(source, repository)
+      if (isAcceptance) return acceptShrink(catalog, hold, parseShrinkThreshold(getSourceConfig(config, source).shrinkThreshold))
+      await catalog.readManifest(source, id)
+      if (!hold.held) {
+        const holds = await catalog.listHolds(source, id)
+        const isRetry = holds.some(({ at }) => at === hold.at)
+        if (!isRetry && !hasManualHold(holds)) refuseIfShrinkHold('release', source, id, await catalog.listPoints(source))
+      }
+      await catalog.addHold({ format: 'holdfast/v1', type: 'hold', ...hold })
+    },
+  }
+}
+
+function refuseIfShrinkHold(action: string, source: string, id: string, points: readonly PointSummary[]): void {
+  const shrink = findUnacceptedShrink(points)
+  if (!shrink || findShrinkHold(points)?.id !== id) return
+  throw errors.pointProtected(`Cannot ${action} ${id}: it is held because ${source} shrank, and nobody has accepted that`, {
+    object: id,
+    next: acceptShrinkCommand(source, shrink),
+  })
+}
+
+/**
+ * Removes from a deletion plan the base backups that the point-in-time recovery window needs. Only the driver can identify those backups,
+ * because the choice depends on timelines and on gaps in the WAL archive.
+ */
+async function keepRequiredBaseBackups(
+  services: Services,
+  report: RetentionReport,
+  { pointInTime }: RepositoryDriver,
+): Promise<RetentionReport> {
+  const findBases = pointInTime?.findBases
+  const { source, pitrWindow: window } = report
+  if (window === undefined || !findBases) return report
+  const { points } = await readPointInventory(services, source)
+  const bases = await findBases({ window, points })
+  // Engines with their own repository identify backups by label instead of id.
+  const isBase = ({ id, label = id }: { id: string; label?: string }) => bases.includes(label)
+  const stay = report.delete.filter(isBase).map(({ id }) => ({ id, reasons: [`recovery to any moment of the last ${window} needs it`] }))
+  return { ...report, keep: [...report.keep, ...stay], delete: report.delete.filter((point) => !isBase(point)) }
+}
+
+async function buildRetentionPlan(services: Services, source: string, replica: string | undefined): Promise<RetentionReport> {
+  const { config } = services
+  const configured = getSourceConfig(config, source)
+  const repository = resolveRepositoryName(config, source, replica)
+  const isReplica = repository !== configured.repository
+  const catalog = await services.catalog(repository)
+  await catalog.checkRepositoryId()
+  const points = await catalog.listPoints(source)
+  const failed = findUnclearedFailures(points).map(({ id }) => id)
+  const healthy = failed.length === 0
+  const now = new Date()
+  const keepDeclineReference = !isReplica && parseShrinkThreshold(configured.shrinkThreshold) !== undefined
+  const plan = planRetention(points, { ...resolveRetentionRules(configured, repository), keepDeclineReference }, now, { healthy })
+  const kept = points.filter((point) => plan.keep.some(({ id }) => id === point.id))
+  const { move, stay } = planTransitions(kept, getTransitions(config, repository), now, { healthy })
+  const labels = new Map(points.map(({ id, label }) => [id, label]))
+  const archives = listArchiveRetention(config, configured).filter(
+    ({ archive }) => !isReplica || listReplicatedArchives(config, configured, repository).includes(archive),
+  )
+  const report = {
+    source,
+    keep: plan.keep,
+    delete: plan.delete.map(({ id, reason }) => ({ id, reason, label: labels.get(id) })),
+    locked: [],
+    held: [],
+    failed: unlessEmpty(failed),
+    move: unlessEmpty(move),
+    stay: unlessEmpty(stay),
+    walRetention: unlessEmpty(archives),
+  }
+  if (isReplica) return { ...report, repository }
+  // An engine's own WAL archive and its host snapshots are pruned only together with the source's own repository.
+  const keepSnapshots = 'keepSnapshots' in configured ? configured.keepSnapshots : undefined
+  return { ...report, pitrWindow: getPitrWindow(configured), keepSnapshots }
+}
+
+const unlessEmpty = <T>(items: T[]): T[] | undefined => (items.length > 0 ? items : undefined)
+
+/** The activities for retention, deletion and holds. */
+export type RetentionActivities = ReturnType<typeof createRetentionActivities>
+
+/**
+ * Accepts the shrink (a sudden drop in the size of a source) that put the recovery point `id` on hold. Idempotent for the same `at`.
+ *
+ * The record is stored with the newest recovery point, which retention keeps until the next manifest repeats the acceptance.
+ *
+ * @param threshold - The source's `shrinkThreshold` as a fraction, or undefined if it is off.
+ * @throws NOT_FOUND if no unaccepted shrink holds that recovery point.
+ * @throws CONFIRM_MISMATCH if the source has shrunk again, and `id` is not the recovery point before that second loss.
+ */
+async function acceptShrink(
+  catalog: Catalog,
+  request: Pick<Hold, 'source' | 'id' | 'actor' | 'reason' | 'at'>,
+  threshold: number | undefined,
+): Promise<void> {
+  const { source, id, at } = request
+  const all = await catalog.listPoints(source)
+  // An acceptance that is dated in the future would cover every loss until then.
+  const points = all.filter((point) => !isFutureDated(point, Date.parse(at)))
+  const shrink = findUnacceptedShrink(all)
+  const newest = findNewestPoint(points)
+  const second = threshold === undefined ? undefined : findSecondShrink(points, threshold)
+  if (newest && [shrink?.heldId, findShrinkHold(all)?.id, second?.heldId].includes(id)) {
+    if (second && second.heldId !== id)
+      throw errors.confirmMismatch(`Cannot accept the shrink of ${source}: there was a second loss. ${describeShrink(second)}`, {
+        object: id,
+        next: `if it was an accident: holdfast restore ${source} ${second.heldId}. To accept both: ${acceptShrinkCommand(source, second)}`,
+      })
+    await catalog.addHold({ format: 'holdfast/v1', type: 'hold', ...request, id: newest.id, held: false, acceptsShrink: id })
+    return
+  }
+  for (const point of points.filter(({ shrinkAcceptedUpTo, createdAt }) => shrinkAcceptedUpTo === createdAt))
+    if ((await catalog.listHolds(source, point.id)).some((hold) => hold.acceptsShrink === id && hold.at === at)) return
+  throw errors.notFound(`Cannot accept a shrink of ${source}: no unaccepted shrink holds ${id}`, {
+    object: id,
+    next: shrink ? acceptShrinkCommand(source, shrink) : 'holdfast status',
+  })
+}

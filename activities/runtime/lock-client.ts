@@ -1,0 +1,46 @@
+/** Activities that give workflows access to resource locks through the Temporal client. */
+import { type Client, WorkflowNotFoundError } from '@temporalio/client'
+import { acquireSignal, lockQuery, type LockRequest, type LockView } from '../../src/contract/updates-and-signals.ts'
+import { CONTROL_QUEUE } from '../../src/contract/queues-and-roles.ts'
+
+/**
+ * Timeout of the query that asks which run holds a lock. After a timeout, the requesting run waits for the lock without showing the holder.
+ */
+const QUERY_TIMEOUT_MS = 10_000
+
+/** Creates the activities that request a lock and check whether its holder is still running. */
+export function createLockActivities({ client }: { client: Client }) {
+  return {
+    /**
+     * Requests the lock, and starts the lock workflow if necessary. The answer arrives as a signal.
+     *
+     * @returns `behind`, a description of the run that holds the lock, for the progress display.
+     */
+    async acquireLock({ resource, ...request }: LockRequest & { resource: string }): Promise<{ behind?: string }> {
+      const lock = await client.workflow.signalWithStart('resourceLock', {
+        workflowId: `lock/${resource}`,
+        taskQueue: CONTROL_QUEUE,
+        signal: acquireSignal,
+        signalArgs: [request],
+        args: [{ resource, granted: 0, waiting: [] }],
+        staticSummary: `lock of ${resource}`,
+      })
+      // A failover preempts the holder within seconds, and must not be delayed by a query.
+      if (!request.wait || request.work === 'failover') return {}
+      const { holder } = await client.connection
+        .withDeadline(Date.now() + QUERY_TIMEOUT_MS, () => lock.query(lockQuery))
+        .catch((): Partial<LockView> => ({}))
+      return holder && holder.workflowId !== request.workflowId ? { behind: `${holder.what} (${holder.workflowId})` } : {}
+    },
+    async isRunOpen({ workflowId, runId }: { workflowId: string; runId: string }): Promise<boolean> {
+      try {
+        return (await client.workflow.getHandle(workflowId, runId).describe()).status.name === 'RUNNING'
+      } catch (error) {
+        if (error instanceof WorkflowNotFoundError) return false
+        throw error
+      }
+    },
+  }
+}
+/** The activities that request a lock and check its holder. */
+export type LockActivities = ReturnType<typeof createLockActivities>

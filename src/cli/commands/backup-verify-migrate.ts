@@ -1,0 +1,166 @@
+/** Implements the commands that create and test recovery points: `backup`, `verify` and `migrate`. */
+import type { OptionValues } from 'commander'
+import { loadConfig } from '../../config/load.ts'
+import { getSourceConfig } from '../../config/lookup.ts'
+import { VERIFICATION_DEPTHS } from '../../contract/queues-and-roles.ts'
+import type { MigrationResult, VerificationResult } from '../../contract/results.ts'
+import { errors, EXIT } from '../../core/errors.ts'
+import { isRestoreDepth, type PointSummary, type VerificationDepth } from '../../core/records.ts'
+import { getDepthRank, newestFirst } from '../../core/select-point.ts'
+import { doubleQuote } from '../../core/shell.ts'
+import { findArchiveClass } from '../../core/storage-classes.ts'
+import { listRecoveryPoints } from '../../status/list-points.ts'
+import { validateWorkflowInput } from '../../temporal/runs/control.ts'
+import { failureOf } from '../../temporal/runs/convert-failure.ts'
+import { formatDiscardHint, formatWarnings, formatWorkflowResult } from '../../temporal/runs/format.ts'
+import type { CliCommand } from '../global-options-and-errors.ts'
+import { byOption, collectRepeated, type CommandContext, DETACH_OPTION, Detached, RETRIEVE_OPTION, withServices } from '../context.ts'
+import { runAndPrint, runWorkflow } from '../follow.ts'
+import { formatUntrustedRecords } from '../format-status.ts'
+
+const DEPTHS = VERIFICATION_DEPTHS.join(', ')
+
+/** Registers `backup`, `verify` and `migrate`. */
+export function addBackupCommands(program: CliCommand): void {
+  program
+    .command('backup <source>')
+    .description('create a recovery point of a source')
+    .option('-k, --kind <kind>', 'kind of backup, such as full, incremental or pre_migration', 'manual')
+    .option('-t, --tag <tag>', 'add a tag; repeatable', collectRepeated)
+    .option('-d, --description <text>', 'description of the recovery point')
+    .option('--schema-version <version>', "record the version of the application's schema")
+    .option('--verify <depth>', `verify the new recovery point: ${DEPTHS}`)
+    .option(...DETACH_OPTION)
+    .startsWorkflow('backup', undefined, ({ tag, ...input }) => ({ ...input, tags: tag }))
+  program
+    .command('verify <source> [recovery-point]')
+    .description('test a recovery point by restoring it: an ID, "random", or by default the newest')
+    .option('--depth <depth>', `one of ${DEPTHS}; only the last two restore it`, 'full')
+    .option('--unverified', 'verify every unverified recovery point, and continue after a failure', false)
+    .option('--keep', 'leave the restored instance running', false)
+    .option('--repository <name>', 'verify the replica in this repository')
+    .option(...RETRIEVE_OPTION)
+    .option(...DETACH_OPTION)
+    .handle(runVerify)
+  program
+    .command('migrate <source>')
+    .description('back up, migrate the schema and check it; restore the backup on failure')
+    .requiredOption('--to <schemaVersion>', 'schema version to migrate to')
+    .option('--run <name>', 'migration to run, if the source has several')
+    .option('--from <schemaVersion>', 'record the schema version before the migration')
+    .option('-d, --description <text>', 'description of the recovery point')
+    .addOption(byOption())
+    .option(...DETACH_OPTION)
+    .handle(async (context, { source, to, run, detach, ...rest }) => {
+      const input = { source, schemaVersion: to, run: run ?? (await selectOnlyMigration(context, source)), ...rest }
+      await runAndPrint(context, 'migrate', input, { detach, format: (result) => formatMigrationResult(source, to, result) })
+    })
+}
+
+async function selectOnlyMigration({ options }: CommandContext, source: string): Promise<string> {
+  const { sources } = await loadConfig(options.config)
+  const names = Object.keys(sources[source]?.migrations ?? {})
+  if (names[0] !== undefined && names.length === 1) return names[0]
+  throw errors.inputInvalid(`${source} has ${names.length === 0 ? 'no migration' : `the migrations ${names.join(', ')}`}`, {
+    object: source,
+    next: names.length === 0 ? `add one to sources.${source}.migrations in holdfast.yaml` : `choose one: --run ${names[0]}`,
+  })
+}
+
+function formatMigrationResult(source: string, schemaVersion: string, result: MigrationResult): string[] {
+  const { run, recoveryPoint, verification, output, seconds, warnings } = result
+  const verificationNote = verification ? `, verification (${verification.depth}) ${verification.ok ? 'passed' : 'FAILED'}` : ''
+  return [
+    `${source} was migrated to ${schemaVersion} by ${run} in ${seconds.toFixed(1)} s`,
+    ...(output ? output.split('\n').map((line) => `  ${line}`) : []),
+    `backup from before: ${recoveryPoint}${verificationNote}`,
+    ...formatWarnings(warnings),
+  ]
+}
+
+async function runVerify(context: CommandContext, { unverified, detach, ...input }: OptionValues): Promise<number> {
+  const { source } = input
+  if (!unverified) {
+    const result = await runAndPrint(context, 'verifyRestore', input, { detach, format: (result) => formatVerification(source, result) })
+    return result?.ok === false ? EXIT.integrity : EXIT.ok
+  }
+  if (input['recoveryPoint'] !== undefined || input['keep'] || detach)
+    throw errors.inputInvalid('--unverified cannot be combined with a recovery point, --keep or --detach', {
+      object: source,
+      next: `holdfast verify ${source} --unverified`,
+    })
+  validateWorkflowInput('verifyRestore', input)
+  const verifyPoint = (recoveryPoint: string) => runWorkflow(context, 'verifyRestore', { ...input, recoveryPoint })
+  return verifyUnverifiedPoints(context, input as BulkVerifyOptions, verifyPoint)
+}
+
+function formatVerification(source: string, result: VerificationResult): string[] {
+  const { kept, instance } = result
+  const lines = formatWorkflowResult('verifyRestore', result)
+  if (!kept || !instance) return lines
+  return [...lines, `The restored instance is running: psql ${doubleQuote(kept)}`, formatDiscardHint({ source, instance })]
+}
+
+interface BulkVerifyOptions {
+  source: string
+  depth: string
+  /** The repository whose replicas are verified. Defaults to the source's own recovery points. */
+  repository?: string | undefined
+  /** If true, also retrieves and verifies recovery points in an archive storage class, waiting for each retrieval. */
+  retrieve: boolean
+}
+type VerifiedPoint = Pick<VerificationResult, 'id' | 'passed' | 'checks' | 'warnings'>
+
+/**
+ * Verifies every unverified recovery point of a source, newest first, and returns the exit code. Continues after a failed verification.
+ * Stops if Temporal is unreachable or the user presses Ctrl-C.
+ */
+export async function verifyUnverifiedPoints(
+  context: CommandContext,
+  options: BulkVerifyOptions,
+  verifyPoint: (id: string) => Promise<VerifiedPoint>,
+): Promise<number> {
+  const { source, depth } = options
+  const { points, problems } = await listPointsToVerify(context, options)
+  const unverified = points.filter((point) => !isVerifiedAtDepth(point, depth as VerificationDepth)).sort(newestFirst)
+  const skipsArchived = !options.retrieve && depth !== 'list'
+  const archived = unverified.filter((point) => skipsArchived && findArchiveClass(point, points) !== undefined).map(({ id }) => id)
+  const verified: VerifiedPoint[] = []
+  const failed: { id: string; code: string; message: string; next: string }[] = []
+  let exitCode: number = EXIT.ok
+  for (const { id } of unverified) {
+    if (archived.includes(id)) continue
+    try {
+      verified.push(await verifyPoint(id))
+    } catch (error) {
+      const { code, message, next, exitCode: pointExitCode } = failureOf(error)
+      if (error instanceof Detached || code === 'TEMPORAL_UNREACHABLE') throw error
+      failed.push({ id, code, message, next })
+      // A failed verification takes precedence over a verification that could not run.
+      exitCode = [exitCode, pointExitCode].includes(EXIT.integrity) ? EXIT.integrity : exitCode || pointExitCode
+    }
+  }
+  context.output.result({ source, depth, points: points.length, verified, failed, archived, problems }, [
+    ...verified.flatMap(({ id, passed, checks, warnings = [] }) => [
+      `${id}: ${passed} of ${checks} checks passed (${depth})`,
+      ...warnings.map((warning) => `  warning: ${warning}`),
+    ]),
+    ...failed.map(({ id, code, message }) => `FAILED ${id}: ${code}: ${message}`),
+    ...archived.map((id) => `Skipped ${id}: it is in an archive storage class. To retrieve it, add --retrieve`),
+    ...formatUntrustedRecords(problems),
+    `${source}: ${points.length} recovery points; ${points.length - unverified.length} were verified before, ${verified.length} now, ${failed.length} failed`,
+  ])
+  return exitCode || (archived.length + problems.length > 0 ? EXIT.degraded : EXIT.ok)
+}
+
+function listPointsToVerify(context: CommandContext, { source, repository }: BulkVerifyOptions) {
+  return withServices(context, async (services, config) => {
+    getSourceConfig(config, source)
+    if (repository === undefined) return listRecoveryPoints(services, config, source)
+    return (await services.catalog(repository)).scan(source)
+  })
+}
+
+/** Returns true if the recovery point passed a verification of at least this depth. The depths `restore` and `full` count as equal. */
+const isVerifiedAtDepth = ({ verified, verification }: PointSummary, depth: VerificationDepth): boolean =>
+  isRestoreDepth(depth) ? verified : verification?.ok === true && getDepthRank(verification) >= getDepthRank({ depth })

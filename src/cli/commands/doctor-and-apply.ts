@@ -1,0 +1,58 @@
+/** Implements the commands that check and apply a configuration: `doctor` and `apply`. */
+import type { OptionValues } from 'commander'
+import { loadConfig } from '../../config/load.ts'
+import { listDefaultRetentionRules } from '../../config/merge-retention-settings.ts'
+import { EXIT } from '../../core/errors.ts'
+import { listUpcomingClockChanges } from '../../temporal/daylight-saving.ts'
+import { reconcileSchedules } from '../../temporal/reconcile-schedules.ts'
+import { registerSearchAttributes } from '../../temporal/search-attributes.ts'
+import type { CliCommand } from '../global-options-and-errors.ts'
+import { collectRepeated, type CommandContext, withTemporalClient } from '../context.ts'
+import { DOCTOR_AREAS, formatDoctorReport } from '../doctor/report.ts'
+import { runDoctor } from '../doctor/doctor.ts'
+import { formatRecoveryPrerequisites, listRecoveryPrerequisites } from '../doctor/recovery-prerequisites.ts'
+
+/** Registers `doctor` and `apply`. */
+export function addSetupCommands(program: CliCommand): void {
+  program
+    .command('doctor')
+    .description('check everything that the configuration names, and suggest fixes')
+    .option('--bare', 'list only what a recovery from a total loss needs, and what is missing', false)
+    .option('--only <area>', `check only ${DOCTOR_AREAS.join(', ')}`, collectRepeated)
+    .handle((context, { bare, only }) => (bare ? checkPrerequisites(context) : checkInstallation(context, only)))
+  program
+    .command('apply')
+    .description('create and update the Temporal schedules from the configuration')
+    .option('--dry-run', 'show what would change', false)
+    .option('--no-schedules', 'create only the search attributes, as after a total loss')
+    .handle(applyConfig)
+}
+
+async function checkInstallation(context: CommandContext, areas?: string[]): Promise<number> {
+  const checks = await runDoctor(context, areas)
+  const ok = checks.every((check) => check.ok)
+  context.output.result({ ok, checks }, formatDoctorReport(checks))
+  return ok ? EXIT.ok : EXIT.degraded
+}
+
+async function checkPrerequisites({ options, output }: CommandContext): Promise<number> {
+  const prerequisites = await listRecoveryPrerequisites(await loadConfig(options.config), options.config)
+  output.result(prerequisites, formatRecoveryPrerequisites(prerequisites))
+  return prerequisites.some(({ here }) => here === false) ? EXIT.degraded : EXIT.ok
+}
+
+function applyConfig(context: CommandContext, { dryRun, schedules }: OptionValues): Promise<void> {
+  return withTemporalClient(context, async (client, config) => {
+    const searchAttributes = await registerSearchAttributes(client, { dryRun })
+    const changes = schedules ? await reconcileSchedules(client, config, { dryRun }) : { create: [], update: [], delete: [], unchanged: [] }
+    const byDefault = listDefaultRetentionRules(config)
+    const clockChanges = schedules ? listUpcomingClockChanges(config, Date.now()) : []
+    context.output.result({ searchAttributes, ...changes, byDefault, clockChanges }, [
+      ...searchAttributes.map((name) => `create    search attribute ${name}`),
+      ...(['create', 'update', 'delete', 'unchanged'] as const).flatMap((kind) => changes[kind].map((id) => `${kind.padEnd(9)} ${id}`)),
+      ...clockChanges.map(({ schedule, description }) => `clocks    ${schedule}: ${description}`),
+      ...Object.entries(byDefault).map(([name, rules]) => `default   retention of ${name}: ${rules.join(', ')}`),
+      schedules ? undefined : 'No schedule was changed. To create them: holdfast apply',
+    ])
+  })
+}

@@ -1,0 +1,88 @@
+/** Implements `doctor --bare`, which lists the keys, secrets, programs and services that a recovery from a total loss requires. */
+import type { Config, RepositoryConfig } from '../../config/schema.ts'
+import { abbreviateRecipient } from '../../core/age-recipients.ts'
+import type { RequiredProgram } from '../../drivers/driver.ts'
+import { findBinDir } from '../../postgres/programs.ts'
+import { findProgram } from '../../process/command.ts'
+import { isAccessiblePath } from '../../repository/stores/missing-files.ts'
+import { listRequiredQueues } from '../../status/task-queues.ts'
+import { iterateStrings } from './keys-and-secrets.ts'
+import { listRequiredTools } from './tools.ts'
+
+export interface RecoveryPrerequisite {
+  what: 'configuration' | 'key' | 'secret' | 'file' | 'repository' | 'program' | 'host' | 'service'
+  name: string
+  /** The configuration key or the purpose that requires this prerequisite. */
+  where: string
+  /** True if the prerequisite is present on this machine. Undefined if its presence cannot be checked. */
+  here?: boolean
+}
+
+/** Matches configuration keys whose value is the path of a file that a worker reads. */
+const FILE_KEYS = /(File|Config)$/
+/** Configuration keys whose files are not listed as required files. The age identity has its own entry, and tokens can be recreated. */
+const EXCLUDED_FILE_KEYS = ['encryption.identityFile', 'access.tokensFile']
+const SECRET_REFERENCE = /\$\{(env|file):([^}]+)\}/g
+
+/** Derives the prerequisites of a recovery from the configuration, and checks which of them exist on this machine. */
+export async function listRecoveryPrerequisites(config: Config, configFile: string): Promise<RecoveryPrerequisite[]> {
+  const prerequisites: RecoveryPrerequisite[] = []
+  const add = (what: RecoveryPrerequisite['what'], name: string, where: string, here?: boolean) =>
+    prerequisites.push({ what, name, where, here })
+  add('configuration', configFile, 'holdfast.yaml', true)
+
+  const { identityFile, breakGlass, recipients } = config.encryption
+  const keys = [...recipients.map(abbreviateRecipient), ...(breakGlass ? [`${abbreviateRecipient(breakGlass)} (break glass)`] : [])]
+  const hasIdentity = identityFile === undefined ? undefined : await isAccessiblePath(identityFile)
+  add('key', `the age identity of one of ${keys.join(', ')}`, 'encryption', hasIdentity)
+  for (const [name, repository] of Object.entries(config.repositories))
+    add('repository', describeLocation(repository), `repositories.${name}`)
+
+  for (const { path, value } of iterateStrings(config)) {
+    for (const [, kind, name = ''] of value.matchAll(SECRET_REFERENCE)) {
+      if (kind === 'env') add('secret', `environment variable ${name}`, path, process.env[name] !== undefined)
+      else add('secret', name, path, await isAccessiblePath(name))
+    }
+    if (FILE_KEYS.test(path) && !EXCLUDED_FILE_KEYS.includes(path)) add('file', value, path, await isAccessiblePath(value))
+  }
+
+  const postgres = await findBinDir({ server: true }).catch(() => '')
+  const programs = [...findUserPrograms(config, []), ...(await listRequiredTools(config, postgres))]
+  for (const [program, purpose] of new Map(programs.map(({ program, purpose }) => [program, purpose])))
+    add('program', program, purpose, findProgram({ program }) !== undefined)
+
+  for (const { roles } of listRequiredQueues(config))
+    if (roles.startsWith('host:')) add('host', roles.slice('host:'.length), `holdfast worker --roles ${roles}`)
+  add('service', `a Temporal server at ${config.temporal.address}, which may be new and empty`, 'temporal.address')
+  for (const name of Object.keys(config.sources)) add('service', `an empty system for ${name}`, `sources.${name}`)
+  return prerequisites
+}
+
+function describeLocation(repository: RepositoryConfig): string {
+  if (repository.type === 's3') return `bucket ${repository.bucket}`
+  return repository.type === 'ssh' ? `${repository.host}:${repository.path}` : repository.path
+}
+
+/** Formats one line per prerequisite, and marks the missing ones. */
+export function formatRecoveryPrerequisites(found: readonly RecoveryPrerequisite[]): string[] {
+  const width = Math.max(...found.map(({ what }) => what.length))
+  return found.map(({ what, name, where, here }) => `${here === false ? 'MISSING ' : '        '}${what.padEnd(width)}  ${name}  (${where})`)
+}
+
+const COMMAND_KEYS = new Set([
+  ...['start', 'stop', 'mask', 'unmask', 'isolate', 'readBack', 'release', 'running', 'run', 'check', 'command', 'provision', 'shell'],
+  ...['capture', 'restore', 'verify', 'counts', 'fingerprint', 'destroy', 'openCheck'],
+])
+
+/**
+ * Returns the program of each user-defined command, with its configuration key as the purpose. Skips programs that contain a placeholder,
+ * and entries under `checks`.
+ */
+function findUserPrograms(value: unknown, path: string[]): RequiredProgram[] {
+  const [key = '', parentKey] = path.toReversed()
+  const toPrograms = (program: string) => (program.includes('{') ? [] : [{ program, purpose: path.join('.') }])
+  if (typeof value === 'string') return parentKey === 'programs' ? toPrograms(value) : []
+  if (typeof value !== 'object' || value === null || key === 'checks') return []
+  if (Array.isArray(value) && COMMAND_KEYS.has(key) && typeof value[0] === 'string') return toPrograms(value[0])
+  return Object.entries(value).flatMap(([name, inner]) => findUserPrograms(inner, [...path, name]))
+}

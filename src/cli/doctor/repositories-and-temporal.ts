@@ -1,0 +1,84 @@
+/** Checks the services that Holdfast depends on: the repositories and Temporal. */
+import type { Config } from '../../config/schema.ts'
+import { openStore } from '../../repository/stores/open.ts'
+import { probeStore } from '../../repository/stores/probe.ts'
+import type { Store } from '../../repository/stores/store.ts'
+import type { DoctorRecorder } from './report.ts'
+import { checkUrlTls, checkTemporalTls } from './tls.ts'
+import type { Client } from '@temporalio/client'
+import { countWorkers, type RequiredQueue, listRequiredQueues } from '../../status/task-queues.ts'
+import { connectClient, connectionSettings } from '../../temporal/connection.ts'
+import { reconcileSchedules } from '../../temporal/reconcile-schedules.ts'
+import { listMissingSearchAttributes } from '../../temporal/runs/control.ts'
+
+/** The retry policy for repository checks. The user is waiting, and two attempts are enough to tell an outage from a transient error. */
+const RETRY_POLICY = { attempts: 2, firstPauseMs: 500 }
+
+/** Checks that each repository is reachable, uses TLS, and provides the storage guarantees that Holdfast relies on. */
+export async function checkRepositories({ repositories }: Config, recorder: DoctorRecorder): Promise<void> {
+  for (const [name, repository] of Object.entries(repositories)) {
+    if (repository.type === 's3' && repository.endpoint) recorder.record(name, 'TLS', checkUrlTls(repository.endpoint))
+    await recorder.guard(name, 'reachable', async () => {
+      // Disable the emulation of conditional writes, so that the probes detect a store that ignores them.
+      const mayEmulate = repository.type === 's3' && repository.conditionalWrites === 'auto'
+      const store = await openStore(name, mayEmulate ? { ...repository, conditionalWrites: 'native' } : repository, RETRY_POLICY)
+      try {
+        await checkStore(name, store, recorder)
+      } finally {
+        store.close()
+      }
+    })
+  }
+}
+
+async function checkStore(name: string, store: Store, recorder: DoctorRecorder): Promise<void> {
+  // Fail early if listing fails. Otherwise every probe would report the same error.
+  for await (const _ of store.list('holdfast/v1/')) break
+  recorder.pass(name, 'reachable', store.name)
+  await recorder.guard(name, 'repository ID', async () => {
+    await store.checkId?.()
+    recorder.pass(name, 'repository ID', 'the repository has the configured ID')
+    for (const probe of await probeStore(store))
+      recorder.record(name, probe.name.replace(/^store: /, ''), { ...probe, next: probe.next ?? 'check the repository' })
+  })
+}
+
+/** Checks that Temporal is reachable and has the search attributes, the schedules, and a worker on every task queue. */
+export async function checkTemporal(config: Config, recorder: DoctorRecorder): Promise<void> {
+  const { address, namespace } = config.temporal
+  recorder.record(address, 'TLS', checkTemporalTls(address, Boolean(connectionSettings(address)?.tls)))
+  await recorder.guard(address, 'reachable', async () => {
+    const client = await connectClient(config.temporal)
+    try {
+      await client.connection.workflowService.describeNamespace({ namespace })
+      recorder.pass(address, 'reachable', `the namespace ${namespace} answers`)
+      await recorder.guard(namespace, 'search attributes', () => checkSearchAttributes(client, namespace, recorder))
+      await recorder.guard(namespace, 'schedules', () => checkSchedules(client, config, recorder))
+      for (const required of listRequiredQueues(config))
+        await recorder.guard(required.queue, 'worker', () => checkTaskQueue(client, namespace, required, recorder))
+    } finally {
+      await client.connection.close()
+    }
+  })
+}
+
+async function checkSearchAttributes(client: Client, namespace: string, recorder: DoctorRecorder): Promise<void> {
+  const missing = await listMissingSearchAttributes(client)
+  if (missing.length === 0) recorder.pass(namespace, 'search attributes', 'Temporal has all of them')
+  else recorder.fail(namespace, 'search attributes', `Temporal lacks ${missing.join(', ')}: runs that set them fail`, 'holdfast apply')
+}
+
+async function checkSchedules(client: Client, config: Config, recorder: DoctorRecorder): Promise<void> {
+  const { create, update, delete: obsolete, unchanged } = await reconcileSchedules(client, config, { dryRun: true })
+  const differing = [...create, ...update, ...obsolete]
+  const { namespace } = config.temporal
+  const next = 'holdfast apply --dry-run, then holdfast apply'
+  if (differing.length === 0) recorder.pass(namespace, 'schedules', `all ${unchanged.length} match the configuration`)
+  else recorder.fail(namespace, 'schedules', `${differing.join(', ')} do not match the configuration`, next)
+}
+
+async function checkTaskQueue(client: Client, namespace: string, { queue, roles }: RequiredQueue, recorder: DoctorRecorder): Promise<void> {
+  const workers = await countWorkers(client, namespace, queue)
+  if (workers > 0) recorder.pass(queue, 'worker', `${workers} running`)
+  else recorder.fail(queue, 'worker', 'no worker is running for it', `start one: holdfast worker --roles ${roles}`)
+}

@@ -1,0 +1,122 @@
+/** Downloads the artifacts of a recovery point as plain files, and generates the commands that load them by hand. */
+import { mkdir } from 'node:fs/promises'
+import { dirname, join, relative, resolve } from 'node:path'
+import { errors } from '../../core/errors.ts'
+import type { Artifact, Manifest } from '../../core/records.ts'
+import { quoteShellArg } from '../../core/shell.ts'
+import type { ArtifactSource } from '../../repository/stream/artifact-source.ts'
+import type { Progress } from '../../core/progress.ts'
+import { findSplitArchive, assembleArchive } from '../../drivers/postgres-logical/dump/split-and-reuse-tables.ts'
+
+export interface OfflineTarget {
+  /** The target directory, which the restore creates. */
+  into: string
+  onProgress(progress: Progress): void
+}
+
+/** Decrypts the artifacts into a directory. Returns the paths and the commands to run next. */
+export async function restoreFiles(manifest: Manifest, source: ArtifactSource, { into, onProgress }: OfflineTarget) {
+  const files: string[] = []
+  const pieces = findSplitArchive(manifest)
+  if (pieces) {
+    const file = join(into, 'database')
+    onProgress({ phase: 'download database' })
+    await assembleArchive(pieces, { source, file })
+    files.push(file)
+  }
+  for (const artifact of pieces ? pieces.others : manifest.artifacts) {
+    const file = resolveArtifactPath(artifact, into)
+    onProgress({ phase: `download ${artifact.part}`, totalBytes: artifact.storedBytes })
+    await mkdir(dirname(file), { recursive: true, mode: 0o700 })
+    await source.toFile(artifact, file)
+    files.push(file)
+  }
+  return { files, next: listManualSteps(manifest, into) }
+}
+
+function resolveArtifactPath({ part, key }: Artifact, into: string): string {
+  const file = resolve(into, part)
+  if (relative(into, file).startsWith('..') || file === into)
+    throw errors.integrity(`the part ${key} refers to a file outside its folder`, { object: key })
+  return file
+}
+
+interface DumpConsistency {
+  database?: { name?: string }
+  selection?: { tables?: string[] }
+}
+
+const DUMP_INSTRUCTIONS =
+  '# Set PGHOST, PGPORT and PGUSER to a superuser of the new server, then run these commands as the owner of the files. Errors about existing roles are harmless'
+
+/** Returns the commands that load a PostgreSQL dump, in order. They expect PGHOST, PGPORT and PGUSER to point to the new server. */
+export function listDumpLoadCommands(manifest: Pick<Manifest, 'artifacts' | 'consistency'>, into: string): string[] {
+  const { artifacts, consistency } = manifest
+  const { database, selection } = consistency as DumpConsistency
+  const name = quoteShellArg(database?.name ?? 'restored')
+  const file = (role: string) => {
+    const found = artifacts.find((artifact) => artifact.role === role)
+    return found && quoteShellArg(join(into, found.part))
+  }
+  const [globals, whole, schema, data, plain] = ['globals', 'database', 'schema', 'data', 'plain'].map(file)
+  const directory = artifacts.some(({ role }) => role === 'directory-entry') ? quoteShellArg(join(into, 'directory')) : undefined
+  const archive = whole ?? (findSplitArchive(manifest) ? quoteShellArg(join(into, 'database')) : directory)
+  const loadRoles = globals ? [`psql -X -d postgres -f ${globals}`] : []
+  if (archive && !selection?.tables?.length) return [...loadRoles, `pg_restore --create --dbname=postgres ${archive}`]
+  const prepare = [...loadRoles, `createdb ${name}`]
+  if (archive) return [...prepare, `pg_restore --dbname=${name} ${archive}`]
+  if (schema) {
+    const sections = Object.entries({ 'pre-data': schema, data, 'post-data': schema }).filter(([, path]) => path)
+    return [...prepare, ...sections.map(([section, path]) => `pg_restore --section=${section} --dbname=${name} ${path}`)]
+  }
+  return plain ? [...prepare, `psql -X -q -o /dev/null -d ${name} -f ${plain}`] : loadRoles
+}
+
+/** The heading of the manual restore section in every driver's README. */
+export const MANUAL_RESTORE_HEADING = 'By hand, with Holdfast gone'
+const TAR = "tar --extract --numeric-owner --same-permissions --acls --xattrs --xattrs-include='*'"
+
+/** Returns the commands that extract a backup of the `files` driver. Only root can restore file ownership. */
+function listExtractCommands({ artifacts }: Manifest, into: string): string[] {
+  const found = artifacts.find(({ role }) => role === 'tree')
+  if (!found) return []
+  const [file, tree] = [quoteShellArg(join(into, found.part)), quoteShellArg(join(into, 'tree'))]
+  const open =
+    found['inner'] === 'gpg' ? `gpg --decrypt ${file} | zstd -d | ${TAR} --directory=${tree}` : `${TAR} --directory=${tree} --file=${file}`
+  return [`mkdir ${tree}`, open]
+}
+
+/**
+ * Returns the manual restore instruction for the `command` driver. The instruction has a placeholder for the restore program, because that
+ * program is defined in holdfast.yaml, which is not available offline.
+ */
+const listCommandDriverSteps = (_: Manifest, into: string): string[] => [
+  `# Pass the data to the restore command of the source: HOLDFAST_TARGET=scratch HOLDFAST_DIR=<a folder> <program> < ${quoteShellArg(join(into, 'data'))}`,
+]
+
+const STEPS_BY_DRIVER: Readonly<Record<string, (manifest: Manifest, into: string) => string[]>> = {
+  files: listExtractCommands,
+  command: listCommandDriverSteps,
+  'postgres-logical': (manifest, into) => [DUMP_INSTRUCTIONS, ...listDumpLoadCommands(manifest, into)],
+  // A recovery point with a pgBackRest `reference` is restored by pgbackrest-cluster.ts instead.
+  'postgres-physical': listBaseBackupSteps,
+}
+
+/** Returns the steps that load the files of a recovery point by hand. Falls back to a reference to the driver's README. */
+export const listManualSteps = (manifest: Manifest, into: string): string[] =>
+  STEPS_BY_DRIVER[manifest.driver]?.(manifest, into) ?? [
+    `# The decrypted files are in ${quoteShellArg(into)}. How to load them: src/drivers/${manifest.driver}/README.md, "${MANUAL_RESTORE_HEADING}"`,
+  ]
+
+function listBaseBackupSteps({ artifacts, versions }: Manifest, into: string): string[] {
+  const archives = artifacts.filter(({ role }) => role === 'files').map(({ part }) => quoteShellArg(part))
+  const folders = archives.map((_, index) => (archives.length === 1 ? 'cluster' : `backup-${index}`))
+  return [
+    `# Give the files to the user that runs PostgreSQL. Run these commands as that user, with the programs of PostgreSQL ${versions['postgresql']}`,
+    `cd ${quoteShellArg(into)}`,
+    ...archives.map((archive, index) => `mkdir -m 700 ${folders[index]} && tar -x -f ${archive} -C ${folders[index]}`),
+    ...(archives.length > 1 ? [`pg_combinebackup --output cluster ${folders.join(' ')}`] : []),
+    'mv wal/* cluster/pg_wal/',
+    '# The folder cluster is the data directory as of this backup, without later writes. Check its settings, and start it with archive_mode = off',
+  ]
+}

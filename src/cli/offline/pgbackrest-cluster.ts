@@ -1,0 +1,137 @@
+/**
+ * Restores a pgBackRest backup on a host without Holdfast configuration, using only the manifest, and generates the commands that start the
+ * cluster.
+ */
+import { appendFile, mkdir, readFile, writeFile } from 'node:fs/promises'
+import { join } from 'node:path'
+import type { EngineBackupReference, Manifest } from '../../core/records.ts'
+import { quoteShellArg } from '../../core/shell.ts'
+import { linkShortPath, shortPath } from '../../drivers/kit/scratch-dir.ts'
+import { installGuard } from '../../drivers/postgres-physical/install-wal-guard.ts'
+import { getBackupReference, writeRestoreConfig } from '../../drivers/postgres-physical/pgbackrest/config-file.ts'
+import { openStanza } from '../../drivers/postgres-physical/pgbackrest/stanza.ts'
+import { formatSettings, getRequiredSettings, readControlData, writeAutoConf } from '../../drivers/postgres-physical/recovery-settings.ts'
+import { createInstanceDirs } from '../../drivers/postgres-physical/restore.ts'
+import { giveToPostgres, resolvePostgresUser, scratchSocketDir } from '../../postgres/isolated-instance.ts'
+import { findBinDir } from '../../postgres/programs.ts'
+import { pathExists } from '../../repository/stores/missing-files.ts'
+import type { ArtifactSource } from '../../repository/stream/artifact-source.ts'
+import type { OfflineTarget } from './download-artifacts.ts'
+
+export interface OfflineClusterOptions extends OfflineTarget {
+  signal: AbortSignal
+  /** pgBackRest options that override those in the manifest. */
+  settings: Record<string, string>
+}
+
+/**
+ * Restores a pgBackRest backup into a data directory, without starting the server. Once started, the server replays all archived WAL and
+ * then accepts writes.
+ */
+export async function restoreCluster(manifest: Manifest, source: ArtifactSource, options: OfflineClusterOptions) {
+  const reference = getBackupReference(manifest)
+  const { into } = options
+  await giveToPostgres(into)
+  const dirs = await createInstanceDirs(into)
+  const { dataDir, workDir } = dirs
+  const pgbackrestConfig = await writeRestoreConfig(manifest, source, workDir, { ...readS3SettingsFromEnv(reference), ...options.settings })
+  const stanza = openStanza({ pgbackrestConfig, stanza: reference.stanza })
+  await stanza.requireUnchanged(reference)
+  await stanza.restore(reference.label, dirs, options)
+  await mkdir(join(into, 'socket'), { mode: 0o755 })
+  await giveToPostgres(join(into, 'socket'))
+  const guard = await installGuard(dirs)
+  const settings = {
+    ...(await completeConfiguration(dataDir)),
+    restore_command: guard(stanza.restoreCommand(dirs)),
+    recovery_target_timeline: 'latest',
+    // The restored cluster must never write to the original stanza.
+    archive_mode: 'off',
+    ...ISOLATION_SETTINGS,
+    unix_socket_directories: scratchSocketDir(into),
+    listen_addresses: '',
+    port: PORT,
+  }
+  await writeAutoConf(dataDir, settings)
+  await linkShortPath(into)
+  return { files: [dataDir, pgbackrestConfig], next: await listStartCommands(dataDir, into) }
+}
+
+/** Overrides for the source's postgresql.conf, so that the restored cluster writes nothing outside its directory. */
+const ISOLATION_SETTINGS = {
+  logging_collector: 'off',
+  log_destination: 'stderr',
+  external_pid_file: '',
+  shared_preload_libraries: '',
+  max_logical_replication_workers: '0',
+}
+
+/** Maps the standard AWS environment variables to pgBackRest options for an S3 repository. */
+function readS3SettingsFromEnv(reference: EngineBackupReference): Record<string, string> {
+  const repository = (reference['repository'] ?? {}) as Record<string, string>
+  if (repository['repo1-type'] !== 's3') return {}
+  const { AWS_ACCESS_KEY_ID: key, AWS_SECRET_ACCESS_KEY: secret, AWS_SESSION_TOKEN: token, AWS_CA_BUNDLE: ca } = process.env
+  return {
+    ...(key && { 'repo1-s3-key': key }),
+    ...(secret && { 'repo1-s3-key-secret': secret }),
+    ...(token && { 'repo1-s3-token': token }),
+    ...(ca && { 'repo1-storage-ca-file': ca }),
+  }
+}
+
+/**
+ * The port of the restored cluster. No conflict with another server is possible, because the cluster listens only on a private Unix socket.
+ */
+export const PORT = '5432'
+
+/** Returns the commands that start the cluster and connect to it, in order. */
+export async function listStartCommands(dataDir: string, into: string): Promise<string[]> {
+  const user = resolvePostgresUser(undefined)
+  const runAs = user ? `runuser -u ${user} -- ` : ''
+  const major = await readMajorVersion(dataDir)
+  const found = await findInstalledBinDir(major)
+  const program = (name: string) => quoteShellArg(join(found ?? `/usr/lib/postgresql/${major}/bin`, name))
+  const socket = scratchSocketDir(into)
+  const link = shortPath(into)
+  const linkNote = `# That path is a link, because the folder is too long for a socket. If a reboot removes it: ln -sT ${quoteShellArg(into)} ${link}`
+  return [
+    `# PostgreSQL ${major}. It accepts only connections through the socket in ${socket}; to change that, set listen_addresses in ${join(dataDir, 'postgresql.auto.conf')}`,
+    ...(link === into ? [] : [linkNote]),
+    `# To stop before a mistake, first add recovery_target_time = '2026-01-15 12:00:00+00' and recovery_target_action = 'promote' to that file`,
+    ...(found ? [] : [`# PostgreSQL ${major} is not installed on this machine: install it, then restore again`]),
+    `${runAs}${program('pg_ctl')} -D ${quoteShellArg(dataDir)} -l ${quoteShellArg(join(into, 'log'))} -t 3600 -w start`,
+    `${runAs}${program('psql')} -h ${quoteShellArg(socket)} -p ${PORT} -U postgres -d postgres`,
+  ]
+}
+
+const DEFAULT_CONFIG_FILES = {
+  'postgresql.conf': '# Holdfast did not back up the configuration of the source. The required settings are in postgresql.auto.conf\n',
+  'pg_hba.conf': '# Holdfast did not back up the rules of the source. Only local users can reach this instance\nlocal all all trust\n',
+  'pg_ident.conf': '',
+}
+
+/**
+ * Creates the PostgreSQL configuration files that a restored data directory lacks. Debian keeps these files outside the data directory, so
+ * a backup may not contain them.
+ *
+ * @returns The settings that must be at least as large as on the source. Empty if the backup includes postgresql.conf.
+ */
+export async function completeConfiguration(dataDir: string): Promise<Record<string, string>> {
+  const hasOwnConfig = await pathExists(join(dataDir, 'postgresql.conf'))
+  for (const [name, text] of Object.entries(DEFAULT_CONFIG_FILES)) {
+    const file = join(dataDir, name)
+    if (await pathExists(file)) continue
+    await writeFile(file, text, { mode: 0o600 })
+    await giveToPostgres(file)
+  }
+  // The source's postgresql.conf may point to the source's directories, which the restored server must not use.
+  const paths = { data_directory: dataDir, hba_file: join(dataDir, 'pg_hba.conf'), ident_file: join(dataDir, 'pg_ident.conf') }
+  if (hasOwnConfig) await appendFile(join(dataDir, 'postgresql.conf'), `\n# added by the restore\n${formatSettings(paths)}`)
+  const binDir = hasOwnConfig ? undefined : await findInstalledBinDir(await readMajorVersion(dataDir))
+  return binDir ? getRequiredSettings(await readControlData(dataDir, binDir)) : {}
+}
+
+const readMajorVersion = async (dataDir: string) => (await readFile(join(dataDir, 'PG_VERSION'), 'utf8')).trim()
+
+const findInstalledBinDir = (major: string): Promise<string | undefined> =>
+  findBinDir({ version: major, server: true }).catch(() => undefined)

@@ -1,0 +1,58 @@
+/** Combines the retention settings of a source and of its schedules into the effective rules. */
+import { isDeepStrictEqual } from 'node:util'
+import { kindOfSchedule } from '../core/ids.ts'
+import type { RetentionRules } from '../core/retention-policy.ts'
+import type { Config, SourceConfig } from './schema.ts'
+import { DEFAULT_KEEP_LAST, retention as retentionSchema, getDefaultRetention } from './schema/retention.ts'
+
+type RetentionSettings = Pick<SourceConfig, 'driver' | 'retention' | 'schedules'>
+
+/**
+ * Returns the effective retention rules of a source in one repository. An entry in `retention.repositories` replaces the general, per-kind
+ * and per-schedule rules.
+ */
+export function resolveRetentionRules(source: RetentionSettings & { pitrWindow?: string }, repository: string): RetentionRules {
+  const { retention, schedules, pitrWindow } = source
+  const { repositories, kinds, ...general } = retention
+  const rules = repositories[repository] ?? {
+    ...general,
+    kinds: { ...markDriverDefaults(kinds, source), ...collectScheduleRules(schedules) },
+  }
+  return { ...rules, ...(rules.keepLast === undefined && { keepLast: DEFAULT_KEEP_LAST, byDefault: true }), pitrWindow }
+}
+
+/**
+ * Returns the retention rules that apply only by default, such as `retention.keepLast: 7`, by source name. Sources without such rules are
+ * omitted.
+ */
+export function listDefaultRetentionRules({ sources }: Pick<Config, 'sources'>): Record<string, string[]> {
+  const found = Object.entries(sources).map(([name, source]) => {
+    const { kinds = {}, ...general } = resolveRetentionRules(source, source.repository)
+    const byKind = Object.entries(kinds).map(([kind, rules]) => [`retention.kinds.${kind}`, rules] as const)
+    const all = [['retention', general] as const, ...byKind]
+    return [name, all.flatMap(([path, rules]) => (rules.byDefault ? [`${path}.keepLast: ${rules.keepLast}`] : []))] as const
+  })
+  return Object.fromEntries(found.filter(([, rules]) => rules.length > 0))
+}
+
+/** Marks the per-kind retention rules as defaults (`byDefault`) if the source's `retention` setting equals the default of its driver. */
+function markDriverDefaults(
+  kinds: RetentionSettings['retention']['kinds'],
+  { driver, retention }: RetentionSettings,
+): RetentionRules['kinds'] {
+  if (!isDeepStrictEqual(retention, retentionSchema.parse(getDefaultRetention(driver)))) return kinds
+  return Object.fromEntries(Object.entries(kinds).map(([kind, rules]) => [kind, { ...rules, byDefault: true }]))
+}
+
+/**
+ * Returns the retention rules that are set on a source's schedules, by kind of recovery point. Validation ensures that no such kind is also
+ * in `retention.kinds`.
+ */
+function collectScheduleRules(schedules: RetentionSettings['schedules']): RetentionRules['kinds'] {
+  const entries = Object.entries(schedules).flatMap(([name, { retention: keepWithin, keepLast, daily, weekly, monthly, yearly }]) => {
+    const kind = kindOfSchedule(name)
+    const rules = { keepWithin, keepLast, daily, weekly, monthly, yearly }
+    return kind && Object.values(rules).some((rule) => rule !== undefined) ? [[kind, rules]] : []
+  })
+  return Object.fromEntries(entries)
+}

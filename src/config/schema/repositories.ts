@@ -1,0 +1,97 @@
+/** Schemas of `repositories`, including their storage class transitions, and of `archives`. */
+import { z } from 'zod'
+import { parseSizeBytes } from '../../core/format.ts'
+import { POINT_KINDS } from '../../core/ids.ts'
+import { STORAGE_CLASSES } from '../../core/storage-classes.ts'
+import { bandwidthSchema, concurrentBackups } from './windows-and-bandwidth.ts'
+import { awsKey, duration, name, secret, size } from './values.ts'
+
+export const transitionsSchema = z
+  .array(
+    z.strictObject({
+      after: duration.describe('minimum age of the backups to move, like 30d'),
+      storageClass: z.enum(STORAGE_CLASSES),
+      kinds: z.array(z.enum(POINT_KINDS)).min(1).optional().describe('move only these kinds of backups'),
+    }),
+  )
+  .optional()
+  .describe('move old backups to cheaper storage classes')
+
+/** Settings for retrieving recovery points from an archive storage class. */
+export const retrievalSchema = z
+  .strictObject({
+    tier: z.enum(['Expedited', 'Standard', 'Bulk']).default('Standard').describe('speed and price of the retrieval'),
+    days: z.number().int().min(1).max(365).default(7).describe('number of days for which retrieved data stays readable'),
+    look: duration.default('15m').describe('polling interval while waiting for the retrieval'),
+  })
+  .optional()
+  .describe('how to retrieve backups from GLACIER and DEEP_ARCHIVE')
+
+/** An entry of `archives`: storage for the log segments that an engine ships with `holdfast wal push`. */
+export const archiveSchema = z.strictObject({
+  repository: name.describe('repository that stores the WAL segments'),
+  keep: duration
+    .optional()
+    .describe('how long to keep WAL segments; by default forever. Segments that a recovery point needs are kept longer'),
+  compressionLevel: z.number().int().min(1).max(19).default(3).describe('zstd compression level'),
+})
+
+const limit = z
+  .strictObject({
+    warn: size.optional().describe('size of all backups above which Holdfast warns, like 80GB'),
+    cap: size.optional().describe('size above which new backups are refused. Nothing is deleted to free space'),
+  })
+  .refine(
+    ({ warn, cap }) => warn === undefined || cap === undefined || parseSizeBytes(warn) < parseSizeBytes(cap),
+    'warn must be less than cap',
+  )
+  .optional()
+const limitFields = { limit, bandwidth: bandwidthSchema.optional(), concurrentBackups }
+
+/** A repository ID, which is a GUID. */
+export const repositoryId = z.guid()
+const id = repositoryId.optional().describe('repository ID, which every write requires; holdfast repository init or attach sets it')
+
+const s3Repository = z.strictObject({
+  type: z.literal('s3'),
+  id,
+  bucket: z.string().describe('name of the bucket, which must exist'),
+  region: z.string().default('us-east-1'),
+  endpoint: z.url().optional().describe('URL of the S3 endpoint, if not AWS'),
+  prefix: z.string().default('').describe('prefix of all keys'),
+  caFile: z.string().optional().describe('CA certificate for verifying the endpoint, in PEM format'),
+  accessKeyId: awsKey,
+  secretAccessKey: secret.optional(),
+  storageClass: z.string().optional().describe('storage class for backups, like STANDARD_IA'),
+  transitions: transitionsSchema,
+  retrieval: retrievalSchema,
+  checksums: z.boolean().default(true).describe('send CRC32 checksum headers; set it to false if the store rejects them'),
+  conditionalWrites: z
+    .enum(['auto', 'native', 'emulated'])
+    .default('auto')
+    .describe('how overwriting is prevented: native sends If-None-Match, emulated checks before and after each write, auto does both'),
+  uploads: z.number().int().min(1).max(16).default(4).describe('number of parts to upload concurrently'),
+  ...limitFields,
+})
+const folderRepository = z.strictObject({
+  type: z.literal('folder'),
+  id,
+  path: z.string().describe('folder that all workers can reach'),
+  ...limitFields,
+})
+const sshRepository = z.strictObject({
+  type: z.literal('ssh'),
+  id,
+  host: z.string().describe('Linux host with GNU coreutils and findutils; its host key must be in known_hosts'),
+  port: z.number().int().optional(),
+  user: z.string().optional().describe('user on that host; by default as in ssh_config'),
+  path: z.string().regex(/^\//, 'an absolute path').describe('folder on that host, which must exist'),
+  identityFile: z.string().optional().describe('private key without a passphrase; by default as in ssh_config'),
+  knownHostsFile: z.string().optional().describe('known_hosts file with the host key; by default as in ssh_config'),
+  ...limitFields,
+})
+
+/** An entry of `repositories`: an S3 bucket, a local directory, or a directory on an SSH host. */
+export const repositorySchema = z.discriminatedUnion('type', [s3Repository, folderRepository, sshRepository])
+export type RepositoryConfig = z.infer<typeof repositorySchema>
+export type SshRepositoryConfig = z.infer<typeof sshRepository>

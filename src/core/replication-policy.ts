@@ -1,0 +1,155 @@
+/** Decides which recovery points to replicate, and when a read falls back to a replica repository. */
+import type { PointKind } from './ids.ts'
+import { newestFirst, findNewestPoint, describeVerificationFailure } from './select-point.ts'
+import type { PointSummary } from './records.ts'
+import { planRetention, type RetentionRules } from './retention-policy.ts'
+import { findArchiveClass } from './storage-classes.ts'
+
+export interface ReplicationRules {
+  kinds?: readonly PointKind[]
+  /** The number of newest recovery points to replicate. By default, the number is unlimited. */
+  newest?: number
+  /** IDs of archived recovery points that were retrieved and are readable. */
+  retrieved?: ReadonlySet<string>
+  /** The retention rules of the replica repository. A recovery point is not replicated if these rules would prune it immediately. */
+  rules: RetentionRules
+  /** Maximum number of recovery points to replicate in this run. */
+  most: number
+}
+
+/** The recovery points to replicate in one run, and the skipped recovery points. */
+export interface ReplicationSelection {
+  /**
+   * The recovery points to replicate, in transfer order. Repairs of damaged replicas (`again`) come first. The others follow from newest to
+   * oldest, each preceded by its dependencies.
+   */
+  points: { id: string; again?: true }[]
+  /**
+   * The recovery points that are not replicated because they failed verification or are in an archive storage class, newest first. Lists
+   * only recovery points that the replica repository would retain.
+   */
+  skipped: { id: string; why: string }[]
+  /** Number of skipped recovery points that were left out of the `skipped` list to keep the result small. */
+  unlistedSkips: number
+  /** Number of recovery points that are left for the next replication run. */
+  left: number
+}
+
+/** The maximum number of skipped recovery points to list, which keeps the workflow history and the audit record small. */
+const MAX_LISTED_SKIPS = 50
+
+/**
+ * Selects the recovery points of one source to replicate now.
+ *
+ * @param primary - The recovery points in the source's own repository.
+ * @param replica - The source's recovery points in the replica repository.
+ */
+export function selectPointsToReplicate(
+  primary: readonly PointSummary[],
+  replica: readonly PointSummary[],
+  options: ReplicationRules,
+  now: Date,
+): ReplicationSelection {
+  const candidates = primary
+    .filter(({ kind }) => isReplicatedKind(kind, options.kinds))
+    .sort(newestFirst)
+    .map((point) => ({ point, why: describeVerificationFailure(point, primary) ?? describeArchived(point, primary, options.retrieved) }))
+  const usable = candidates.flatMap(({ point, why }) => (why === undefined ? [point] : []))
+  const missing = selectRetainedMissing(usable.slice(0, options.newest), replica, options.rules, now)
+  const damaged = usable.filter(({ id }) => replica.some((copy) => copy.id === id && isDamaged(copy)))
+  const points = [
+    ...damaged.map(({ id }) => ({ id, again: true as const })),
+    ...withParents(missing, primary, replica).map((id) => ({ id })),
+  ]
+  const kept = selectRetainedMissing(limitToNewest(candidates, usable, options.newest), replica, options.rules, now)
+  const skipped = candidates.flatMap(({ point, why }) => (why !== undefined && kept.includes(point) ? [{ id: point.id, why }] : []))
+  return {
+    points: points.slice(0, options.most),
+    skipped: skipped.slice(0, MAX_LISTED_SKIPS),
+    unlistedSkips: Math.max(0, skipped.length - MAX_LISTED_SKIPS),
+    left: Math.max(0, points.length - options.most),
+  }
+}
+
+const isReplicatedKind = (kind: PointKind, kinds: ReplicationRules['kinds']) => (kinds ? kinds.includes(kind) : kind !== 'pre_restore')
+
+/**
+ * Returns the time (ISO 8601) at which a replica repository fell behind the source's own repository. Returns undefined if the replica
+ * repository is up to date or empty. Ignores recovery points that failed verification or whose kind is not replicated.
+ */
+export function findReplicaLagStart(
+  primary: readonly PointSummary[],
+  replica: readonly PointSummary[],
+  kinds: ReplicationRules['kinds'],
+): string | undefined {
+  const newestReplica = findNewestPoint(replica)
+  if (!newestReplica) return undefined
+  const newer = primary.filter(({ createdAt }) => Date.parse(createdAt) > Date.parse(newestReplica.createdAt))
+  const pending = newer.filter((point) => isReplicatedKind(point.kind, kinds) && describeVerificationFailure(point, primary) === undefined)
+  const [oldest, next = Number.POSITIVE_INFINITY] = pending.map(({ createdAt }) => Date.parse(createdAt)).sort((a, b) => a - b)
+  if (oldest === undefined) return undefined
+  if (!hasPoint(primary, newestReplica.id)) return newestReplica.createdAt
+  // Retention may have pruned earlier pending recovery points. The first of them was taken about one backup interval after the copy.
+  return new Date(Math.min(oldest, Date.parse(newestReplica.createdAt) + next - oldest)).toISOString()
+}
+
+/**
+ * Applies the `newest` limit to the replication candidates, counting only the usable candidates. Older candidates would not be replicated
+ * anyway, so they must not be reported as skipped.
+ */
+function limitToNewest(candidates: { point: PointSummary }[], usable: PointSummary[], newest: number | undefined): PointSummary[] {
+  const last = newest === undefined ? undefined : usable[newest - 1]
+  const points = candidates.map(({ point }) => point)
+  return last ? points.slice(0, points.indexOf(last) + 1) : points
+}
+
+/** Returns the reason to skip a recovery point that is in an archive storage class and was not retrieved. */
+function describeArchived(
+  point: PointSummary,
+  primary: readonly PointSummary[],
+  retrieved: ReadonlySet<string> | undefined,
+): string | undefined {
+  const archive = retrieved?.has(point.id) ? undefined : findArchiveClass(point, primary)
+  return archive && `it is in ${archive}. To retrieve it: holdfast point replicate --retrieve`
+}
+
+const hasPoint = (points: readonly PointSummary[], id: string) => points.some((point) => point.id === id)
+
+/**
+ * Returns true if a replica failed verification at the depth `list` or `read`. Those depths check the stored objects, so replicating the
+ * recovery point again repairs the damage.
+ */
+const isDamaged = ({ verification }: PointSummary) =>
+  verification?.ok === false && (verification.depth === 'list' || verification.depth === 'read')
+
+function selectRetainedMissing(
+  candidates: PointSummary[],
+  replica: readonly PointSummary[],
+  rules: RetentionRules,
+  now: Date,
+): PointSummary[] {
+  const missing = candidates.filter(({ id }) => !hasPoint(replica, id))
+  const { keep } = planRetention([...replica, ...missing], rules, now, { healthy: true })
+  return missing.filter(({ id }) => keep.some((kept) => kept.id === id))
+}
+
+function withParents(points: PointSummary[], primary: readonly PointSummary[], replica: readonly PointSummary[]): string[] {
+  const ordered: string[] = []
+  const add = (id: string) => {
+    if (ordered.includes(id) || hasPoint(replica, id)) return
+    for (const parent of primary.find((point) => point.id === id)?.parents ?? []) add(parent)
+    ordered.push(id)
+  }
+  for (const { id } of points) add(id)
+  return ordered
+}
+
+/** The error codes after which a read falls back to a replica repository. Each indicates a problem that may affect only one repository. */
+export const FALLBACK_ERROR_CODES: readonly string[] = [
+  'STORE_UNREACHABLE',
+  'STALLED',
+  'STORE_DENIED',
+  'NOT_FOUND',
+  'INTEGRITY',
+  'SIGNATURE_INVALID',
+]

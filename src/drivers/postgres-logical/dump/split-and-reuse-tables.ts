@@ -1,0 +1,322 @@
+/**
+ * Splits a pg_dump archive into repository objects and reassembles it.
+ *
+ * Large tables get their own objects, and small tables share objects. A single table can then be read alone, and unchanged objects are
+ * reused from an earlier recovery point.
+ */
+import { closeSync, openSync, readdirSync, writeFileSync } from 'node:fs'
+import { mkdir, open, rm } from 'node:fs/promises'
+import { join } from 'node:path'
+import { buffer } from 'node:stream/consumers'
+import { Blake3Hasher } from '@napi-rs/blake-hash'
+import { parsePointId } from '../../../core/ids.ts'
+import type { Artifact, DumpBlock, Manifest } from '../../../core/records.ts'
+import { createTocParser, type DataOffsetLookup, type TocEntry } from '../../../postgres/dump-toc.ts'
+import { startChain } from '../../../process/pipeline.ts'
+import type { Command } from '../../../process/command.ts'
+import { mapConcurrently, mapOrdered } from '../../../process/concurrency.ts'
+import { parsePointKey } from '../../../repository/catalog/layout.ts'
+import type { ArtifactSource } from '../../../repository/stream/artifact-source.ts'
+import type { BackupJob } from '../../job.ts'
+import { parseLines } from '../../kit/sorted-index.ts'
+import type { SplitSizes } from '../config.ts'
+import type { ArchiveVisitor } from './measure-archive.ts'
+
+export const DEFAULT_SPLIT_SIZES: SplitSizes = { own: 4 * 1024 ** 2, object: 64 * 1024 ** 2 }
+
+/** A piece of the archive in a temporary file, which is deleted after it is stored. */
+interface ArchivePiece {
+  file: string
+  /**
+   * The kind of content in the piece: an entire small archive (`archive`), the table of contents (`contents`), or table and large object
+   * data (`data`).
+   */
+  holds: 'archive' | 'contents' | 'data'
+  bytes: number
+  blake3: string
+  blocks: DumpBlock[]
+}
+
+/** Maximum number of files that wait for upload. At this limit the splitter blocks, and so does pg_dump. */
+const MAX_PENDING_FILES = 4
+
+/** Creates a visitor that writes the pieces of an archive to `folder`. Call `finish` at the end of the archive. */
+export function createSplitter(
+  folder: string,
+  sizes: SplitSizes,
+  onPiece: (piece: ArchivePiece) => void,
+): ArchiveVisitor & { finish(): void } {
+  let count = 0
+  let contents: Buffer[] = []
+  /** Small tables, buffered until they fill an object. */
+  let small: { block: Required<DumpBlock>; chunks: Buffer[] }[] = []
+  let smallBytes = 0
+  let block = { kind: 0, id: 0 }
+  /** Data of the current table that is not written to a file yet. */
+  let pending: Buffer[] = []
+  let pendingBytes = 0
+  let open: OpenPiece | undefined
+  let hasObjects = false
+
+  const write = (holds: ArchivePiece['holds'], chunks: readonly Buffer[], blocks: DumpBlock[] = []): void => {
+    const piece = openPiece(folder, count++)
+    for (const chunk of chunks) piece.write(chunk)
+    onPiece(piece.close(holds, blocks))
+  }
+  const flushSmall = (): void => {
+    const chunks = small.flatMap((table) => table.chunks)
+    const blocks = small.map((table) => table.block)
+    if (small.length > 0) write('data', chunks, blocks)
+    small = []
+    smallBytes = 0
+  }
+  /** Closes and reports the open piece of a large table. Only the first piece of a table records the block kind and entry id. */
+  const closeLarge = (): void => {
+    if (!open) return
+    onPiece(open.close('data', [{ ...(hasObjects ? {} : block), bytes: open.bytes }]))
+    hasObjects = true
+    open = undefined
+  }
+  const writeLarge = (bytes: Buffer): void => {
+    // Split at fixed offsets, so that unchanged rows produce identical objects.
+    for (let at = 0; at < bytes.length; ) {
+      open ??= openPiece(folder, count++)
+      const to = Math.min(bytes.length, at + sizes.object - open.bytes)
+      open.write(bytes.subarray(at, to))
+      at = to
+      if (open.bytes === sizes.object) closeLarge()
+    }
+  }
+
+  return {
+    contents: (bytes) => void contents.push(Buffer.from(bytes)),
+    begin(kind, id) {
+      block = { kind, id }
+      hasObjects = false
+    },
+    data(bytes) {
+      if (!open && !hasObjects && pendingBytes + bytes.length < sizes.own) {
+        pending.push(Buffer.from(bytes))
+        pendingBytes += bytes.length
+        return
+      }
+      for (const chunk of pending) writeLarge(chunk)
+      pending = []
+      pendingBytes = 0
+      writeLarge(bytes)
+    },
+    end() {
+      closeLarge()
+      if (hasObjects) return
+      small.push({ block: { ...block, bytes: pendingBytes }, chunks: pending })
+      smallBytes += pendingBytes
+      pending = []
+      pendingBytes = 0
+      // Choosing boundaries by entry id keeps most of them stable when earlier tables grow.
+      if (smallBytes >= 4 * sizes.own || (smallBytes >= sizes.own && block.id % 4 === 0)) flushSmall()
+    },
+    finish() {
+      if (count === 0) {
+        // No piece was written, so the archive is small. Store it as one object in pg_dump's layout.
+        write('archive', [...contents, ...small.flatMap((table) => [encodeBlockHeader(table.block), ...table.chunks])])
+        return
+      }
+      flushSmall()
+      write('contents', contents)
+      contents = []
+    },
+  }
+}
+
+/** Encodes the header of a data block: one byte for the kind, then the entry id as a sign byte and four bytes. */
+function encodeBlockHeader({ kind, id }: { kind: number; id: number }): Buffer {
+  const head = Buffer.alloc(BLOCK_HEADER_BYTES)
+  head[0] = kind
+  head.writeUInt32LE(id, 2)
+  return head
+}
+const BLOCK_HEADER_BYTES = 6
+
+type OpenPiece = ReturnType<typeof openPiece>
+
+function openPiece(folder: string, number: number) {
+  const clock = new Int32Array(new SharedArrayBuffer(4))
+  while (readdirSync(folder).length >= MAX_PENDING_FILES) Atomics.wait(clock, 0, 0, 5)
+  const file = join(folder, String(number))
+  const opened = openSync(file, 'wx', 0o600)
+  const hasher = new Blake3Hasher()
+  const piece = {
+    bytes: 0,
+    write(chunk: Buffer): void {
+      hasher.update(chunk)
+      writeFileSync(opened, chunk)
+      piece.bytes += chunk.length
+    },
+    close(holds: ArchivePiece['holds'], blocks: DumpBlock[]): ArchivePiece {
+      closeSync(opened)
+      return { file, holds, bytes: piece.bytes, blake3: hasher.digest('hex'), blocks }
+    },
+  }
+  return piece
+}
+
+/** Artifact roles for the table of contents and the data of a split archive. A small archive is not split, and has the role `database`. */
+const TOC_ROLE = 'archive'
+const DATA_ROLE = 'archive-data'
+
+/** Number of objects to upload or download concurrently. */
+const TRANSFER_CONCURRENCY = 3
+
+/** The objects of an earlier recovery point that a backup can reuse, keyed by the BLAKE3 of their content. */
+export type ReusablePieces = ReadonlyMap<string, Artifact>
+
+/**
+ * Maximum age of an object that a backup reuses. Older objects are stored again even if unchanged, because reuse prevents pruning of the
+ * recovery point that owns the object.
+ */
+const MAX_REUSE_AGE_MS = 7 * 86_400_000
+
+export function findReusablePieces(base: Manifest | undefined, now: Date): ReusablePieces {
+  const young = (base?.artifacts ?? []).filter(({ role, key }) => {
+    const owner = parsePointId(parsePointKey(key)?.id ?? '')
+    return role === DATA_ROLE && owner !== undefined && now.getTime() - owner.at.getTime() < MAX_REUSE_AGE_MS
+  })
+  return new Map(young.flatMap((artifact) => (artifact.contentBlake3 === undefined ? [] : [[artifact.contentBlake3, artifact]])))
+}
+
+/**
+ * Runs a pipeline that splits a pg_dump archive into files in `folder`, and uploads each file unless an identical object can be reused.
+ * Returns the artifacts and the stderr of the pipeline's first program.
+ */
+export async function storePieces({ sink, signal }: BackupJob<unknown>, stages: Command[], folder: string, reusable: ReusablePieces) {
+  await mkdir(folder)
+  const chain = startChain(stages, { signal })
+  const store = async ({ file, holds, bytes, blake3, blocks }: ArchivePiece): Promise<Artifact> => {
+    const [part, role] = {
+      archive: ['database', 'database'] as const,
+      contents: ['database/contents', TOC_ROLE] as const,
+      data: [`database/${file.slice(folder.length + 1)}`, DATA_ROLE] as const,
+    }[holds]
+    const artifact = reusable.get(blake3) ?? (await sink.storeFile({ part, role, required: true, file }))
+    await rm(file)
+    return { ...artifact, part, plainBytes: bytes, contentBlake3: blake3, ...(blocks.length > 0 && { blocks }) }
+  }
+  try {
+    const pieces = parseLines(chain.stdout, (line) => JSON.parse(line) as ArchivePiece)
+    const order = { concurrency: TRANSFER_CONCURRENCY, weight: () => 1, maxWeight: TRANSFER_CONCURRENCY }
+    const artifacts = await Array.fromAsync(mapOrdered(pieces, order, store))
+    await chain.done
+    return { artifacts, stderr: chain.ended()[0]?.stderr ?? '' }
+  } finally {
+    await chain.stop()
+  }
+}
+
+export interface SplitArchive {
+  contents: Artifact
+  data: Artifact[]
+  /** The other artifacts of the recovery point, such as the globals. */
+  others: Artifact[]
+}
+
+/** Groups a manifest's artifacts into the TOC, the data objects and the rest. Returns undefined if the archive was not split. */
+export function findSplitArchive({ artifacts }: Pick<Manifest, 'artifacts'>): SplitArchive | undefined {
+  const contents = artifacts.find(({ role }) => role === TOC_ROLE)
+  const others = artifacts.filter(({ role }) => role !== TOC_ROLE && role !== DATA_ROLE)
+  return contents && { contents, data: artifacts.filter(({ role }) => role === DATA_ROLE), others }
+}
+
+interface AssembleOptions {
+  source: ArtifactSource
+  file: string
+  /** Returns the ids of the entries whose data is needed. Defaults to all entries. */
+  choose?: (entries: readonly TocEntry[]) => ReadonlySet<number>
+  /** Number of unused bytes to leave after the table of contents. With a gap, pg_restore cannot read the file from a pipe. */
+  gap?: number
+}
+
+/**
+ * Downloads a split archive into a new file that pg_restore can read, and writes each entry's data offset into the TOC.
+ *
+ * @returns The length of the header and TOC in bytes.
+ */
+export async function assembleArchive({ contents, data }: SplitArchive, { source, file, choose, gap = 0 }: AssembleOptions) {
+  const head = await readArtifact(source, contents)
+  const chosen = choose?.(parseToc(head))
+  const offsets = new Map<number, number>()
+  const reading: { artifact: Artifact; slices: Slice[] }[] = []
+  let end = head.length + gap
+  let isChosen = false
+  for (const artifact of data) {
+    const slices: Slice[] = []
+    let from = 0
+    for (const { id, kind = 0, bytes } of artifact.blocks ?? []) {
+      if (id !== undefined) isChosen = chosen?.has(id) ?? true
+      if (isChosen) {
+        if (id !== undefined) offsets.set(id, end)
+        const before = id === undefined ? undefined : encodeBlockHeader({ kind, id })
+        slices.push({ from, bytes, at: end, before })
+        end += bytes + (before ? BLOCK_HEADER_BYTES : 0)
+      }
+      from += bytes
+    }
+    if (slices.length > 0) reading.push({ artifact, slices })
+  }
+  parseToc(head, (id) => offsets.get(id))
+  const written = await open(file, 'wx', 0o600)
+  try {
+    await written.write(head, 0, head.length, 0)
+    const read = async ({ artifact, slices }: (typeof reading)[number]): Promise<void> => {
+      const [first] = slices
+      for (const { before, at } of slices) if (before) await written.write(before, 0, before.length, at)
+      if (first && first.bytes === artifact.plainBytes) return source.feed(artifact, writeAtCommand(file, sliceDataOffset(first)))
+      const bytes = await readArtifact(source, artifact)
+      for (const slice of slices) await written.write(bytes, slice.from, slice.bytes, sliceDataOffset(slice))
+    }
+    await mapConcurrently(reading, read, TRANSFER_CONCURRENCY)
+    return head.length
+  } finally {
+    await written.close()
+  }
+}
+
+export const readTocEntries = async ({ contents }: SplitArchive, source: ArtifactSource): Promise<TocEntry[]> =>
+  parseToc(await readArtifact(source, contents))
+
+/** Maps each archive entry id to a list of sizes in bytes, one for each repository object that holds data of the entry. */
+export function sizesByEntry(data: readonly Artifact[]): Map<number, number[]> {
+  const found = new Map<number, number[]>()
+  let current = 0
+  for (const { id, bytes } of data.flatMap(({ blocks = [] }) => blocks)) {
+    current = id ?? current
+    if (id !== undefined) found.set(id, [])
+    found.get(current)?.push(bytes)
+  }
+  return found
+}
+
+/**
+ * Parses a complete table of contents and returns its entries. If `findDataOffset` is given, also writes the data offsets into the buffer.
+ */
+function parseToc(bytes: Buffer, findDataOffset?: DataOffsetLookup): TocEntry[] {
+  const parser = createTocParser(() => {}, findDataOffset)
+  parser.take(bytes)
+  return parser.entries
+}
+
+interface Slice {
+  /** Byte offset of the slice in the repository object. */
+  from: number
+  bytes: number
+  /** Byte offset of the slice in the assembled archive file. */
+  at: number
+  before: Buffer | undefined
+}
+const sliceDataOffset = ({ at, before }: Slice): number => at + (before?.length ?? 0)
+
+const writeAtCommand = (file: string, at: number): Command => ({
+  program: 'dd',
+  args: [`of=${file}`, `seek=${at}`, 'oflag=seek_bytes', 'conv=notrunc', 'iflag=fullblock', 'bs=1M', 'status=none'],
+})
+
+const readArtifact = async (source: ArtifactSource, artifact: Artifact): Promise<Buffer> => buffer(await source.read(artifact))

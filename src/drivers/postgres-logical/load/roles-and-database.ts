@@ -1,0 +1,186 @@
+/** Loads a recovery point into a running server: creates the roles and the database, downloads the dump and restores it. */
+import { mkdir } from 'node:fs/promises'
+import { basename, join } from 'node:path'
+import { errors } from '../../../core/errors.ts'
+import type { Artifact, Manifest } from '../../../core/records.ts'
+import { queryColumn, queryRows, queryValue } from '../../../postgres/client.ts'
+import { withDatabase } from '../../../postgres/conninfo.ts'
+import type { TocEntry } from '../../../postgres/dump-toc.ts'
+import { psqlEnvironment } from '../../../postgres/session-settings.ts'
+import { quoteIdentifier, unquoteIdentifier } from '../../../postgres/sql.ts'
+import { run } from '../../../process/run.ts'
+import { readPart } from '../../kit/manifest.ts'
+import { createDatabaseSql, readRecordedSource } from '../database-info.ts'
+import { assembleArchive, findSplitArchive } from '../dump/split-and-reuse-tables.ts'
+import { FREEZE_BYTES } from './large-tables.ts'
+import { findDataEntryIds, restoreContents, runRestorePass } from './load-archive.ts'
+import type { LoadJob, LocalArchive } from './load-job.ts'
+import { loadScript } from './load-script.ts'
+import { prepareArchive, refreshViews } from './materialized-views.ts'
+
+/**
+ * Creates missing roles and returns a warning for each failure. On a live server, existing roles keep their passwords and privileges. An
+ * isolated instance also gets the tablespaces, because the database may refer to them.
+ */
+export async function loadRoles(load: LoadJob): Promise<string[]> {
+  const { manifest, connection } = load
+  const existing = await queryColumn(connection, 'select rolname::text from pg_roles')
+  if (findArtifact(manifest, 'globals')) return restoreGlobals(load, new Set(load.quarantined ? [] : existing))
+  // Without a globals artifact, only the role names are known.
+  const missing = readRecordedSource(manifest).database.roles.filter((role) => !existing.includes(role))
+  for (const role of missing) await queryRows(connection, `create role ${quoteIdentifier(role)} nologin`)
+  return []
+}
+
+/**
+ * Creates the database and loads it from the best available artifact. Returns warnings about missing or incomplete objects.
+ *
+ * @param onCreated - Called while the database is still empty. Not called if pg_restore creates the database.
+ */
+export async function loadDatabase(load: LoadJob, onCreated: () => Promise<void>): Promise<string[]> {
+  const creates = isCreatedByArchive(load)
+  if (!creates) {
+    await createDatabase(load)
+    await onCreated()
+  }
+  const script = isScriptOnly(load.manifest) && findArtifact(load.manifest, 'plain')
+  if (script) {
+    const file = await fetchFile(load, script)
+    load.onProgress({ phase: 'restore' })
+    return loadScript(load, file)
+  }
+  const { archive, rows } = await fetchArchives(load)
+  load.onProgress({ phase: 'restore' })
+  return [
+    ...(await runRestorePass(load, archive, { section: 'pre-data', creates })),
+    // Restore all sections, because large objects are created in one section and filled in another.
+    ...(rows ? await runRestorePass(load, rows, {}) : []),
+    ...(await restoreContents(load, archive)),
+    ...(load.tables ? [] : await refreshViews(load, rows ? 'all' : archive.views)),
+  ]
+}
+
+const findArtifact = ({ artifacts }: Manifest, role: string) => artifacts.find((artifact) => artifact.role === role)
+
+/** True if pg_restore can create the database from the archive, which also restores its settings and privileges. */
+function isCreatedByArchive({ manifest, database }: LoadJob): boolean {
+  const source = readRecordedSource(manifest)
+  return source.database.name === database && !source.selection.tables?.length && !isScriptOnly(manifest)
+}
+
+/**
+ * Returns true if the recovery point can be restored only from its SQL script. Archives are preferred, because they have a table of
+ * contents and can be restored in parallel.
+ */
+function isScriptOnly(manifest: Manifest): boolean {
+  const has = (role: string) => findArtifact(manifest, role) !== undefined
+  return has('plain') && !findSplitArchive(manifest) && !has('database') && !has('directory-entry') && !(has('schema') && has('data'))
+}
+
+async function createDatabase({ manifest, connection, database }: LoadJob): Promise<void> {
+  const source = readRecordedSource(manifest)
+  const versionNumber = Number(await queryValue(connection, 'show server_version_num'))
+  await queryRows(connection, createDatabaseSql(database, source.database, versionNumber))
+  // A dump of selected tables does not create their schemas.
+  if (!source.selection.tables?.length) return
+  const schemas = Object.keys(manifest.content?.tables ?? {}).map((name) => /^("(?:[^"]|"")+"|[^.]+)\./.exec(name)?.[1] ?? 'public')
+  for (const schema of new Set(schemas)) await queryRows(withDatabase(connection, database), `create schema if not exists ${schema}`)
+}
+
+/**
+ * Downloads the pg_dump archive of a recovery point. If definitions and data were dumped separately, returns the definitions as `archive`
+ * and the data as `rows`.
+ */
+async function fetchArchives(load: LoadJob): Promise<{ archive: LocalArchive; rows?: LocalArchive }> {
+  const { manifest, tables } = load
+  const files = manifest.artifacts.filter(({ role }) => role === 'directory-entry')
+  if (files.length > 0) return { archive: await fetchDirectory(load, files) }
+  const pieces = findSplitArchive(manifest)
+  if (pieces) {
+    const file = join(load.dir, 'database')
+    load.onProgress({ phase: 'download database' })
+    const choose = tables && ((entries: readonly TocEntry[]) => findDataEntryIds(entries, tables, manifest))
+    const tocBytes = await assembleArchive(pieces, { source: load.artifacts, file, gap: FREEZE_BYTES * pieces.data.length, choose })
+    return { archive: { ...(await prepareArchive(file)), tocBytes } }
+  }
+  const [whole, schema, data] = ['database', 'schema', 'data'].map((role) => findArtifact(manifest, role))
+  const definitions = whole ?? schema
+  const object = `${manifest.source}/${manifest.id}`
+  if (!definitions)
+    throw errors.sourceUnfit(`Cannot restore ${object}: it has no table definitions`, { object, next: 'restore another recovery point' })
+  const archive = await prepareArchive(await fetchFile(load, definitions))
+  return whole || !data ? { archive } : { archive, rows: await prepareArchive(await fetchFile(load, data)) }
+}
+
+async function fetchFile(load: LoadJob, artifact: Artifact): Promise<string> {
+  const file = join(load.dir, artifact.part)
+  load.onProgress({ phase: `download ${artifact.part}`, totalBytes: artifact.storedBytes })
+  await load.artifacts.toFile(artifact, file)
+  return file
+}
+
+/** Downloads a dump in the directory format. The table of contents is downloaded first, to find the files of the selected tables. */
+async function fetchDirectory(load: LoadJob, files: Artifact[]): Promise<LocalArchive> {
+  const path = join(load.dir, 'directory')
+  await mkdir(path)
+  const outside = files.find(({ part }) => part !== `directory/${basename(part)}`)
+  if (outside) throw errors.integrity(`${outside.key} names a file outside of its folder`, { object: outside.key })
+  const { contents = [], data = [] } = Object.groupBy(files, ({ part }) => (basename(part) === 'toc.dat' ? 'contents' : 'data'))
+  for (const file of contents) await fetchFile(load, file)
+  const archive = await prepareArchive(path, join(path, 'toc.dat'))
+  const chosen = load.tables && findDataEntryIds(archive.entries, load.tables, load.manifest)
+  for (const file of data) if (chosen?.has(Number.parseInt(basename(file.part), 10)) ?? true) await fetchFile(load, file)
+  return archive
+}
+
+/**
+ * Matches the tablespace statements in a script of pg_dumpall. These need special handling: a scratch instance on the source's machine
+ * could otherwise write into the folder of a live tablespace.
+ */
+const TABLESPACE =
+  /^(CREATE TABLESPACE|ALTER TABLESPACE|COMMENT ON TABLESPACE|SECURITY LABEL .*ON TABLESPACE|(GRANT|REVOKE) .* ON TABLESPACE) /
+
+const LOCATION = /^(CREATE TABLESPACE .* LOCATION) .*;$/
+
+/**
+ * Runs the script that creates the roles and tablespaces of a recovery point. Returns a warning for each failed statement, except for roles
+ * that already exist.
+ *
+ * @param keep - Roles to leave unchanged.
+ */
+async function restoreGlobals(load: LoadJob, keep: ReadonlySet<string>): Promise<string[]> {
+  const lines = (await readPart(load.manifest, load.artifacts, 'globals'))
+    .split('\n')
+    .filter((line) => (load.quarantined || !TABLESPACE.test(line)) && !isAboutKeptRoles(line, keep))
+    .map((line) => line.replace(LOCATION, "SET allow_in_place_tablespaces = on; $1 '';"))
+  const failed = await runGlobals(load, lines)
+  // Retry without GRANTED BY, because the grantor may be missing on this server or lack the privilege.
+  const again = failed.filter(({ line }) => GRANTED_BY.test(line)).map(({ line }) => line.replace(GRANTED_BY, ';'))
+  const remaining = [...failed.filter(({ line }) => !GRANTED_BY.test(line)), ...(again.length > 0 ? await runGlobals(load, again) : [])]
+  return remaining.map(
+    ({ line, error }) => `${/^(?:\S+ ){2}(?:"(?:[^"]|"")+"|[^\s;]+)/.exec(line)?.[0] ?? 'a statement about roles'} failed: ${error}`,
+  )
+}
+
+const GRANTED_BY = / GRANTED BY (?:"(?:[^"]|"")+"|[^\s;"]+);$/
+/**
+ * Matches an error of psql, and captures the line number and the message. Ignores the error for an existing role (42710, duplicate_object).
+ */
+const PSQL_ERROR = /^psql:<stdin>:(\d+): ERROR: +(?!42710: role )\w{5}: (.*)$/gm
+
+async function runGlobals({ connection, binDir, signal }: LoadJob, lines: readonly string[]): Promise<{ line: string; error: string }[]> {
+  const env = psqlEnvironment(connection, { role: 'none', lc_messages: 'C', default_transaction_read_only: 'off' })
+  const args = ['-X', '-q', '-w', '-v', 'VERBOSITY=verbose', '-v', 'ON_ERROR_STOP=0', '-f', '-']
+  const { stderr } = await run({ program: join(binDir, 'psql'), args, env, stdin: lines.join('\n') }, { signal })
+  return [...stderr.matchAll(PSQL_ERROR)].map(([, at, error = '']) => ({ line: lines[Number(at) - 1] ?? '', error }))
+}
+
+const ROLE = '("(?:[^"]|"")+"|[^\\s;"]+)'
+const ROLE_STATEMENT = new RegExp(`^(?:CREATE ROLE|ALTER ROLE|COMMENT ON ROLE) ${ROLE}`)
+const MEMBERSHIP_STATEMENT = new RegExp(`^GRANT ${ROLE} TO ${ROLE}`)
+
+/** Returns true if the statement affects only roles in `keep`. */
+function isAboutKeptRoles(line: string, keep: ReadonlySet<string>): boolean {
+  const named = (ROLE_STATEMENT.exec(line) ?? MEMBERSHIP_STATEMENT.exec(line))?.slice(1)
+  return named?.every((role) => keep.has(unquoteIdentifier(role))) ?? false
+}

@@ -1,0 +1,155 @@
+/** Decides where the recovery of a restore in place ends, and writes the server configuration for that recovery. */
+import { readFile, rm } from 'node:fs/promises'
+import { join } from 'node:path'
+import { hasErrorCode } from '../../core/errors.ts'
+import { describeTarget, isInTimelineHistory } from '../../core/pitr-plan.ts'
+import type { Manifest } from '../../core/records.ts'
+import { listBranchTimelines, newestSegment, type WalArchiveListing } from '../../core/wal-lsns.ts'
+import { giveToPostgres } from '../../postgres/isolated-instance.ts'
+import { run } from '../../process/run.ts'
+import { renameDurably, writeSynced } from '../../repository/stores/durable-files.ts'
+import { pathExists } from '../../repository/stores/missing-files.ts'
+import type { ReplayStopTarget, RestoreJob } from '../job.ts'
+import { preferBundledWal } from './bundled-wal.ts'
+import type { WalArchive } from './engine.ts'
+import { pitrBaseFromManifest } from './pitr-bases.ts'
+import { formatSettings, type RecoveryStop, recoverySettings, type TargetTimeline } from './recovery-settings.ts'
+import { planReplay, RESTORED_SETTINGS, toRestoreTarget, toTargetTimeline } from './restore.ts'
+
+/** The position and timeline at which a server stops WAL replay. */
+interface Recovery {
+  stop: RecoveryStop
+  timeline: TargetTimeline
+}
+
+/** The target of a restore in place. It is JSON-serializable. */
+export interface InPlaceRecoveryTarget {
+  /** Describes the target in the restore report. */
+  description: string
+  /**
+   * The target at which the staging instance stops WAL replay. Defaults to the backup's restore point, where the contents can be compared
+   * with the manifest.
+   */
+  stagingTarget?: ReplayStopTarget
+  /** The target at which the live server stops WAL replay. Set only if the live server must replay further than the staging instance. */
+  liveRecovery?: Recovery
+  /** The last segment that the live server has to replay. */
+  lastSegment?: { name: string; timeline: number; segmentBytes: number }
+}
+
+/**
+ * Resolves the target of a restore in place. Without the option `to`, the target is the restore point of the recovery point.
+ * @throws TARGET_OUT_OF_RANGE if the backup and the archive cannot reach the target.
+ * @throws TARGET_AMBIGUOUS if no single timeline can be chosen.
+ */
+export async function planInPlaceRecovery(
+  archive: WalArchive,
+  { manifest, options }: Pick<RestoreJob<unknown>, 'manifest' | 'options'>,
+): Promise<InPlaceRecoveryTarget> {
+  const listing = await archive.archive(manifest.consistency.systemId)
+  const to = toRestoreTarget(options)
+  if (!to) return { description: `the end of ${manifest.id}, without later writes` }
+  if (!to.latest) {
+    const stagingTarget = { ...to, timeline: selectTimeline(listing, manifest, to) }
+    return { description: describeTarget(stagingTarget), stagingTarget }
+  }
+  const { timeline } = planReplay(listing, manifest, { ...to, timeline: findNewestTimeline(listing, manifest) })
+  const name = newestSegment(listing, timeline)
+  return {
+    description: `the end of the archive on timeline ${timeline}${name === undefined ? '' : `, ${name}`}`,
+    liveRecovery: { stop: to, timeline: toTargetTimeline(timeline, listing) },
+    lastSegment: name === undefined ? undefined : { name, timeline, segmentBytes: listing.segmentBytes },
+  }
+}
+
+/**
+ * Returns the timeline that reaches a recovery target. If several timelines qualify, picks the newest, which is the timeline that the
+ * cluster actually followed.
+ */
+function selectTimeline(listing: WalArchiveListing, manifest: Manifest, to: ReplayStopTarget): number {
+  try {
+    return planReplay(listing, manifest, to).timeline
+  } catch (error) {
+    if (!hasErrorCode(error, 'TARGET_AMBIGUOUS')) throw error
+    return planReplay(listing, manifest, { ...to, timeline: findNewestTimeline(listing, manifest) }).timeline
+  }
+}
+
+/**
+ * Returns the newest timeline that branched off after the backup's restore point. Without such a branch, returns the timeline of the
+ * backup.
+ */
+function findNewestTimeline(listing: WalArchiveListing, manifest: Manifest): number {
+  const base = pitrBaseFromManifest(manifest)
+  const toRestorePoint = { ...base, lsnStop: manifest.consistency.lsn ?? base.lsnStop }
+  const later = listBranchTimelines(listing).filter((timeline) => isInTimelineHistory(toRestorePoint, timeline, listing))
+  return Math.max(base.timeline, ...later)
+}
+
+const AUTO_CONF = 'postgresql.auto.conf'
+/** Configuration files that a restore in place copies from the replaced data directory, to preserve ports, addresses and access rules. */
+const PRESERVED_CONFIG_FILES = ['postgresql.conf', 'pg_hba.conf', 'pg_ident.conf']
+const STAGING_CONFIG_FILES = ['holdfast.conf', 'holdfast_hba.conf', 'holdfast_ident.conf', 'holdfast.preload']
+const RECOVERY_BLOCK_BEGIN = '# recovery by Holdfast; these lines are removed when the server accepts writes'
+const RECOVERY_BLOCK_END = '# end of recovery by Holdfast'
+
+/** Copies the configuration of the live data directory into the staged cluster in `<stagingDir>/data`, and adds the recovery settings. */
+export async function configureStagedCluster(
+  stagingDir: string,
+  { dataDir, osUser }: { dataDir: string; osUser?: string },
+  { stop, timeline }: Recovery,
+  restoreCommand: string,
+): Promise<void> {
+  const staged = join(stagingDir, 'data')
+  for (const name of STAGING_CONFIG_FILES) await rm(join(staged, name), { force: true })
+  for (const name of PRESERVED_CONFIG_FILES)
+    if (await pathExists(join(dataDir, name)))
+      await run({ program: 'cp', args: ['--archive', '--dereference', '--', join(dataDir, name), join(staged, name)] })
+  const original = (await pathExists(join(dataDir, AUTO_CONF))) ? join(dataDir, AUTO_CONF) : join(stagingDir, RESTORED_SETTINGS)
+  const recovery = formatSettings({
+    ...recoverySettings(stop, timeline),
+    recovery_target_action: 'promote',
+    restore_command: restoreCommand,
+    // Clients must not read intermediate states. It also keeps recovery from stopping if the source had higher limits, such as
+    // `max_connections`.
+    hot_standby: 'off',
+    recovery_end_command: '',
+    archive_cleanup_command: '',
+  })
+  const preserved = stripRecoverySettings(await readFile(original, 'utf8'))
+  await replaceAutoConf(staged, `${preserved}${RECOVERY_BLOCK_BEGIN}\n${recovery}${RECOVERY_BLOCK_END}\n`, osUser)
+}
+
+/** Removes the recovery settings from postgresql.auto.conf after recovery has finished. */
+export async function removeRecoverySettings(dataDir: string, osUser: string | undefined): Promise<void> {
+  const text = await readFile(join(dataDir, AUTO_CONF), 'utf8')
+  if (text.includes(RECOVERY_BLOCK_BEGIN)) await replaceAutoConf(dataDir, stripRecoverySettings(text), osUser)
+}
+
+async function replaceAutoConf(dataDir: string, text: string, osUser: string | undefined): Promise<void> {
+  const file = join(dataDir, AUTO_CONF)
+  // The file gets its owner before its name, so that PostgreSQL can read it after a crash at any step.
+  const staged = `${file}.new`
+  await rm(staged, { force: true })
+  await writeSynced(staged, text, 0o600, 'wx')
+  await giveToPostgres(staged, osUser)
+  await renameDurably(staged, file)
+}
+
+/** Strips Holdfast's recovery block, the recovery settings added by pgBackRest, and any leftover `recovery_target*` lines. */
+export function stripRecoverySettings(text: string): string {
+  const block = new RegExp(`${RECOVERY_BLOCK_BEGIN}\n[\\s\\S]*?${RECOVERY_BLOCK_END}\n`, 'g')
+  const lines = text
+    .replace(block, '')
+    .replace(/^# Recovery settings generated by pgBackRest[\s\S]*/m, '')
+    .split('\n')
+  return lines.filter((line) => !/^\s*recovery_target/.test(line)).join('\n')
+}
+
+/**
+ * Builds a `restore_command` in which only exit code 1 (segment not found) ends replay. Every other failure exits with 255 and stops the
+ * server. PostgreSQL would otherwise treat the failure as the end of the archive and promote without the remaining WAL.
+ */
+export function buildStrictRestoreCommand(fromArchive: string, bundledWalDir: string | undefined): string {
+  return preferBundledWal(`${fromArchive}; s=$?; [ $s -le 1 ] || exit 255; exit $s`, bundledWalDir)
+}

@@ -1,0 +1,51 @@
+/**
+ * Installs wal-guard.mjs, which rewrites tablespace locations in the WAL so that replay cannot write to the source's directories.
+ *
+ * The script is copied next to the restored instance, so that its `restore_command` does not depend on the Holdfast installation.
+ */
+import { copyFile, readdir } from 'node:fs/promises'
+import { join } from 'node:path'
+import { run } from '../../process/run.ts'
+import { giveToPostgres, resolvePostgresUser } from '../../postgres/isolated-instance.ts'
+import type { InstanceDirs } from './engine.ts'
+import { quoteCommandWord } from './recovery-settings.ts'
+import { GUARD } from './wal-guard.mjs'
+
+/**
+ * A function that wraps a `restore_command` so that wal-guard.mjs clears the tablespace paths in each fetched file. If that script fails,
+ * the command exits with 255 to stop the server, because PostgreSQL treats ordinary failures as the end of the archive. The option
+ * `mayLackNode` skips the script if Node.js is missing, for example in the server's own container.
+ */
+export type RestoreCommandGuard = (restoreCommand: string, options?: { mayLackNode: boolean }) => string
+
+/**
+ * Installs wal-guard.mjs, the script that clears tablespace paths in the WAL, and returns a function that adds the script to a
+ * `restore_command`. Also runs the script on the segments already in `pg_wal`, because PostgreSQL reads those without calling
+ * `restore_command`.
+ */
+export async function installGuard({ dataDir, workDir }: InstanceDirs, osUser?: string): Promise<RestoreCommandGuard> {
+  const user = resolvePostgresUser(osUser)
+  const program = join(workDir, GUARD)
+  await copyFile(new URL('./wal-guard.mjs', import.meta.url), program)
+  await giveToPostgres(program, user)
+  const node = await ensureExecutableNode(workDir, user)
+  const folder = join(dataDir, 'pg_wal')
+  const existingSegments = (await readdir(folder)).filter((name) => /^[0-9A-F]{24}$/.test(name)).map((name) => join(folder, name))
+  await run({ program: node, args: [program, ...existingSegments], env: { NODE_OPTIONS: '' }, user, cwd: '/' })
+  const [interpreter, script] = [node, program].map(quoteCommandWord)
+  return (restoreCommand, { mayLackNode } = { mayLackNode: false }) =>
+    `(${restoreCommand}) && { ${mayLackNode ? `[ ! -x ${interpreter} ] || ` : ''}NODE_OPTIONS= ${interpreter} ${script} "%p" || exit 255; }`
+}
+
+/**
+ * Returns the path of a Node.js binary that `user` can execute. Copies the worker's binary if that is inaccessible, for example in root's
+ * home directory.
+ */
+async function ensureExecutableNode(workDir: string, user: string | undefined): Promise<string> {
+  const { exitCode } = await run({ program: 'test', args: ['-x', process.execPath], user, cwd: '/' }, { accept: [0, 1] })
+  if (exitCode === 0) return process.execPath
+  const copy = join(workDir, 'node')
+  await copyFile(process.execPath, copy)
+  await giveToPostgres(copy, user)
+  return copy
+}

@@ -1,0 +1,237 @@
+/**
+ * Fences a site: stops PostgreSQL, blocks every restart, and verifies both.
+ *
+ * The steps are: raise the epoch, mask the service, stop the server, verify the stop, rename the control file, and verify that a start
+ * fails. A failing client write is not accepted as evidence.
+ */
+import { rm } from 'node:fs/promises'
+import { dirname, join } from 'node:path'
+import { errors, type HoldfastError } from '../../core/errors.ts'
+import { secondsSince } from '../../core/format.ts'
+import type { Command } from '../../process/command.ts'
+import { blockedControlFile, controlFile, isStartBlocked, readSiteControlData, type SiteControlData } from '../control-data.ts'
+import { raiseEpoch, runUnderEpoch } from '../epoch.ts'
+import { removePromotionIntents } from '../promote/promote.ts'
+import { listSitePids, type Site } from '../site.ts'
+import { ALL_EXIT_CODES } from './command-fence.ts'
+import { type ConnectionProbes, openConnectionProbes, probePort } from './connection-probes.ts'
+import {
+  countAttachedProcesses,
+  killSiteProcesses,
+  readPidFile,
+  removeSharedMemory,
+  type SharedMemorySegment,
+  type SiteStopOptions,
+  type SiteStopResult,
+  stopSite,
+} from './stop-server.ts'
+
+export interface FenceOptions extends SiteStopOptions {
+  onStep?(name: string): void
+}
+
+export interface FenceStep {
+  name: string
+  seconds: number
+  detail: string
+}
+
+export interface FenceReport {
+  verified: true
+  site: string
+  epoch: number
+  mode: 'planned' | 'unplanned'
+  steps: FenceStep[]
+  /** Processes that had to be killed. */
+  killed: number[]
+  cleanShutdown: boolean
+  controlState: string
+  /** Start of the latest checkpoint record. After a clean shutdown, the standby must replay past it. */
+  lsn: string
+  timeline: number
+  systemId: string
+  /** IDs of the site's prepared transactions, or undefined if the site could not be queried before the stop. */
+  preparedTransactions: string[] | undefined
+  pinned: true
+  /** Exit code and output of the supervisor's start command, which the fence runs to verify that the server cannot start. */
+  startRefused: { exitCode: number; message: string }
+}
+
+/**
+ * Fences the site. Idempotent: all checks are repeated on a site that is already fenced or partly fenced.
+ *
+ * @throws FENCE_UNVERIFIED if the fence cannot be verified. An operator must then decide how to continue.
+ * @throws EPOCH_STALE if a newer run owns the failover group.
+ */
+export async function fenceSite(site: Site, options: FenceOptions): Promise<FenceReport> {
+  const { epoch, mode } = options
+  const steps: FenceStep[] = []
+  const step = async <T>(name: string, work: () => Promise<T>, describeResult: (result: T) => string): Promise<T> => {
+    options.onStep?.(name)
+    const begun = performance.now()
+    const result = await work()
+    steps.push({ name, seconds: secondsSince(begun), detail: describeResult(result) })
+    return result
+  }
+  await step(
+    'epoch',
+    () => raiseEpoch(site, epoch),
+    ({ killed }) => `${epoch}${killed.length > 0 ? `, killed holders ${killed.join(', ')}` : ''}`,
+  )
+  await step(
+    'mask',
+    () => runSupervisorCommand(site, epoch, 'mask'),
+    () => 'the supervisor may not start it',
+  )
+  const segment = (await readPidFile(site))?.segment
+  const probes = await step(
+    'witness',
+    () => openConnectionProbes(site),
+    (found) => `session ${found.session}, socket ${found.socket}`,
+  )
+  try {
+    const stopped = await step(
+      'stop',
+      () => stopSite(site, options),
+      ({ how, clean, killed }) => `${how}${clean ? ', clean' : ''}${killed.length > 0 ? `, killed ${killed.join(', ')}` : ''}`,
+    )
+    await step(
+      'verify',
+      () => verifyStopped(site, probes, segment),
+      (found) => found.join('; '),
+    )
+    await step(
+      'pin',
+      () => blockStartAndRecheck(site, options, stopped),
+      () => 'the control file is moved aside',
+    )
+    const startRefused = await step(
+      'refuse',
+      () => verifyStartFails(site, epoch),
+      ({ exitCode, message }) => `start exits ${exitCode}: ${message}`,
+    )
+    // Remove the intents of earlier promotions, so that a later abort does not mistake them for a pending promotion.
+    await removePromotionIntents(site, epoch)
+    const control = await readSiteControlData(site)
+    if (mode === 'planned' && !(stopped.clean && control.state === 'shut down')) throw uncleanShutdownError(site, control)
+    return {
+      verified: true,
+      site: site.name,
+      epoch,
+      mode,
+      steps,
+      killed: stopped.killed,
+      cleanShutdown: stopped.clean,
+      controlState: control.state,
+      lsn: control.checkpointLsn,
+      timeline: control.timeline,
+      systemId: control.systemId,
+      preparedTransactions: probes.prepared,
+      pinned: true,
+      startRefused,
+    }
+  } finally {
+    probes.close()
+  }
+}
+
+/** Runs one of the site's supervisor commands under the epoch lock. */
+export async function runSupervisorCommand(site: Site, epoch: number, verb: 'start' | 'stop' | 'mask' | 'unmask', accept = [0]) {
+  const [program, ...args] = site.supervisor[verb] as [string, ...string[]]
+  return runUnderEpoch(site, epoch, { program, args }, { accept, timeoutMs: 180_000, leavesServer: verb === 'start' })
+}
+
+/**
+ * Throws FENCE_UNVERIFIED if any part of the server is still alive. Otherwise removes the PID file and shared memory that a killed server
+ * left behind.
+ */
+async function verifyStopped(site: Site, probes: ConnectionProbes, segment: SharedMemorySegment | undefined): Promise<string[]> {
+  const pids = await listSitePids(site)
+  if (pids.length > 0) throw fenceUnverifiedError(site, `the processes ${pids.join(', ')} use ${site.dataDir}`)
+  const attached = segment ? await countAttachedProcesses(segment) : 0
+  if (attached > 0) throw fenceUnverifiedError(site, `${attached} processes use its shared memory ${segment?.id}`)
+  const answer = await probePort(site)
+  if (answer !== 'refused') throw fenceUnverifiedError(site, `${site.address}:${site.port} answers "${answer}" instead of refusing`)
+  const survivors = await probes.survivors(5_000)
+  if (survivors.length > 0) throw fenceUnverifiedError(site, `${survivors.join(' and ')} did not end`)
+  // pg_ctl and postgres treat a zombie process as alive, so remove the PID file now that it is known to be stale.
+  await rm(join(site.dataDir, 'postmaster.pid'), { force: true })
+  if (segment) await removeSharedMemory(segment)
+  return ['no process', segment ? 'shared memory free' : 'no shared memory known', 'port refuses', 'connections opened before are dead']
+}
+
+/**
+ * Blocks server starts by renaming the control file, and then checks again for server processes.
+ *
+ * A server changes into its data directory before it reads the control file. The second check therefore finds any server that read the file
+ * before the rename, even if the supervisor began a start just before the mask.
+ */
+async function blockStartAndRecheck(site: Site, { epoch, mode }: FenceOptions, stopped: SiteStopResult): Promise<void> {
+  await blockStart(site, epoch)
+  const late = await listSitePids(site)
+  if (late.length === 0) return
+  stopped.killed.push(...(await killSiteProcesses(site, epoch)))
+  stopped.clean = false
+  if (mode === 'planned') throw fenceUnverifiedError(site, `the processes ${late.join(', ')} were started after the stop`)
+}
+
+/**
+ * Verifies that the server cannot start without its control file: unmasks the service, runs the start command, and masks the service again.
+ * If the worker dies in between, the server still cannot start, and the next fence masks the service.
+ */
+async function verifyStartFails(site: Site, epoch: number): Promise<{ exitCode: number; message: string }> {
+  await runSupervisorCommand(site, epoch, 'unmask')
+  const { exitCode, stdout, stderr } = await runSupervisorCommand(site, epoch, 'start', ALL_EXIT_CODES).finally(() =>
+    runSupervisorCommand(site, epoch, 'mask'),
+  )
+  const message = (stderr.trim() || stdout.trim()).split('\n').slice(-4).join(' ')
+  const pids = await listSitePids(site)
+  const answer = await probePort(site)
+  if (exitCode === 0 || pids.length > 0 || answer !== 'refused') {
+    await killSiteProcesses(site, epoch)
+    throw fenceUnverifiedError(
+      site,
+      `its supervisor can still start it: exit code ${exitCode} (processes: ${pids.join(', ') || 'none'}; port: ${answer})`,
+    )
+  }
+  if (!(await isStartBlocked(site))) throw fenceUnverifiedError(site, 'somebody moved its control file back')
+  return { exitCode, message }
+}
+
+function fenceUnverifiedError(site: Site, why: string): HoldfastError {
+  return errors.fenceUnverified(`Cannot verify that site ${site.name} is fenced: ${why}`, {
+    object: site.dataDir,
+    next: 'repair what the message names, then run: holdfast run retry-step <run> <step> --reason <text>; or stop the host by hand, and confirm that with a second person: holdfast run attest-fenced <run> --second <name> --reason <text>',
+  })
+}
+
+function uncleanShutdownError(site: Site, control: SiteControlData): HoldfastError {
+  return errors.fenceUnverified(`site ${site.name} is fenced, but was not stopped cleanly (its control file says "${control.state}")`, {
+    object: site.dataDir,
+    details: { fenced: true, controlState: control.state, lsn: control.checkpointLsn },
+    next: 'abort the run, then fail over without --planned, which may lose writes',
+  })
+}
+
+// The rename and the directory sync are one command, so that both happen under the epoch lock.
+const durableRenameCommand = (from: string, to: string): Command => ({
+  program: 'sh',
+  args: ['-c', 'mv -f "$1" "$2" && sync "$3"', 'holdfast-pin', from, to, dirname(to)],
+})
+
+/**
+ * Renames the control file, so that the cluster cannot start by any means. Idempotent, and reversible with `unblockStart`.
+ * @throws EPOCH_STALE if a newer run owns the site.
+ */
+async function blockStart(site: Site, epoch: number): Promise<void> {
+  if (!(await isStartBlocked(site))) await runUnderEpoch(site, epoch, durableRenameCommand(controlFile(site), blockedControlFile(site)))
+  if (!(await isStartBlocked(site)))
+    throw errors.fenceUnverified(`Cannot block the start of site ${site.name}: ${controlFile(site)} is still there`, {
+      object: controlFile(site),
+    })
+}
+
+/** Restores the original name of the control file, so that the server can start again. Requires the site's current epoch. Idempotent. */
+export async function unblockStart(site: Site, epoch: number): Promise<void> {
+  if (await isStartBlocked(site)) await runUnderEpoch(site, epoch, durableRenameCommand(blockedControlFile(site), controlFile(site)))
+}

@@ -1,0 +1,222 @@
+/**
+ * Summarizes a database so that two copies can be compared: a row count and an order-independent digest per table, sequence values, large
+ * objects and a schema hash.
+ */
+import type { DatabaseContent } from '../core/records.ts'
+import { type Client, queryRow, queryRows, queryValue } from './client.ts'
+import { listRelations, type Relation, selectionCondition, type TableSelection } from './table-selection.ts'
+import { hashSchema, type SchemaHashOptions } from './schema-hash.ts'
+import { quoteLiteral } from './sql.ts'
+
+export interface ContentOptions {
+  /** The schemas and tables to measure. Defaults to the whole database. */
+  selection?: TableSelection
+  /**
+   * The kind of backup that the measurement is for. `logical` includes unlogged tables. `physical`, the default, skips unlogged tables
+   * because they are empty after recovery.
+   */
+  carried?: 'logical' | 'physical'
+  /** Additional filter on the selected tables. */
+  tables?: (relation: Relation) => boolean
+  /** The level of detail: row counts only (`counts`), or also row digests (`digests`, the default). */
+  depth?: 'counts' | 'digests'
+  /** If false, sequences are skipped. */
+  sequences?: boolean
+  /** Options for `pg_dump --schema-only`. If omitted, the schema hash is empty. */
+  schema?: Omit<SchemaHashOptions, 'selection' | 'signal'>
+  onTable?(done: number, of: number): void
+  signal?: AbortSignal
+}
+
+/** Settings that make equal values print identically, regardless of server, role and database settings. */
+const DIGEST_SETTINGS: Record<string, string> = {
+  extra_float_digits: '1',
+  DateStyle: 'ISO, YMD',
+  TimeZone: 'UTC',
+  IntervalStyle: 'postgres',
+  bytea_output: 'hex',
+  lc_monetary: 'C',
+  xmloption: 'content',
+  xmlbinary: 'base64',
+  search_path: 'pg_catalog',
+  row_security: 'off',
+  statement_timeout: '0',
+  idle_in_transaction_session_timeout: '0',
+}
+
+/**
+ * Returns `set local` statements that fix the output format of values for the rest of a transaction, so that row digests are comparable.
+ */
+export function digestSettingsSql(): string {
+  return Object.entries(DIGEST_SETTINGS)
+    .map(([name, value]) => `set local ${name} = ${name === 'search_path' ? value : `'${value}'`}`)
+    .join('; ')
+}
+
+/**
+ * Reads the content summary of a database, distributing the tables over the given sessions. Read-only.
+ *
+ * @param clients - Sessions that are each inside a transaction. For a consistent result they must share a snapshot (see `withReaders`).
+ */
+export async function measureContent(clients: Client | readonly Client[], options: ContentOptions = {}): Promise<DatabaseContent> {
+  const readers = [clients].flat()
+  const [first] = readers as [Client, ...Client[]]
+  // Resolve the selection first, because unqualified names refer to the user's search path.
+  const selectedRelations = await listRelations(first, options.selection)
+  const sequences = options.sequences === false ? [] : await listSequences(first, options.selection)
+  for (const reader of readers) await reader.query(digestSettingsSql())
+  const { selection, signal, carried = 'physical', tables: filter = () => true } = options
+  const relations = selectedRelations.filter(({ populated, unlogged }) => populated && (carried === 'logical' || !unlogged)).filter(filter)
+  const [tables, schema] = await Promise.all([
+    measureTables(readers, relations, options),
+    options.schema ? hashSchema({ ...options.schema, selection, signal }) : '',
+  ])
+  // pg_dump omits large objects when tables or schemas are selected.
+  const whole = !selection?.tables?.length && !selection?.schemas?.length
+  return {
+    measure: 'sql-2',
+    tables,
+    sequences: await readSequenceValues(first, sequences),
+    largeObjects: whole ? await measureLargeObjects(first, options.depth) : { count: 0, digest: '' },
+    schema,
+  }
+}
+
+async function measureTables(readers: readonly Client[], relations: Relation[], options: ContentOptions) {
+  const found: DatabaseContent['tables'] = {}
+  const queue = [...relations]
+  const read = async (client: Client): Promise<void> => {
+    for (let relation = queue.shift(); relation; relation = queue.shift()) {
+      options.signal?.throwIfAborted()
+      found[relation.name] = await measureTable(client, relation, options.depth)
+      options.onTable?.(relations.length - queue.length, relations.length)
+    }
+  }
+  await Promise.all(readers.map(read))
+  return Object.fromEntries(Object.entries(found).sort(([a], [b]) => (a < b ? -1 : 1)))
+}
+
+/**
+ * SQL expression for an order-independent digest of a table's rows. Avoids `::text`, because the table owner may have defined a cast whose
+ * function would then run in this session.
+ */
+const TABLE_DIGEST_SQL = `coalesce(sum(hashtextextended(textin(record_out(holdfast_row.*)) collate "C", 0)), 0)::text`
+
+async function measureTable(client: Client, { kind, name }: Relation, depth: ContentOptions['depth'] = 'digests') {
+  const digest = depth === 'digests' ? TABLE_DIGEST_SQL : `''`
+  const sql = `select count(*) as rows, ${digest} as digest from ${kind === 'table' ? 'only ' : ''}${name} as holdfast_row`
+  const measured = await queryRow<{ rows: string; digest: string }>(client, sql)
+  return { rows: Number(measured.rows), digest: measured.digest }
+}
+
+/** Bytes of a large object to read at a time. */
+const LARGE_OBJECT_CHUNK_BYTES = 1_048_576
+const LARGE_OBJECTS_PER_QUERY = 10_000
+
+const CHUNK_DIGEST_SQL =
+  "pg_catalog.hashtextextended(oid::text || ':' || at::text || ':' || pg_catalog.encode(chunk, 'hex') collate \"C\", 0)"
+
+/**
+ * Returns the count and a combined digest of all large objects.
+ *
+ * Uses the large-object functions instead of `pg_largeobject`: only a superuser may read that catalog, and its pages can differ between
+ * equal objects (a hole is restored as zeros). Only objects that fill their first chunk are opened to get their length, because each open
+ * object makes opening the next one slower.
+ */
+export async function measureLargeObjects(client: Client, depth: ContentOptions['depth'] = 'digests') {
+  const count = Number(await queryValue(client, 'select count(*) from pg_catalog.pg_largeobject_metadata'))
+  if (count === 0 || depth === 'counts') return { count, digest: '' }
+  let sum = 0n
+  for (let after = '0'; ; ) {
+    const found = await queryRow<{ digest: string | null; last: string | null; long: string[] }>(
+      client,
+      `with next as materialized (select oid from pg_catalog.pg_largeobject_metadata where oid > $1::oid order by oid limit ${LARGE_OBJECTS_PER_QUERY})
+       select sum(${CHUNK_DIGEST_SQL})::text as digest, max(oid::int8)::text as last,
+         coalesce(pg_catalog.array_agg(oid::text) filter (where pg_catalog.length(chunk) = ${LARGE_OBJECT_CHUNK_BYTES}), '{}') as long
+       from (select oid, 0 as at, pg_catalog.lo_get(oid, 0, ${LARGE_OBJECT_CHUNK_BYTES}) as chunk from next offset 0) as first`,
+      after,
+    )
+    if (!found.last) return { count, digest: String(sum) }
+    sum += BigInt(found.digest ?? 0)
+    for (const oid of found.long) sum += await digestRemainingChunks(client, oid)
+    after = found.last
+  }
+}
+
+async function digestRemainingChunks(client: Client, oid: string): Promise<bigint> {
+  const { rows } = await client.query<{ digest: string }>(
+    `with opened as materialized (select pg_catalog.lo_open($1::oid, 262144) as handle),
+       sized as materialized (select pg_catalog.lo_lseek64(handle, 0, 2) as bytes, handle from opened),
+       closed as materialized (select bytes, pg_catalog.lo_close(handle) from sized),
+       chunks as (select $1::oid as oid, at, pg_catalog.lo_get($1::oid, at, ${LARGE_OBJECT_CHUNK_BYTES}) as chunk
+                  from closed, pg_catalog.generate_series(${LARGE_OBJECT_CHUNK_BYTES}::int8, bytes - 1, ${LARGE_OBJECT_CHUNK_BYTES}) as at)
+     select coalesce(sum(${CHUNK_DIGEST_SQL}), 0)::text as digest from chunks`,
+    [oid],
+  )
+  return BigInt(rows[0]?.digest ?? 0)
+}
+
+type Sequences = DatabaseContent['sequences']
+
+interface SequenceDefinition {
+  name: string
+  increment: string
+}
+
+/** Lists the selected sequences. As in pg_dump, a sequence that a column owns is selected with its table. */
+async function listSequences(client: Client, selection: TableSelection = {}): Promise<SequenceDefinition[]> {
+  const values: string[] = []
+  const { rows } = await client.query<SequenceDefinition>(
+    `select format('%I.%I', qn.nspname, q.relname) as name, s.seqincrement::text as increment
+     from pg_catalog.pg_sequence s
+       join pg_catalog.pg_class q on q.oid = s.seqrelid
+       join pg_catalog.pg_namespace qn on qn.oid = q.relnamespace
+       left join pg_catalog.pg_depend owned on owned.classid = 'pg_catalog.pg_class'::regclass and owned.objid = q.oid and owned.objsubid = 0
+         and owned.refclassid = 'pg_catalog.pg_class'::regclass and owned.refobjsubid > 0 and owned.deptype in ('a', 'i')
+       join pg_catalog.pg_class c on c.oid = coalesce(owned.refobjid, q.oid)
+       join pg_catalog.pg_namespace n on n.oid = c.relnamespace
+     where q.relpersistence <> 't' and qn.nspname !~ '^pg_' and qn.nspname <> 'information_schema'
+       and not exists (select from pg_catalog.pg_depend d where d.classid = 'pg_catalog.pg_class'::regclass and d.objid in (q.oid, c.oid) and d.deptype = 'e')
+       and ${selectionCondition(selection, values)}
+     order by 1`,
+    values,
+  )
+  return rows
+}
+
+/**
+ * Returns the next value and increment of each selected sequence, by qualified name. Sequences are not transactional, so these are the
+ * current values even inside a snapshot.
+ */
+export async function readSequences(client: Client, selection: TableSelection = {}): Promise<Sequences> {
+  return readSequenceValues(client, await listSequences(client, selection))
+}
+
+const SEQUENCES_PER_QUERY = 200
+
+/** Returns for each sequence the value that the next `nextval` call would return. */
+async function readSequenceValues(client: Client, sequences: readonly SequenceDefinition[]): Promise<Sequences> {
+  const found: Sequences = {}
+  for (let at = 0; at < sequences.length; at += SEQUENCES_PER_QUERY) {
+    const selects = sequences.slice(at, at + SEQUENCES_PER_QUERY).map(
+      ({ name, increment }) => `select ${quoteLiteral(name)}::text as name, '${increment}'::text as increment,
+        (last_value::numeric + case when is_called then ${increment} else 0 end)::text as value from ${name}`,
+    )
+    const rows = await queryRows<SequenceDefinition & { value: string }>(client, selects.join(' union all '))
+    for (const { name, value, increment } of rows) found[name] = { value, increment }
+  }
+  return found
+}
+
+/**
+ * Combines an earlier and a later reading of the sequences into ranges. Each sequence keeps its earlier value. If the sequence has changed,
+ * its field `until` holds the later value.
+ */
+export function mergeSequenceReadings(before: Sequences, after: Sequences): Sequences {
+  return Object.fromEntries(
+    Object.entries(before).map(([name, sequence]) => {
+      const until = after[name]?.value
+      return [name, until === undefined || until === sequence.value ? sequence : { ...sequence, until }]
+    }),
+  )
+}

@@ -1,0 +1,314 @@
+/**
+ * Starts, finds and destroys isolated PostgreSQL instances: private socket only, no archiving, no replication, and no libraries with
+ * external effects.
+ *
+ * An instance can be found again after a worker crash. Stopping it leaves no processes or shared memory.
+ */
+import { mkdir, readdir, readFile, rm, writeFile } from 'node:fs/promises'
+import { dirname, join } from 'node:path'
+import { errors, hasErrorCode, messageOf } from '../core/errors.ts'
+import { quoteShellArg } from '../core/shell.ts'
+import { createMarkedDir, linkShortPath, removeMarkedDir, requireMarkedDir, shortPath } from '../drivers/kit/scratch-dir.ts'
+import { processesIn, stopProcessesIn } from '../process/find-processes.ts'
+import { createUsageProbe, sendSignal } from '../process/procfs.ts'
+import { run } from '../process/run.ts'
+import { until } from '../process/wait.ts'
+import { currentWatchdog } from '../process/watchdog.ts'
+import { ifMissing, pathExists } from '../repository/stores/missing-files.ts'
+import { parseMajorVersion, readDataDirVersion } from './programs.ts'
+
+export interface InstanceOptions {
+  dataDir: string
+  /** Directory for the server's Unix socket. Defaults to the directory `socket` next to the data directory. */
+  socketDir?: string
+  binDir: string
+  osUser?: string | undefined
+  /**
+   * Additional server settings. The settings are passed on the command line, so they override all configuration files and must not contain
+   * secrets.
+   */
+  settings?: Readonly<Record<string, string>>
+  /** Path of the server log. Defaults to `<dataDir>.log`. */
+  logFile?: string
+  /** Time allowed until the server accepts connections, including recovery. Defaults to two minutes. */
+  timeoutMs?: number
+  signal?: AbortSignal
+}
+
+/** The contents of `postmaster.pid` for a running instance. */
+export interface RunningPostmaster {
+  pid: number
+  port: number
+  socketDir: string
+  status: string
+}
+
+export type PostgresInstance = Omit<RunningPostmaster, 'status'> & { logFile: string }
+
+const ISOLATION_SETTINGS = {
+  listen_addresses: '',
+  port: '5432',
+  ssl: 'off',
+  unix_socket_permissions: '0700',
+  unix_socket_group: '',
+  archive_mode: 'off',
+  archive_command: '/bin/false',
+  primary_conninfo: '',
+  primary_slot_name: '',
+  max_logical_replication_workers: '0',
+  session_preload_libraries: '',
+  local_preload_libraries: '',
+  logging_collector: 'off',
+  log_destination: 'stderr',
+  external_pid_file: '',
+  event_source: 'holdfast',
+  // Keeps the memory for parallel queries in the data directory, so that SIGKILL leaves nothing in /dev/shm.
+  dynamic_shared_memory_type: 'mmap',
+  cluster_name: 'holdfast_scratch',
+} as const
+
+/** Returns the socket directory of the instance in scratch folder `dir`, for use as a connection's `host`. */
+export const scratchSocketDir = (dir: string): string => join(shortPath(dir), 'socket')
+
+/**
+ * Starts a PostgreSQL instance and waits until it accepts connections, which are read-only during recovery. Returns immediately if the
+ * instance is already running.
+ *
+ * @throws PROCESS_FAILED if the server does not start. The message contains the last error from its log.
+ */
+export async function startInstance(options: InstanceOptions): Promise<PostgresInstance> {
+  const { dataDir, socketDir = scratchSocketDir(dirname(dataDir)) } = options
+  const logFile = options.logFile ?? `${dataDir}.log`
+  const socket = join(socketDir, `.s.PGSQL.${ISOLATION_SETTINGS.port}`)
+  if (!options.socketDir) await linkShortPath(dirname(dataDir))
+  const running = await findRunningInstance(dataDir)
+  if (running) return { pid: running.pid, port: running.port, socketDir: running.socketDir, logFile }
+
+  await cleanUpAfterCrash(dataDir, socket)
+  await makePostgresFolder(socketDir, options.osUser)
+  const files = await writeConfigFiles(dataDir, options.osUser)
+  const own = { shared_preload_libraries: await readPreloadLibraries(dataDir), unix_socket_directories: socketDir }
+  const version = await readDataDirVersion(dataDir)
+  const newer = version !== undefined && parseMajorVersion(version) >= 15 ? { archive_library: '' } : {}
+  const settings = { ...ISOLATION_SETTINGS, ...newer, ...files, ...options.settings, ...own }
+  const serverOptions = Object.entries(settings)
+    .map(([name, value]) => `-c ${quoteShellArg(`${name}=${value}`)}`)
+    .join(' ')
+  const seconds = Math.ceil((options.timeoutMs ?? 120_000) / 1000)
+  watchInstance(dataDir)
+  try {
+    const args = ['start', '-D', dataDir, '-l', logFile, '-w', '-t', String(seconds), '-s', '-o', serverOptions]
+    const pgCtl = { program: join(options.binDir, 'pg_ctl'), args, user: resolvePostgresUser(options.osUser), cwd: dataDir }
+    await run(pgCtl, { timeoutMs: seconds * 1000 + 15_000, mustProgress: true, signal: options.signal })
+  } catch (error) {
+    throw await startError(dataDir, logFile, error)
+  }
+  const started = await findRunningInstance(dataDir)
+  if (!started) throw await startError(dataDir, logFile, new Error('it stopped right after its start'))
+  return { pid: started.pid, port: started.port, socketDir, logFile }
+}
+
+/**
+ * Reports the server's CPU and I/O usage as progress to the watchdog that detects stalls. WAL replay and checkpoints show no other
+ * progress. The server is found by its pid file, because it is not a child of the worker.
+ */
+function watchInstance(dataDir: string): void {
+  const isBusy = createUsageProbe('server')
+  const isWorking = async () => {
+    const running = await findRunningInstance(dataDir)
+    return running !== undefined && isBusy(running.pid)
+  }
+  currentWatchdog()?.watch({ isWorking, stop: () => stopPostmaster(dataDir, 5_000) }, dataDir)
+}
+
+/**
+ * Stops a PostgreSQL instance if it is running. Escalates from a fast shutdown to an immediate shutdown, and finally kills every process in
+ * the data directory. `graceMs` limits the fast shutdown and defaults to 60 seconds.
+ */
+export async function stopInstance(options: { dataDir: string; graceMs?: number }): Promise<void> {
+  await stopPostmaster(options.dataDir, options.graceMs ?? 60_000)
+}
+
+/**
+ * Stops all processes in the scratch folder, releases their shared memory and removes the folder. Idempotent, and safe on a partly created
+ * folder.
+ */
+export async function destroyInstance(dir: string): Promise<void> {
+  await requireMarkedDir(dir)
+  for (const entry of await readdir(dir).catch(ifMissing<string[]>([]))) {
+    const dataDir = join(dir, entry)
+    if (await pathExists(join(dataDir, 'PG_VERSION'))) await stopPostmaster(dataDir, 20_000)
+  }
+  await stopProcessesIn(dir)
+  await removeMarkedDir(dir)
+}
+
+/**
+ * Returns the running postmaster of a data directory, or undefined. A pid file can be stale, so the process must also have its working
+ * directory in `dataDir`.
+ */
+export async function findRunningInstance(dataDir: string): Promise<RunningPostmaster | undefined> {
+  const lines = await readPidFile(dataDir)
+  const pid = Number(lines?.[0])
+  if (!lines || !Number.isInteger(pid) || pid <= 0) return undefined
+  const alive = (await processesIn(dataDir)).some((process) => process.pid === pid)
+  return alive ? { pid, port: Number(lines[3]), socketDir: lines[4] ?? '', status: (lines[7] ?? '').trim() } : undefined
+}
+
+async function stopPostmaster(dataDir: string, graceMs: number): Promise<void> {
+  const pidFile = await readPidFile(dataDir)
+  const running = await findRunningInstance(dataDir)
+  if (running) {
+    const gone = async () => (await findRunningInstance(dataDir)) === undefined
+    const timeoutsBySignal = { SIGINT: graceMs, SIGQUIT: 10_000 }
+    for (const signal of ['SIGINT', 'SIGQUIT'] as const) {
+      const timeoutMs = timeoutsBySignal[signal]
+      sendSignal(running.pid, signal)
+      const stopped = await until(gone, { timeoutMs, what: `PostgreSQL in ${dataDir} to stop` }).catch(() => false)
+      if (stopped) break
+    }
+  }
+  // Backends can outlive a postmaster that was killed with SIGKILL.
+  await stopProcessesIn(dataDir)
+  await removeSharedMemory(pidFile)
+}
+
+/**
+ * Removes the leftovers of a killed server that would block the next start: backends, shared memory, the socket and the pid file. The pid
+ * may belong to a zombie process, which PostgreSQL would consider alive.
+ */
+async function cleanUpAfterCrash(dataDir: string, socket: string): Promise<void> {
+  const lines = await readPidFile(dataDir)
+  if (!lines) return
+  await stopProcessesIn(dataDir)
+  await removeSharedMemory(lines)
+  for (const path of [join(dataDir, 'postmaster.pid'), `${socket}.lock`, socket]) await rm(path, { force: true })
+}
+
+async function readPidFile(dataDir: string): Promise<string[] | undefined> {
+  const text = await readFile(join(dataDir, 'postmaster.pid'), 'utf8').catch(ifMissing(undefined))
+  return text?.split('\n')
+}
+
+/** Removes the System V shared memory segment of a killed postmaster. Line 7 of the pid file has the segment's key and id. */
+async function removeSharedMemory(pidFile: string[] | undefined): Promise<void> {
+  const [, ownKey, ownId] = /^\s*(\d+)\s+(\d+)/.exec(pidFile?.[6] ?? '') ?? []
+  if (ownId === undefined) return
+  const table = await readFile('/proc/sysvipc/shm', 'utf8').catch(() => '')
+  for (const line of table.split('\n').slice(1)) {
+    const [key, id, , , , , attached] = line.trim().split(/\s+/)
+    // Segment ids are reused, so also require the same key and no attached process.
+    if (id === ownId && Number(key) === (Number(ownKey) | 0) && attached === '0')
+      await run({ program: 'ipcrm', args: ['-m', id] }, { accept: [0, 1] })
+  }
+}
+
+/**
+ * Writes minimal configuration files, because the source's files refer to paths, certificates and access rules that must not apply to a
+ * scratch instance. Returns their paths by setting name.
+ */
+async function writeConfigFiles(dataDir: string, osUser: string | undefined): Promise<Record<string, string>> {
+  const files = {
+    config_file: ['holdfast.conf', '# settings are on the command line\n'],
+    hba_file: ['holdfast_hba.conf', '# the socket folder is private to the user\nlocal all all trust\n'],
+    ident_file: ['holdfast_ident.conf', ''],
+  } as const
+  const paths: Record<string, string> = {}
+  for (const [setting, [name, text]] of Object.entries(files)) {
+    const path = join(dataDir, name)
+    await writeFile(path, text)
+    await giveToPostgres(path, osUser)
+    paths[setting] = path
+  }
+  return paths
+}
+
+async function startError(dataDir: string, logFile: string, cause: unknown): Promise<Error> {
+  if (hasErrorCode(cause, 'CANCELLED', 'TOOL_MISSING')) return cause
+  const lastLines = (await readFile(logFile, 'utf8').catch(() => '')).trimEnd().split('\n').slice(-12)
+  const reason = lastLines.findLast((line) => /(FATAL|PANIC|ERROR): /.test(line)) ?? messageOf(cause)
+  return errors.processFailed(`Cannot start PostgreSQL in ${dataDir}: ${reason}`, {
+    object: dataDir,
+    cause,
+    details: { log: lastLines.join('\n') },
+    next: `read the end of ${logFile}`,
+  })
+}
+
+/**
+ * Returns the OS user to run PostgreSQL programs as. PostgreSQL refuses to run as root, so a root worker uses `osUser` (default
+ * `postgres`). Any other worker cannot switch users and gets undefined.
+ */
+export function resolvePostgresUser(osUser: string | undefined): string | undefined {
+  return process.getuid?.() === 0 ? (osUser ?? 'postgres') : undefined
+}
+
+/**
+ * Creates a scratch folder that is marked as Holdfast's and owned by the PostgreSQL OS user.
+ *
+ * @throws SOURCE_UNFIT if that user cannot write to the folder, usually because a parent folder is not accessible.
+ */
+export async function makeScratchFolder(dir: string, osUser?: string): Promise<void> {
+  const user = resolvePostgresUser(osUser)
+  await createMarkedDir(dir, user)
+  if (!user) return
+  const reached = await run({ program: 'test', args: ['-w', dir], user, cwd: '/' }, { accept: [0, 1] })
+  if (reached.exitCode !== 0) {
+    throw errors.sourceUnfit(`Cannot use ${dir}: the user ${user} may not enter it`, {
+      object: dir,
+      next: `make every folder above it accessible (chmod o+x), or choose another scratchDir`,
+    })
+  }
+}
+
+/** Creates a folder with mode 0700, owned by the PostgreSQL OS user. Missing parents are created too. */
+export async function makePostgresFolder(path: string, osUser?: string): Promise<void> {
+  await mkdir(path, { recursive: true, mode: 0o700 })
+  await giveToPostgres(path, osUser)
+}
+
+/** Makes the PostgreSQL OS user the owner of `path`, without recursing or following links. Does nothing unless the worker is root. */
+export async function giveToPostgres(path: string, osUser?: string): Promise<void> {
+  const user = resolvePostgresUser(osUser)
+  if (user) await run({ program: 'chown', args: ['--no-dereference', user, path] })
+}
+
+/**
+ * Preload libraries that are safe in a restored instance, because they only observe the server. Any other library could affect outside
+ * systems.
+ */
+const SAFE_PRELOAD_LIBRARIES = ['pg_stat_statements', 'pgaudit']
+/** File in the data directory that lists the libraries to preload at every start. */
+const PRELOAD_FILE = 'holdfast.preload'
+
+/**
+ * Records the `shared_preload_libraries` for an isolated instance, because some extensions cannot be created or used without their library.
+ * Selects the safe libraries that the source had and that are installed on this machine.
+ *
+ * @param versions - The manifest's versions, with keys such as `extension pgaudit`.
+ * @param more - Additional libraries to allow. The caller must prevent their side effects.
+ */
+export async function configurePreloadLibraries(
+  dataDir: string,
+  binDir: string,
+  versions: Readonly<Record<string, string>>,
+  more: readonly string[] = [],
+): Promise<void> {
+  const used = [...SAFE_PRELOAD_LIBRARIES, ...more].filter((name) => versions[`extension ${name}`] !== undefined)
+  const installed = used.length > 0 ? await listInstalledLibraries(binDir) : []
+  await writeFile(join(dataDir, PRELOAD_FILE), used.filter((name) => installed.includes(`${name}.so`)).join())
+}
+
+export const readPreloadLibraries = (dataDir: string): Promise<string> => readFile(join(dataDir, PRELOAD_FILE), 'utf8').catch(() => '')
+
+/**
+ * Lists the files in the library folder of a PostgreSQL installation. The location differs between packages, so the folder is recognized by
+ * `plpgsql.so`, which every server has.
+ */
+async function listInstalledLibraries(binDir: string): Promise<string[]> {
+  for (const folder of ['lib', 'lib/postgresql', 'lib64/pgsql']) {
+    const found = await readdir(join(binDir, '..', folder)).catch(() => [] as string[])
+    if (found.includes('plpgsql.so')) return found
+  }
+  return []
+}

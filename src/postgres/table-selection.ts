@@ -1,0 +1,176 @@
+/** Determines which tables a selection includes, and which table data a backup omits. */
+import { createOmissions, excludedBy, type OmissionCollector } from '../core/omissions.ts'
+import type { Omission } from '../core/records.ts'
+import { type Client, queryColumn, withClient } from './client.ts'
+import { USER_SEARCH_PATH } from './session-settings.ts'
+
+/** A user table or materialized view. `bytes` is its size without indexes. */
+export interface Relation {
+  oid: number
+  /** The qualified name `schema.table`, quoted for SQL if necessary. */
+  name: string
+  schema: string
+  table: string
+  kind: 'table' | 'materialized view'
+  unlogged: boolean
+  /** False for a materialized view that has not been populated. */
+  populated: boolean
+  /** True if an extension created the table. A logical dump runs CREATE EXTENSION again instead of storing such rows. */
+  ofExtension: boolean
+  bytes: number
+}
+
+/** Patterns for pg_dump's `-n`, `-t` and `-T` options. */
+export interface TableSelection {
+  schemas?: readonly string[] | undefined
+  tables?: readonly string[] | undefined
+  excludeTables?: readonly string[] | undefined
+}
+
+/**
+ * SQL expression for the size of a table in bytes. The size of an exclusively locked table is estimated from its statistics, because
+ * `pg_table_size` would block.
+ */
+const TABLE_SIZE_SQL = `case when exists (select from pg_catalog.pg_locks l where l.relation = c.oid and l.mode = 'AccessExclusiveLock' and l.granted)
+  then c.relpages::float8 * pg_catalog.current_setting('block_size')::int else pg_catalog.pg_table_size(c.oid)::float8 end`
+
+/**
+ * Lists the selected tables and materialized views, largest first. Partitions are listed instead of their parents, which hold no rows.
+ * Foreign, temporary and system tables are excluded.
+ */
+export async function listRelations(client: Client, selection: TableSelection = {}): Promise<Relation[]> {
+  const values: string[] = []
+  const { rows } = await client.query<Relation>(
+    `select c.oid::int8::float8 as oid, format('%I.%I', n.nspname, c.relname) as name, n.nspname as schema, c.relname as table,
+       case c.relkind when 'm' then 'materialized view' else 'table' end as kind,
+       c.relpersistence = 'u' as unlogged, c.relispopulated as populated,
+       exists (select from pg_catalog.pg_depend d where d.classid = 'pg_catalog.pg_class'::regclass and d.objid = c.oid and d.deptype = 'e') as "ofExtension",
+       ${TABLE_SIZE_SQL} as bytes
+     from pg_catalog.pg_class c join pg_catalog.pg_namespace n on n.oid = c.relnamespace
+     where c.relkind in ('r', 'm') and c.relpersistence <> 't' and n.nspname !~ '^pg_' and n.nspname <> 'information_schema'
+       and ${selectionCondition(selection, values)}
+     order by 9 desc, 2`,
+    values,
+  )
+  return rows
+}
+
+/** Returns the pg_dump arguments for a selection. */
+export function selectionArguments({ schemas = [], tables = [], excludeTables = [] }: TableSelection): string[] {
+  return [
+    ...schemas.map((name) => `--schema=${name}`),
+    ...tables.map((name) => `--table=${name}`),
+    ...excludeTables.map((name) => `--exclude-table=${name}`),
+    ...(schemas.length + tables.length > 0 ? ['--strict-names'] : []),
+  ]
+}
+
+/**
+ * Returns an SQL condition on `pg_class c` and `pg_namespace n` that matches the selection. As in pg_dump, `tables` overrides `schemas`,
+ * and `excludeTables` overrides both.
+ *
+ * @param values - Query parameters. The patterns are appended to this array.
+ */
+export function selectionCondition({ schemas = [], tables = [], excludeTables = [] }: TableSelection, values: string[]): string {
+  const any = (patterns: readonly string[], toSql: (pattern: string) => string) => `(${patterns.map(toSql).join(' or ')})`
+  const table = (pattern: string) => tableCondition(pattern, values)
+  const schema = (pattern: string) => regexCondition('n.nspname', parsePattern(pattern).at(-1) ?? '', values)
+  let included = 'true'
+  if (tables.length > 0) included = any(tables, table)
+  else if (schemas.length > 0) included = any(schemas, schema)
+  return excludeTables.length > 0 ? `${included} and not ${any(excludeTables, table)}` : included
+}
+
+/**
+ * SQL condition that is true if a table is the first of its name on the user's search path. pg_dump resolves unqualified names in this way.
+ * Holdfast's sessions use another search path, so they need this condition.
+ */
+const IS_FIRST_ON_SEARCH_PATH = `c.oid = (select v.oid from ${USER_SEARCH_PATH} join pg_catalog.pg_namespace vn on vn.nspname = path.schema
+  join pg_catalog.pg_class v on v.relnamespace = vn.oid and v.relname = c.relname order by path.at limit 1)`
+
+function tableCondition(pattern: string, values: string[]): string {
+  const parts = parsePattern(pattern)
+  const name = regexCondition('c.relname', parts.at(-1) ?? '', values)
+  const schema = parts.at(-2)
+  return `(${schema === undefined ? IS_FIRST_ON_SEARCH_PATH : regexCondition('n.nspname', schema, values)} and ${name})`
+}
+
+function regexCondition(column: string, expression: string, values: string[]): string {
+  values.push(`^(${expression})$`)
+  return `${column} operator(pg_catalog.~) $${values.length} collate pg_catalog.default`
+}
+
+/**
+ * Converts a psql pattern to one regular expression per dot-separated part. Outside double quotes, letters are lower-cased and `*` and `?`
+ * are wildcards.
+ */
+function parsePattern(pattern: string): string[] {
+  const parts = ['']
+  let quoted = false
+  const add = (text: string) => {
+    parts[parts.length - 1] += text
+  }
+  for (const letter of pattern) {
+    if (letter === '"') quoted = !quoted
+    else if (quoted) add(letter.replace(/[|*+?()[\]{}.^$\\]/, '\\$&'))
+    else if (letter === '.') parts.push('')
+    else add({ '*': '.*', '?': '.', $: '\\$' }[letter] ?? letter.toLowerCase())
+  }
+  return parts
+}
+
+function listTableNames(client: Client, condition: string, values: string[] = []): Promise<string[]> {
+  return queryColumn(
+    client,
+    `select format('%I.%I', n.nspname, c.relname) as name
+     from pg_catalog.pg_class c join pg_catalog.pg_namespace n on n.oid = c.relnamespace
+     where n.nspname !~ '^pg_' and n.nspname <> 'information_schema' and ${condition} order by 1`,
+    ...values,
+  )
+}
+
+const UNLOGGED = `c.relkind = 'r' and c.relpersistence = 'u'`
+
+/**
+ * Records the tables whose rows pg_dump skips: tables outside the selection, foreign tables and, on a standby, unlogged tables. Reads only
+ * catalogs and locks no tables.
+ */
+export async function recordUndumpedTables(
+  omissions: OmissionCollector,
+  client: Client,
+  selection: TableSelection,
+  isReplica: boolean,
+): Promise<void> {
+  const values: string[] = []
+  const isSelected = `(${selectionCondition(selection, values)}) is true`
+  const settings = (['schemas', 'tables', 'excludeTables'] as const).filter((setting) => selection[setting]?.length)
+  if (settings.length > 0)
+    omissions.add(excludedBy(settings.join(' or ')), await listTableNames(client, `c.relkind in ('r', 'm') and not ${isSelected}`, values))
+  const foreign = await listTableNames(client, `c.relkind = 'f' and ${isSelected}`, values)
+  omissions.add({ cause: 'unsupported', reason: 'rows of foreign tables are stored outside the database' }, foreign)
+  if (!isReplica) return
+  const unlogged = await listTableNames(client, `${UNLOGGED} and ${isSelected}`, values)
+  const next = 'Back up the primary, or add these tables to excludeTables'
+  omissions.add({ cause: 'unavailable', reason: 'a replica has no rows of unlogged tables', next }, unlogged)
+}
+
+/**
+ * Returns the omissions of a physical backup: the unlogged tables of every database, which are empty after a restore.
+ *
+ * @see https://www.postgresql.org/docs/current/sql-createtable.html#SQL-CREATETABLE-UNLOGGED
+ */
+export async function listPhysicalOmissions(connection: string, signal: AbortSignal): Promise<Omission[]> {
+  const omissions = createOmissions()
+  const reason = 'a physical backup has no rows of unlogged tables'
+  const next = 'To back them up, add a postgres-logical source'
+  const sql = 'select datname as database from pg_database where datallowconn and not datistemplate order by 1'
+  for (const database of await withClient(connection, { signal }, (client) => queryColumn(client, sql))) {
+    // A backup role may lack access to a database. That must not fail a backup that is otherwise complete.
+    const names = await withClient(connection, { database, signal }, (client) => listTableNames(client, UNLOGGED)).then(
+      (tables) => tables.map((table) => `${database}.${table}`),
+      () => [`any in ${database} (cannot connect to list them)`],
+    )
+    omissions.add({ cause: 'unsupported', reason, next }, names)
+  }
+  return omissions.list()
+}

@@ -1,0 +1,221 @@
+/** Verification checks for a restored PostgreSQL database: user-defined SQL, pg_amcheck, and the comparison with the recorded content. */
+import { join } from 'node:path'
+import { errors, messageOf } from '../core/errors.ts'
+import type { DatabaseContent, VerificationCheck } from '../core/records.ts'
+import type { UserDefinedCheck } from '../drivers/job.ts'
+import { equalCheck } from '../drivers/kit/checks.ts'
+import { run } from '../process/run.ts'
+import { type Client, type ConnectOptions, queryRow, queryRows, withClient } from './client.ts'
+import { databaseArgument } from './conninfo.ts'
+import { longRunningEnvironment, NO_EVENT_TRIGGERS, USER_SEARCH_PATH } from './session-settings.ts'
+
+const USER_CHECK_TIMEOUT_MS = 300_000
+
+/**
+ * Runs the user-defined SQL checks, each in its own read-only transaction with a timeout of five minutes. A check passes only if its query
+ * returns the single value `true`. A query error fails the check and is not thrown.
+ */
+export async function runUserChecks(connection: string, checks: readonly UserDefinedCheck[], signal?: AbortSignal) {
+  const results: VerificationCheck[] = []
+  for (const check of checks) {
+    signal?.throwIfAborted()
+    results.push({ name: check.name, expected: 'true', ...(await runUserCheck(connection, String(check['sql']), signal)) })
+  }
+  return results
+}
+
+async function runUserCheck(connection: string, sql: string, signal?: AbortSignal): Promise<{ ok: boolean; actual: string }> {
+  try {
+    const rows = await runUserSql(connection, { sql, timeoutMs: USER_CHECK_TIMEOUT_MS, signal })
+    const [row] = rows
+    if (rows.length !== 1 || row?.length !== 1)
+      return { ok: false, actual: `${rows.length} rows of ${row?.length ?? 0} columns instead of one boolean` }
+    return { ok: row[0] === true, actual: String(row[0]) }
+  } catch (error) {
+    if (signal?.aborted) throw error
+    return { ok: false, actual: messageOf(error) }
+  }
+}
+
+/**
+ * Checks tables and indexes for corruption with pg_amcheck. If the database lacks the amcheck extension, creates the extension for the
+ * duration of the check.
+ *
+ * `--heapallindexed` is not used, because the restore has just built all indexes.
+ */
+export async function runAmcheck(options: { connection: string; binDir: string; signal?: AbortSignal }): Promise<VerificationCheck> {
+  const { connection, binDir, signal } = options
+  const { before, env } = await withClient(connection, {}, async (client) => ({
+    before: await queryRow<{ present: boolean; available: boolean; dbname: string }>(
+      client,
+      `select exists (select from pg_extension where extname = 'amcheck') as present,
+         exists (select from pg_available_extensions where name = 'amcheck') as available, current_database() as dbname`,
+    ),
+    env: await longRunningEnvironment(client, connection, { writes: true }),
+  }))
+  const expected = 'no damage'
+  if (!before.available) return { name: 'amcheck', ok: false, expected, actual: 'the extension amcheck is not installed on this worker' }
+  let dropped = true
+  const args = ['--install-missing', '--jobs=2', '--no-password', databaseArgument(before.dbname)]
+  const result = await run({ program: join(binDir, 'pg_amcheck'), args, env }, { accept: [0, 1, 2], signal }).finally(async () => {
+    if (before.present) return
+    // If the extension cannot be dropped, corruption has probably crashed the server, so the check fails.
+    await queryRows(connection, `${NO_EVENT_TRIGGERS}; begin read write; drop extension if exists amcheck; commit`).catch(() => {
+      dropped = false
+    })
+  })
+  const unchecked = result.stderr.trim() === '' ? parseUncheckedIndexes(result.stdout) : []
+  const ok = (result.exitCode === 0 || unchecked.length > 0) && dropped
+  const output = `${result.stdout}${result.stderr}`.trim().slice(-1500)
+  const successText =
+    unchecked.length === 0 ? expected : `${expected}; not checked, because its function needs a search path: ${unchecked.join(', ')}`
+  return { name: 'amcheck', ok, expected, actual: ok ? successText : output || 'the server went down during the check' }
+}
+
+/**
+ * Returns the indexes that pg_amcheck could not check because their function needs the database's search path. Returns an empty list if the
+ * report contains any other error.
+ */
+function parseUncheckedIndexes(report: string): string[] {
+  const found = report.split(/^(?=\S)/m).map((entry) => UNCHECKED_INDEX.exec(entry)?.[1])
+  return found.every((name) => name !== undefined) ? found : []
+}
+
+const UNCHECKED_INDEX = /^btree index "(.*)":\n +ERROR: +(?:function|relation|type|operator) .* does not exist$/m
+
+export interface CompareOptions {
+  /**
+   * How sequence values are compared. `equal` requires the recorded value. `replayed` allows a sequence to be up to 32 values ahead, as
+   * happens after WAL replay.
+   */
+  sequences: 'equal' | 'replayed'
+  /** How tables are compared: by row count only (`counts`), or also by row digest (`digests`, the default). */
+  depth?: 'counts' | 'digests'
+}
+
+/** Number of sequence values that PostgreSQL reserves with one WAL record. */
+const SEQUENCE_WAL_RESERVE = 32n
+
+/**
+ * Compares restored content with the content recorded at backup time. Returns one check per table and sequence, plus checks for unexpected
+ * tables, large objects and, if both sides have a schema hash, definitions.
+ */
+export function compareContent(expected: DatabaseContent, actual: DatabaseContent, options: CompareOptions): VerificationCheck[] {
+  const depth = options.depth ?? 'digests'
+  const table = (content: DatabaseContent['tables'][string] | undefined) => {
+    if (!content) return 'missing'
+    return depth === 'counts' ? `${content.rows} rows` : `${content.rows} rows, digest ${content.digest}`
+  }
+  const checks = Object.entries(expected.tables).map(([name, content]) =>
+    equalCheck(`table ${name}`, table(content), table(actual.tables[name])),
+  )
+  const extra = Object.keys(actual.tables).filter((name) => !expected.tables[name])
+  checks.push(equalCheck('no other tables', 'none', extra.length === 0 ? 'none' : extra.slice(0, 20).join(', ')))
+  for (const [name, sequence] of Object.entries(expected.sequences))
+    checks.push(checkSequence(name, sequence, actual.sequences[name], options.sequences))
+  const objects = ({ count, digest }: DatabaseContent['largeObjects']) =>
+    depth === 'counts' || digest === '' ? `${count} objects` : `${count} objects, digest ${digest}`
+  checks.push(equalCheck('large objects', objects(expected.largeObjects), objects(actual.largeObjects)))
+  if (expected.schema !== '' && actual.schema !== '') checks.push(equalCheck('definitions', expected.schema, actual.schema))
+  return checks
+}
+
+type SequenceState = DatabaseContent['sequences'][string]
+
+function checkSequence(
+  name: string,
+  expected: SequenceState,
+  actual: SequenceState | undefined,
+  mode: CompareOptions['sequences'],
+): VerificationCheck {
+  const from = BigInt(expected.value)
+  const to = BigInt(expected.until ?? expected.value) + (mode === 'replayed' ? SEQUENCE_WAL_RESERVE * BigInt(expected.increment) : 0n)
+  const [least, most] = from <= to ? [from, to] : [to, from]
+  const value = actual === undefined ? undefined : BigInt(actual.value)
+  const ok = value !== undefined && value >= least && value <= most && actual?.increment === expected.increment
+  const range = least === most ? `next ${least}` : `next ${least} to ${most}`
+  const by = (sequence: SequenceState) => (sequence.increment === '1' ? '' : ` by ${sequence.increment}`)
+  return {
+    name: `sequence ${name}`,
+    ok,
+    expected: `${range}${by(expected)}`,
+    actual: actual === undefined ? 'missing' : `next ${actual.value}${by(actual)}`,
+  }
+}
+
+export interface UserQuery extends ConnectOptions {
+  sql: string
+  /** Timeout for connecting, and for the statement. */
+  timeoutMs: number
+}
+
+/**
+ * Runs a query from the configuration in a read-only transaction and returns its rows as arrays. Server errors are thrown.
+ *
+ * Such queries name tables as applications do, so they need the database's search path. The database owner may have put functions or
+ * operators on that path that shadow the built-in ones. If so, a superuser runs the query with reduced privileges or, on a standby, without
+ * that path.
+ */
+export async function runUserSql(connection: string, { sql, ...options }: UserQuery): Promise<unknown[][]> {
+  return withClient(connection, options, async (client) => {
+    await client.query(`set statement_timeout = ${options.timeoutMs}`)
+    const { superuser, replica, shadowing } = await queryRow<SearchPathRisk>(client, SEARCH_PATH_RISK_SQL)
+    const [firstShadowing] = shadowing
+    if (!superuser || !firstShadowing) {
+      await client.query('begin read only; reset search_path')
+      return (await client.query<unknown[]>({ text: sql, rowMode: 'array' })).rows
+    }
+    if (replica) return runWithoutSearchPath(client, sql, firstShadowing)
+    const hasOneOwner = shadowing.every(({ owner }) => owner === firstShadowing.owner)
+    return runAsRole(hasOneOwner ? firstShadowing.owner : 'pg_read_all_data', client, sql)
+  })
+}
+
+/** A function or operator on the search path that could run in place of a built-in. Its owner is not a superuser. */
+interface ShadowingObject {
+  name: string
+  owner: string
+}
+
+interface SearchPathRisk {
+  superuser: boolean
+  replica: boolean
+  shadowing: ShadowingObject[]
+}
+
+const SEARCH_PATH_RISK_SQL = `select current_setting('is_superuser') = 'on' as superuser, pg_is_in_recovery() as replica, array(
+  select json_build_object('name', format('%I.%s', n.nspname, found.name), 'owner', r.rolname)
+  from ${USER_SEARCH_PATH} join pg_namespace n on n.nspname = path.schema join (
+    select oprnamespace as namespace, oprowner as owner, oprname as name from pg_operator
+    union all select pronamespace, proowner, proname from pg_proc p
+      where exists (select from pg_proc own where own.proname = p.proname and own.pronamespace = 'pg_catalog'::regnamespace)
+  ) found on found.namespace = n.oid join pg_roles r on r.oid = found.owner
+  where n.nspname <> 'pg_catalog' and not r.rolsuper) as shadowing`
+
+/**
+ * Runs a user's query without the database's search path. This is the fallback on a standby, which cannot create the temporary function
+ * that reduces privileges.
+ */
+async function runWithoutSearchPath(client: Client, sql: string, { name, owner }: ShadowingObject): Promise<unknown[][]> {
+  await client.query('begin read only')
+  const query = client.query<unknown[]>({ text: sql, rowMode: 'array' })
+  const { rows } = await query.catch((error: unknown) => {
+    const reason = `${name}, which belongs to the role ${owner}, would run as a superuser`
+    throw errors.sourceUnfit(`${messageOf(error)}. Write tables with their schema, because ${reason}`, { cause: error })
+  })
+  return rows
+}
+
+/**
+ * Runs a user's query in a temporary SECURITY DEFINER function owned by `role`. Unlike with `set role`, code inside such a function cannot
+ * regain the session's privileges. The transaction is never committed.
+ */
+async function runAsRole(role: string, client: Client, sql: string): Promise<unknown[][]> {
+  const body = `select pg_catalog.row_to_json(answer) from (${sql.replace(/;\s*$/, '')}\n) answer`
+  await client.query(`begin; set local check_function_bodies = off;
+    create function pg_temp.holdfast_question() returns setof json language sql security definer as ${client.escapeLiteral(body)};
+    alter function pg_temp.holdfast_question() owner to ${client.escapeIdentifier(role)};
+    set transaction read only; reset search_path`)
+  const { rows } = await client.query<{ answer: object }>('select answer from pg_temp.holdfast_question() answer')
+  return rows.map(({ answer }) => Object.values(answer))
+}

@@ -1,0 +1,212 @@
+/** Lists and reads recovery points across the repository of a source and its replicas, without Temporal. */
+import type { Catalog } from '../repository/catalog/catalog.ts'
+import type { CatalogProblem } from '../repository/catalog/signed-records.ts'
+import type { PublishedManifest } from '../repository/catalog/manifests.ts'
+import { createListingCache, type ListingCache } from '../repository/catalog/list.ts'
+import { listReplicaTargets, listSourceRepositories, type ReplicaSettings, selectRepositories } from '../config/lookup.ts'
+import type { Config, SourceConfig } from '../config/schema.ts'
+import { longestInterval, parseCalendar } from '../core/calendar.ts'
+import { findReplicaLagStart } from '../core/replication-policy.ts'
+import { parseDurationSeconds } from '../core/format.ts'
+import { HoldfastError } from '../core/errors.ts'
+import { diffManifests, type PointDifference } from '../core/manifest-diff.ts'
+import { findUnclearedFailures, newestFirst } from '../core/select-point.ts'
+import { isRestoreDepth, type Omission, type PointSummary } from '../core/records.ts'
+import { computeRepositoryUsage, type RepositoryUsage } from '../core/quota.ts'
+import { readWithReplicaFallback } from '../repository/select-readable-replica.ts'
+import { tryRepositories } from '../repository/try-repositories.ts'
+
+/** Opens the catalog of a repository by name. */
+export interface CatalogProvider {
+  catalog(repository: string): Promise<Catalog>
+}
+
+/** A recovery point with the repositories that hold it. */
+export type LocatedPoint = PointSummary & {
+  /**
+   * The names of the repositories that hold the recovery point, with the source's own repository first. Set only for sources with replicas.
+   */
+  repositories?: string[]
+}
+
+export interface ReplicaStatus {
+  repository: string
+  points: number
+  newest?: string
+  ageHours?: number
+  /** The IDs of the replicas that failed a verification and have not passed one of at least the same depth since. */
+  failed?: string[]
+  /** The time (ISO 8601) since which the replica repository has been behind. Present only if replication is overdue. */
+  staleSince?: string
+}
+
+/** The result of {@link listRecoveryPoints}. */
+export interface PointListing {
+  points: LocatedPoint[]
+  /** The problems found during the listing: invalid records, and unreachable repositories of replicated sources. */
+  problems: CatalogProblem[]
+  /** The state of each replica repository, by source. */
+  replicas: Record<string, ReplicaStatus[]>
+  /** The usage and limits of each reachable repository. Empty if only one source was listed. */
+  repositories: RepositoryUsage[]
+}
+
+/** The cached results of earlier listings, by repository. */
+export type ListingCaches = Map<string, ListingCache>
+
+/**
+ * Lists the recovery points of one source or of all sources. A replicated recovery point is listed once. Throws if no repository can be
+ * read, or if an unreadable repository takes no part in replication.
+ */
+export async function listRecoveryPoints(
+  { catalog }: CatalogProvider,
+  config: Config,
+  source?: string,
+  caches?: ListingCaches,
+): Promise<PointListing> {
+  const settings = source === undefined ? undefined : config.sources[source]
+  const repositories = settings ? listSourceRepositories(settings) : Object.keys(config.repositories)
+  const listings = await Promise.all(
+    repositories.map(async (repository) => {
+      if (caches && !caches.has(repository)) caches.set(repository, createListingCache())
+      try {
+        return { repository, ...(await (await catalog(repository)).scan(source, caches?.get(repository))) }
+      } catch (error) {
+        if (!(error instanceof HoldfastError) || !isReplicated(config, repository)) throw error
+        return { repository, points: [], problems: [{ key: repository, code: error.code, message: error.message }], error }
+      }
+    }),
+  )
+  if (listings.every((listing) => 'error' in listing)) for (const { error } of listings as { error: unknown }[]) throw error
+  const found = new Map(listings.map(({ repository, points }) => [repository, points]))
+  const answered = source === undefined ? listings.filter((listing) => !('error' in listing)) : []
+  return {
+    points: mergeReplicas(found, config),
+    problems: listings.flatMap(({ problems }) => problems),
+    replicas: Object.fromEntries(
+      Object.entries(config.sources).flatMap(([name, settings]) => {
+        const replicas = listReplicaTargets(settings).map((target) => computeReplicaStatus(target, name, settings, found))
+        return replicas.length > 0 && (source === undefined || source === name) ? [[name, replicas]] : []
+      }),
+    ),
+    repositories: answered.map(({ repository, points }) =>
+      computeRepositoryUsage(repository, config.repositories[repository]?.limit ?? {}, points),
+    ),
+  }
+}
+
+/** Returns true if the repository belongs to a source that has replicas. */
+const isReplicated = ({ sources }: Config, repository: string): boolean =>
+  Object.values(sources).some((source) => listReplicaTargets(source).length > 0 && listSourceRepositories(source).includes(repository))
+
+function mergeReplicas(found: ReadonlyMap<string, readonly PointSummary[]>, { sources }: Config): LocatedPoint[] {
+  const points = new Map<string, LocatedPoint>()
+  for (const [repository, some] of found)
+    for (const point of some) {
+      const name = `${point.source}/${point.id}`
+      const source = sources[point.source]
+      if (!source || listReplicaTargets(source).length === 0) points.set(`${repository}/${name}`, point)
+      else {
+        const before = points.get(name)
+        const isOwn = repository === source.repository
+        const holders = [...(before?.repositories ?? []), repository]
+        points.set(name, { ...(before && !isOwn ? before : point), repositories: isOwn ? [...new Set([repository, ...holders])] : holders })
+      }
+    }
+  const all = [...points.values()]
+  return all.some(({ repositories }) => repositories) ? all.sort(compareBySourceAndAge) : all
+}
+
+const compareBySourceAndAge = (a: PointSummary, b: PointSummary): number =>
+  a.source === b.source ? -newestFirst(a, b) : a.source < b.source ? -1 : 1
+
+/** The delay after which a due replication counts as overdue. Applies to sources without a `freshness` setting. */
+const DEFAULT_REPLICATION_DELAY = '1d'
+
+function computeReplicaStatus(
+  { to, kinds, schedule }: ReplicaSettings,
+  source: string,
+  { repository, freshness = DEFAULT_REPLICATION_DELAY }: SourceConfig,
+  found: ReadonlyMap<string, readonly PointSummary[]>,
+): ReplicaStatus {
+  const pointsIn = (name: string) => (found.get(name) ?? []).filter((point) => point.source === source).sort(newestFirst)
+  const points = pointsIn(to)
+  const [newest] = points
+  const failed = findUnclearedFailures(points).map(({ id }) => id)
+  const since = findReplicaLagStart(pointsIn(repository), points, kinds)
+  const allowedSeconds = parseDurationSeconds(freshness) + (schedule ? longestInterval(parseCalendar(schedule.calendar)) : 0)
+  return {
+    repository: to,
+    points: points.length,
+    ...(newest && { newest: newest.id, ageHours: (Date.now() - Date.parse(newest.createdAt)) / 3_600_000 }),
+    failed: failed.length > 0 ? failed : undefined,
+    ...(since !== undefined && Date.now() - Date.parse(since) > allowedSeconds * 1000 && { staleSince: since }),
+  }
+}
+
+export interface OpenedPoint extends PublishedManifest {
+  catalog: Catalog
+  /** The name of the repository that the manifest was read from. Undefined if the source is not in the configuration. */
+  repository: string | undefined
+  /** The other repositories that hold the recovery point. */
+  others: string[]
+}
+
+/**
+ * Reads the manifest of a recovery point from `repository`, or from the first repository of the source that can provide it. If all fail,
+ * throws the first error.
+ */
+export async function openPoint(
+  { catalog }: CatalogProvider,
+  config: Config,
+  { source, id, repository }: { source: string; id: string; repository?: string },
+): Promise<OpenedPoint> {
+  const settings = config.sources[source]
+  const all = settings ? listSourceRepositories(settings) : Object.keys(config.repositories).slice(0, 1)
+  const { found, failures } = await tryRepositories(
+    settings ? selectRepositories(settings, source, repository) : repository === undefined ? all : [repository],
+    async (candidate) => {
+      const opened = await catalog(candidate)
+      const published = await opened.readManifest(source, id)
+      const others = all.filter((name) => name !== candidate)
+      const has = await Promise.all(others.map(async (name) => (await catalog(name)).hasManifest(source, id).catch(() => false)))
+      return { ...published, catalog: opened, repository: settings && candidate, others: others.filter((_, index) => has[index]) }
+    },
+    () => true,
+  )
+  if (found) return found
+  throw failures[0]?.error
+}
+
+/** Returns the items that a backup skipped, as listed in its manifest. Throws if no repository can provide the manifest. */
+export async function readOmissions(
+  repositories: CatalogProvider,
+  config: Config,
+  { source, id }: Pick<PointSummary, 'source' | 'id'>,
+): Promise<Omission[]> {
+  return (await openPoint(repositories, config, { source, id })).manifest.omissions ?? []
+}
+
+/** Returns the duration in seconds of the last successful test restore of a recovery point, including its checks. */
+export async function readRestoreSeconds(
+  { catalog }: CatalogProvider,
+  config: Config,
+  { source, id }: PointSummary,
+): Promise<number | undefined> {
+  const repository = config.sources[source]?.repository
+  const verifications = repository === undefined ? [] : await (await catalog(repository)).listVerifications(source, id)
+  return verifications.findLast(({ ok, depth }) => ok && isRestoreDepth(depth))?.seconds
+}
+
+/** Compares the manifests of two recovery points. Reads only the repositories, and falls back to replicas with a warning. */
+export async function diffRecoveryPoints(
+  services: CatalogProvider,
+  config: Config,
+  location: { source: string; repository?: string },
+  [first, second]: readonly [string, string],
+): Promise<PointDifference & { warnings: string[] }> {
+  const read = (id: string) =>
+    readWithReplicaFallback(services, config, location, ({ catalog }) => catalog.readManifest(location.source, id))
+  const [from, to] = [await read(first), await read(second)]
+  return { ...diffManifests(from.found.manifest, to.found.manifest), warnings: [...new Set([...from.warnings, ...to.warnings])] }
+}

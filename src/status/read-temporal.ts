@@ -1,0 +1,159 @@
+/** Reads runs, schedules, task queues and the state of failover groups from Temporal. */
+import type { Client, ScheduleSummary, WorkflowExecutionInfo } from '@temporalio/client'
+import type { Config } from '../config/schema.ts'
+import { WORKFLOWS } from '../contract/inputs.ts'
+import { viewQuery } from '../contract/updates-and-signals.ts'
+import type { WorkflowResult } from '../contract/results.ts'
+import { SEARCH_ATTRIBUTES } from '../contract/search-attributes.ts'
+import { HoldfastError, messageOf } from '../core/errors.ts'
+import { buildGroupOverview, describeWaitingRun, isCompletedReadinessCheck, isEndedSwitch, type LastSwitch } from './failover-groups.ts'
+import { findLastKeyCheck } from './key-check.ts'
+import type { Observations } from './overview.ts'
+import { createKeyedCache } from './cache.ts'
+import type { RunListing } from '../temporal/runs/describe.ts'
+import { inspectQueues } from './task-queues.ts'
+import { inspectSchedules } from './schedule-health.ts'
+
+/** The workflow types that users see in run listings. `notify` is excluded, because it runs every minute and only reports on other runs. */
+const VISIBLE_TYPES = Object.keys(WORKFLOWS).filter((type) => type !== 'notify')
+/** The Temporal list filter for the runs that users see. */
+export const VISIBLE_RUNS_QUERY = typesQuery(VISIBLE_TYPES)
+/** Workflow types that run very often. They are listed with a separate query, so that their runs do not displace all other runs. */
+const FREQUENT_TYPES = ['walSwitch', 'backupWhenDue']
+const RUN_QUERIES = [VISIBLE_TYPES.filter((type) => !FREQUENT_TYPES.includes(type)), FREQUENT_TYPES].map(typesQuery)
+/** The maximum number of runs per query. */
+const MAX_RUNS = 500
+/**
+ * The timeout for a workflow query. A running worker answers quickly, but without a worker the server would hold the request for a long
+ * time.
+ */
+const QUERY_TIMEOUT_MS = 3_000
+/** The deadline for reading the state from Temporal. A server that has not answered by then counts as unreachable. */
+const DEADLINE_MS = 60_000
+
+function typesQuery(types: readonly string[]): string {
+  return `WorkflowType IN (${types.map((type) => `'${type}'`).join(', ')})`
+}
+
+/**
+ * The Temporal list filter for failed, timed-out and degraded runs. Readiness checks are excluded, because their failures are reported with
+ * their failover group.
+ */
+const FAILED_RUNS_QUERY = `${VISIBLE_RUNS_QUERY} AND WorkflowType != 'evaluateReadiness' AND (ExecutionStatus = 'Failed' OR ExecutionStatus = 'TimedOut' OR ${SEARCH_ATTRIBUTES.outcome.name} = 'degraded')`
+const WEEK_MS = 7 * 86_400_000
+const MAX_FAILURES = 50
+
+type Readiness = WorkflowResult<'evaluateReadiness'>
+
+interface TemporalState
+  extends Pick<Observations, 'runs' | 'failures' | 'groups' | 'waiting' | 'schedules' | 'queues' | 'keys' | 'temporal'> {
+  /** The time of the next backup, by source. */
+  next: Map<string, string>
+}
+
+/** Returns a state without runs, schedules or task queues, for use if Temporal was not queried or did not answer. */
+export function emptyTemporalState({ failoverGroups }: Config): TemporalState {
+  const groups = Object.keys(failoverGroups).map((group) => buildGroupOverview(group, []))
+  return { runs: [], failures: [], next: new Map(), schedules: [], queues: [], groups, waiting: [] }
+}
+
+/**
+ * Returns a function that reads the current state from Temporal. If the server is unreachable, the function returns the error message in
+ * the field `temporal` instead of throwing, so that the state of the repositories can still be shown.
+ */
+export function createTemporalInspector(connect: () => Promise<Client>, config: Config): (now: number) => Promise<TemporalState> {
+  const plans = createKeyedCache<Readiness>()
+  const reports = createKeyedCache<Partial<LastSwitch>>()
+
+  const inspectGroup = async ({ workflow }: Client, group: string, runs: readonly RunListing[]) => {
+    const groupRuns = runs.filter(({ subject }) => subject === group)
+    const check = groupRuns.find(isCompletedReadinessCheck)
+    const change = groupRuns.find(isEndedSwitch)
+    const resultOf = (id: string) => workflow.getHandle(id).result()
+    const plan = check && (await plans(group, check.workflowId, () => resultOf(check.workflowId) as Promise<Readiness>))
+    // Cache by start time, because all failovers of a group share one workflow ID.
+    const report = change && (await reports(group, change.startedAt, () => resultOf(change.workflowId).then(sitesAndApprovals, () => ({}))))
+    return buildGroupOverview(group, runs, { plan, report })
+  }
+
+  const inspect = async (client: Client, now: number): Promise<TemporalState> => {
+    const found = await Promise.all(RUN_QUERIES.map((query) => listRuns(client, query, MAX_RUNS)))
+    const runs = found.flat().sort((a, b) => (a.startedAt < b.startedAt ? 1 : -1))
+    const ended = await listRuns(client, `${FAILED_RUNS_QUERY} AND StartTime > '${new Date(now - WEEK_MS).toISOString()}'`, MAX_FAILURES)
+    const failures = ended.filter(({ outcome }) => outcome !== 'cancelled' && outcome !== 'skipped')
+    const summaries = await Array.fromAsync(client.schedule.list())
+    const [schedules, queues, keys] = await Promise.all([
+      inspectSchedules(client, config, summaries, now),
+      inspectQueues(client, config, now),
+      findLastKeyCheck(client),
+    ])
+    const [groups, waiting] = await Promise.all([
+      Promise.all(Object.keys(config.failoverGroups).map((group) => inspectGroup(client, group, runs))),
+      Promise.all(runs.filter(({ outcome }) => outcome === 'waiting').map((run) => inspectWaitingRun(client, run))),
+    ])
+    return { runs, failures, next: nextBackups(summaries), schedules, queues, keys, groups, waiting }
+  }
+
+  return async (now) => {
+    try {
+      const client = await connect()
+      return await client.withDeadline(Date.now() + DEADLINE_MS, () => inspect(client, now))
+    } catch (error) {
+      if (error instanceof HoldfastError && error.code !== 'TEMPORAL_UNREACHABLE') throw error
+      return { ...emptyTemporalState(config), temporal: messageOf(error) }
+    }
+  }
+}
+
+function sitesAndApprovals(result: WorkflowResult<'failover' | 'failback'>): Partial<LastSwitch> {
+  const { from, to } = 'switch' in result ? result.switch : result
+  return { from, to, approvals: result.approvals }
+}
+
+/** Queries a waiting run for the decision that it needs from an operator. If no worker answers, the result has no details. */
+async function inspectWaitingRun({ connection, workflow }: Client, run: RunListing) {
+  const ask = () => workflow.getHandle(run.workflowId).query(viewQuery)
+  return describeWaitingRun(run, await connection.withDeadline(Date.now() + QUERY_TIMEOUT_MS, ask).catch(() => undefined))
+}
+
+/** Returns up to `limit` runs that match a Temporal list filter, newest first. */
+export async function listRuns({ workflow }: Client, query: string, limit: number): Promise<RunListing[]> {
+  const runs: RunListing[] = []
+  for await (const run of workflow.list({ query })) if (runs.push(toRunListing(run)) === limit) break
+  return runs
+}
+
+function toRunListing({ workflowId, type, status, startTime, closeTime, typedSearchAttributes }: WorkflowExecutionInfo): RunListing {
+  const subject = typedSearchAttributes.get(SEARCH_ATTRIBUTES.source) ?? typedSearchAttributes.get(SEARCH_ATTRIBUTES.group)
+  const phase = typedSearchAttributes.get(SEARCH_ATTRIBUTES.phase)
+  return {
+    workflowId,
+    type,
+    phase,
+    subject,
+    startedAt: startTime.toISOString(),
+    endedAt: closeTime?.toISOString(),
+    outcome: deriveOutcome(status.name, typedSearchAttributes.get(SEARCH_ATTRIBUTES.outcome), phase),
+  }
+}
+
+function deriveOutcome(status: string, reportedOutcome?: string, phase?: string): RunListing['outcome'] {
+  if (status === 'RUNNING') return reportedOutcome === 'awaiting-operator' || phase === 'approval' ? 'waiting' : 'running'
+  if (status === 'COMPLETED') return reportedOutcome === 'degraded' ? 'degraded' : 'success'
+  if (reportedOutcome === 'skipped') return 'skipped'
+  return (status === 'FAILED' && reportedOutcome !== 'aborted') || status === 'TIMED_OUT' ? 'failed' : 'cancelled'
+}
+
+/** Returns the next backup time of each source. `holdfast apply` creates schedule IDs of the form `holdfast/<source>/<name>`. */
+function nextBackups(schedules: readonly ScheduleSummary[]): Map<string, string> {
+  const next = new Map<string, string>()
+  for (const { scheduleId, action, info, state } of schedules) {
+    const [prefix, source] = scheduleId.split('/')
+    const at = info.nextActionTimes[0]?.toISOString()
+    if (state.paused) continue
+    if (prefix !== 'holdfast' || source === undefined || at === undefined || action?.workflowType !== 'backup') continue
+    const before = next.get(source)
+    if (before === undefined || at < before) next.set(source, at)
+  }
+  return next
+}

@@ -1,0 +1,100 @@
+/** Decides whether a restored table is recreated, merged or written to a new table. No strategy changes or deletes a live row. */
+import { errors } from '../core/errors.ts'
+import { type Client, queryColumn, queryRow } from '../postgres/client.ts'
+import { withTablesOnly } from '../postgres/session-settings.ts'
+import { appendIdentifierSuffix } from '../postgres/sql.ts'
+import { buildRowTextSql, generateTempName, type TableRestoreSessions, transferRows } from './sessions.ts'
+import { findTable, type TableInfo } from './table-info.ts'
+
+/**
+ * The strategy for restoring one table: recreate the table, merge the missing rows, or write a new table. `table` describes the restored
+ * table, and `target` names the live table that receives the rows.
+ */
+export type TableRestorePlan = { table: TableInfo; target: string } & (
+  | { way: 'recreate' }
+  | { way: 'merge'; existing: TableInfo; key: string[] }
+  /** The rows are written to a new table. `reason` explains why they cannot be merged, and is absent if the user asked for a new table. */
+  | { way: 'new table'; reason?: string }
+)
+type MergePlan = Extract<TableRestorePlan, { way: 'merge' }>
+
+export interface NewTableNaming {
+  /** The name of the new table, as the user typed it. */
+  into?: string | undefined
+  /** Suffix for the generated table name, used if `into` is not given. */
+  suffix: string
+}
+
+export async function planTableRestore(live: Client, table: TableInfo, { into, suffix }: NewTableNaming): Promise<TableRestorePlan> {
+  if (into !== undefined) return { way: 'new table', table, target: await qualifyTableName(live, table, into) }
+  const existing = await findTable(live, table.name)
+  if (!existing) return { way: 'recreate', table, target: table.name }
+  const key = table.keys.find((columns) => existing.keys.some((other) => other.join() === columns.join()))
+  const reason = key ? findMergeObstacle(table, existing) : 'it has no key that tells a deleted row from a changed one'
+  if (key && reason === undefined) return { way: 'merge', table, target: table.name, existing, key }
+  const [name] = await queryColumn(live, 'select quote_ident($1)', appendIdentifierSuffix(table.bareName, `_recovered_${suffix}`))
+  return { way: 'new table', table, target: `${table.schema}.${name}`, reason }
+}
+
+function findMergeObstacle({ columns }: TableInfo, existing: TableInfo): string | undefined {
+  if (existing.rules.length > 0) return `the live table has rules (${existing.rules.join(', ')})`
+  const gone = columns.filter(({ name }) => !existing.columns.some((column) => column.name === name))
+  if (gone.length > 0) return `the live table no longer has the column ${gone.map(({ name }) => name).join(', ')}`
+  const other = columns.find(({ name, type }) =>
+    existing.columns.some((now) => now.name === name && getTypeFamily(now.type) !== getTypeFamily(type)),
+  )
+  return other && `the column ${other.name} has another type now`
+}
+
+/**
+ * Maps a column type to its family, such as `integer` for `bigint`. A conversion within a family either preserves the value or fails. Other
+ * conversions may round the value or shift its time zone.
+ */
+const getTypeFamily = (type: string): string =>
+  type.replace(/^(?:smallint|bigint)$/, 'integer').replace(/^character varying(?:\(\d+\))?/, 'text')
+
+async function qualifyTableName(live: Client, { schema }: TableInfo, into: string): Promise<string> {
+  const parts = await queryColumn(live, 'select quote_ident(unnest(parse_ident($1))::name)', into)
+  if (parts.length <= 2) return [schema, ...parts].slice(-2).join('.')
+  throw errors.inputInvalid(`${into} is not the name of a table`, { object: into, next: 'write it as table or schema.table' })
+}
+
+/**
+ * Compares the rows of a restored table with the live table. The comparison runs on the restored instance, so that the live table is read
+ * only once and never written.
+ *
+ * @returns FROM clauses, with the alias `t`, for the restored rows that are missing from the live table and for the changed rows. They are
+ *   valid until the session ends.
+ */
+export async function compareRows({ restored, live }: TableRestoreSessions, { table, existing, key }: MergePlan) {
+  // Skip generated columns, because reading a virtual column would run an expression that the table owner controls.
+  const isStored = (name: string) => existing.columns.some((column) => column.name === name && !column.isGenerated)
+  const digest = `hashtextextended(${buildRowTextSql(table.columns.map(({ name }) => name).filter(isStored))} collate "C", 0)`
+  const liveRows = `pg_temp.${generateTempName()}`
+  await restored.query(`create temporary table ${liveRows} (key text collate "C", digest int8)`)
+  await withTablesOnly(live, () => transferRows(live, `select ${buildRowTextSql(key)}, ${digest} from ${table.name} t`, restored, liveRows))
+  await restored.query(`analyze ${liveRows}`)
+  const sameKey = `select from ${liveRows} l where l.key = ${buildRowTextSql(key)}`
+  return {
+    missing: `${table.name} t where not exists (${sameKey})`,
+    changed: `${table.name} t where exists (${sameKey} and l.digest <> ${digest})`,
+  }
+}
+
+/** Returns the role whose privileges are used to write the rows. */
+export const getTargetOwner = (plan: TableRestorePlan): string => (plan.way === 'merge' ? plan.existing : plan.table).bareOwner
+
+/** Throws SOURCE_UNFIT, naming the missing grant, if the source's role cannot act as the table's owner. */
+export async function requireOwnerPrivileges(live: Client, plan: TableRestorePlan): Promise<void> {
+  const { role, owner, isMember } = await queryRow<{ role: string; owner: string; isMember: boolean | null }>(
+    live,
+    `select quote_ident(current_user) as role, quote_ident($1::text) as owner,
+       (select pg_has_role(oid, 'usage') from pg_roles where rolname = $1::text) as "isMember"`,
+    getTargetOwner(plan),
+  )
+  const unfit = (reason: string, sql: string) =>
+    errors.sourceUnfit(`Cannot write ${plan.target}: ${reason}`, { object: plan.target, next: `run as a superuser: ${sql}` })
+  if (isMember === null) throw unfit(`its owner ${owner} no longer exists`, `create role ${owner}`)
+  const grant = `grant ${owner} to ${role}; (afterwards: revoke ${owner} from ${role};)`
+  if (!isMember) throw unfit(`the role ${role} lacks the rights of its owner ${owner}`, grant)
+}

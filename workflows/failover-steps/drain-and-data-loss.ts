@@ -1,0 +1,105 @@
+/** Transfers the last WAL of the fenced primary to the standby and the archive, and reports any data loss. */
+import type { DrainSummary, FailoverPlan, FenceSummary, PromoteSummary, SwitchReport } from '../../src/contract/failover.ts'
+import { siteWorker } from '../lib/activity-options.ts'
+import { tolerate } from '../lib/failure.ts'
+import type { SwitchJob } from './step-runner.ts'
+
+/** How long to wait for the standby to replay the streamed WAL. It only takes longer if replay is behind. */
+const STREAMED_REPLAY_TIMEOUT_MS = { planned: 60_000, unplanned: 5_000 }
+
+/**
+ * Waits until the standby has replayed up to the clean shutdown of the old primary, by streaming alone. Changes nothing, so the failover
+ * can still be rolled back.
+ *
+ * @returns Undefined if the shutdown was not clean, or if the wait fails in an unplanned failover. A planned switchover waits for an
+ *   operator instead.
+ */
+export async function awaitStreamedWal({ run, steps, plan, mode }: SwitchJob, fence: FenceSummary): Promise<DrainSummary | undefined> {
+  const { clean, lsn, timeline } = fence
+  if (!clean || lsn === undefined || timeline === undefined) return undefined
+  const awaitReplay = async (): Promise<DrainSummary> => {
+    const input = { group: plan.group, site: plan.to, mustReach: { lsn, timeline }, timeoutMs: STREAMED_REPLAY_TIMEOUT_MS[mode] }
+    const { replayedLsn } = await siteWorker(plan.toHost).awaitReplay(input, `${plan.to}, past ${lsn}`)
+    return { reachable: true, segments: 0, replayedLsn, detail: 'the standby had received everything' }
+  }
+  const describe = ({ replayedLsn }: DrainSummary) => `replayed up to ${replayedLsn}, past the clean stop at ${lsn}`
+  if (mode === 'planned') return steps.required('awaitReplay', awaitReplay, describe)
+  return run.step('awaitReplay', awaitReplay, { describe }).catch(
+    tolerate(() => {
+      run.setStep('awaitReplay', 'waiting', 'the standby has not received everything: the rest comes from the archive')
+      return undefined
+    }),
+  )
+}
+
+/**
+ * Archives the remaining WAL of the old primary, and waits for the standby to replay that WAL. Call it only after the point of no return: a
+ * partly filled segment is archived, so the old primary can never continue its timeline.
+ */
+export async function drainWal(job: SwitchJob, fence: FenceSummary): Promise<DrainSummary> {
+  const { steps, plan, acceptLoss } = job
+  const isReadable = fence.how === 'stop-instance'
+  const pushed = isReadable ? await pushRemainingWal(job, 'the last writes of the old primary may be missing on the new one') : undefined
+  const mustPass = fence.clean ? fence.lsn : pushed?.lastRecord
+  const loss = 'the last writes of the old primary are missing on the new one'
+  const replay = await steps.skippable(
+    'awaitReplay',
+    loss,
+    () => siteWorker(plan.toHost).awaitReplay({ group: plan.group, site: plan.to, mayMiss: acceptLoss, mustPass }, plan.to),
+    ({ replayedLsn, reached }) => `${replayedLsn}${reached ? '' : ', the end was not reached'}`,
+  )
+  // The requester accepted data loss in advance, so the run continues and reports the loss.
+  if (replay?.reached === false) steps.waive('awaitReplay', loss)
+  return {
+    reachable: (pushed?.reachable ?? false) && (replay?.reached ?? false),
+    segments: pushed?.segments ?? 0,
+    replayedLsn: replay?.replayedLsn ?? '',
+    detail: pushed?.detail ?? 'the old primary cannot be read',
+  }
+}
+
+/**
+ * Archives the remaining WAL of the old primary after the promotion. The standby has already received that WAL, but point-in-time recovery
+ * needs it in the archive.
+ */
+export async function archiveRemainingWal(job: SwitchJob, drain: DrainSummary): Promise<DrainSummary> {
+  const pushed = await pushRemainingWal(job, 'the last writes of the old primary may be missing from the archive', { arrived: true })
+  return { ...drain, segments: pushed?.segments ?? 0, detail: `${drain.detail}; ${pushed?.detail ?? 'its archive was left as it is'}` }
+}
+
+/**
+ * Makes the new primary archive the WAL that it received as a standby and that is missing from the archive. Does nothing if the old
+ * primary's remaining WAL was already archived and replayed.
+ */
+export async function archiveInheritedWal({ steps, plan: { group, to, toHost } }: SwitchJob, drain: DrainSummary): Promise<DrainSummary> {
+  if (drain.reachable) return drain
+  const archived = await steps.skippable(
+    'archiveInherited',
+    'the archive may have a gap right before the failover, which no recovery to a point in time can cross',
+    () => siteWorker(toHost).archiveInherited({ group, site: to }, to),
+    ({ segments }) => `${segments} WAL segments archived`,
+  )
+  return { ...drain, segments: drain.segments + (archived?.segments ?? 0) }
+}
+
+function pushRemainingWal({ steps, plan: { group, from, fromHost } }: SwitchJob, lostIfSkipped: string, options: { arrived?: true } = {}) {
+  const push = () => siteWorker(fromHost).drainArchive({ group, site: from, ...options }, from)
+  return steps.skippable('drainArchive', lostIfSkipped, push, ({ detail }) => detail)
+}
+
+/** Describes the worst-case data loss of a failover for its report. */
+export function describeDataLoss(
+  { lag }: FailoverPlan,
+  fence: FenceSummary,
+  drain: DrainSummary,
+  { lastCanary, forkLsn }: PromoteSummary,
+): SwitchReport['loss'] {
+  if (fence.clean && drain.reachable)
+    return { zero: true, lastCanary, text: 'nothing was lost: the old primary stopped cleanly, and the new one has all of its writes' }
+  if (drain.reachable) {
+    const text = `only writes that were not in the WAL of the old primary when it died: ${drain.segments} WAL segments were archived, and replayed up to ${drain.replayedLsn}`
+    return { zero: false, lastCanary, text }
+  }
+  const text = `the writes of the old primary after ${forkLsn}. Failback counts and exports them when its data can be read. Last test write that arrived: ${lastCanary ?? 'none'}. ${lag.text}`
+  return { zero: false, boundBytes: lag.bytes, lastCanary, text }
+}

@@ -1,0 +1,124 @@
+/** Ensures that the old primary accepts no more writes: by stopping it, by a fence command, or by the confirmation of two people. */
+import { ActivityFailure, TimeoutFailure } from '@temporalio/common'
+import { isCancellation } from '@temporalio/workflow'
+import type { FailoverPlan, FenceSummary } from '../../src/contract/failover.ts'
+import type { Attestation } from '../../src/contract/updates-and-signals.ts'
+import { control, siteWorker } from '../lib/activity-options.ts'
+import { rootFailure, tolerate, workflowFailure } from '../lib/failure.ts'
+import type { SwitchJob } from './step-runner.ts'
+
+const STEP_NAME = 'fenceOldPrimary'
+
+/**
+ * Fences the old primary, and retries until the fence succeeds or an operator aborts. Operators may confirm the fence manually, unless the
+ * site is known to be running.
+ */
+export async function fenceOldPrimarySite(job: SwitchJob): Promise<FenceSummary> {
+  const { run, operator, plan, mode } = job
+  let isHostReachable = plan.fromReachable
+  let canAutoRetry = mode === 'unplanned'
+  while (true) {
+    await operator.gate()
+    run.setStep(STEP_NAME, 'running', plan.from)
+    try {
+      const fence = await (isHostReachable ? fenceOnHost(job) : fenceByCommand(plan))
+      run.setStep(STEP_NAME, 'done', fence.clean ? 'clean stop, confirmed' : 'verified')
+      return fence
+    } catch (error) {
+      if (isCancellation(error)) throw error
+      const { code, message } = rootFailure(error)
+      const problem = `${code}: ${message}`
+      run.setStep(STEP_NAME, 'failed', problem)
+      if (mode === 'unplanned' && isHostReachable && isActivityTimeout(error)) {
+        // The host has failed since the plan was made, so fall back to the fence command.
+        isHostReachable = false
+      } else if (isHostReachable && canAutoRetry && code === 'FENCE_UNVERIFIED') {
+        // Retries once without an operator. Fencing is idempotent, and the second attempt may succeed.
+        canAutoRetry = false
+      } else if (mode === 'planned' || isHostReachable) {
+        await operator.awaitDecision(STEP_NAME, problem, false)
+      } else {
+        const decision = await awaitManualConfirmation(job, problem)
+        if (decision !== 'retry') return toAttestedFence(decision)
+        // The worker may be running again, and a fence on the host is more reliable than a fence command.
+        isHostReachable = true
+      }
+    }
+  }
+}
+
+/** Waits for two operators to confirm that the old primary is down. Rejects the confirmation if probes show that the server still runs. */
+async function awaitManualConfirmation({ run, operator, plan }: SwitchJob, firstProblem: string): Promise<Attestation | 'retry'> {
+  let problem = firstProblem
+  while (true) {
+    const decision = await operator.awaitAttestation(STEP_NAME, problem)
+    if (decision === 'retry') return decision
+    const people = `${decision.actor} and ${decision.secondPerson}`
+    run.setStep(STEP_NAME, 'running', `looking for signs of life of ${plan.from}`)
+    const contradiction = await probeOldPrimary(plan).catch(
+      tolerate(({ message }) => `Holdfast cannot tell whether ${plan.from} still runs: ${message}`),
+    )
+    if (contradiction === undefined) {
+      run.setStep(STEP_NAME, 'done', `confirmed by ${people}`)
+      return decision
+    }
+    problem = `FENCE_UNVERIFIED: the confirmation of ${people} is not accepted: ${contradiction}`
+    run.setStep(STEP_NAME, 'failed', problem)
+  }
+}
+
+/** Probes the old primary from the standby's host and from the control worker. Returns the reason to reject a confirmation, if any. */
+async function probeOldPrimary({ group, from, fromHost, to, toHost }: FailoverPlan): Promise<string | undefined> {
+  const input = { group, site: from, standby: to }
+  const probes = await Promise.all([siteWorker(toHost).signsOfLife(input, from), control.signsOfLife(input, from)])
+  const signs = [...new Set(probes.flatMap((probe) => probe.signs))]
+  if (signs.length === 0) return undefined
+  return `${from} still runs: ${signs.join('; ')}. Start a worker there with --roles host:${fromHost}, then retry the step; or power off its host, then confirm again`
+}
+
+/**
+ * Fences the old primary through the worker on its host, which is the only way to stop the server cleanly. A planned switchover waits up to
+ * a minute for that worker, because the worker may have crashed after stopping the database.
+ */
+function fenceOnHost({ plan: { group, from, fromHost, epoch }, mode }: SwitchJob): Promise<FenceSummary> {
+  const worker = siteWorker(fromHost, mode === 'planned' ? { scheduleToStartTimeout: '1m' } : {})
+  return worker.fenceOldPrimary({ group, site: from, epoch, mode }, `${from}, epoch ${epoch}`)
+}
+
+/**
+ * Fences the old primary with the configured command, and then probes the site. The probe is needed because the command and its
+ * verification command may both target the wrong host.
+ */
+async function fenceByCommand({ group, from, to, toHost }: FailoverPlan): Promise<FenceSummary> {
+  const fence = await control.fenceByCommand({ group, site: from }, from)
+  const { signs } = await siteWorker(toHost).signsOfLife({ group, site: from, standby: to, brief: true }, from)
+  if (signs.length === 0) return fence
+  throw workflowFailure(
+    'FENCE_UNVERIFIED',
+    `the command that fences ${from} reported success, but ${from} still runs: ${signs.join('; ')}`,
+    {
+      object: from,
+      next: `power off the host of ${from} or correct the command, then run: holdfast run retry-step <run> <step> --reason <text>`,
+    },
+  )
+}
+
+const isActivityTimeout = (error: unknown): boolean => error instanceof ActivityFailure && error.cause instanceof TimeoutFailure
+
+function toAttestedFence({ actor, secondPerson, reason }: Attestation): FenceSummary {
+  const attestedBy = `${actor} and ${secondPerson}: ${reason}`
+  return { verified: false, how: 'attested', clean: false, killed: 0, preparedTransactions: [], attestedBy, seconds: {} }
+}
+
+/**
+ * Lifts the fence of the old primary when a failover is rolled back. First raises the standby's fencing epoch, so that a stale attempt
+ * cannot promote the standby afterwards.
+ *
+ * @throws PAST_NO_RETURN if the standby is already promoted.
+ */
+export async function rollBackFence({ group, from, fromHost, fromReachable, to, toHost, epoch }: FailoverPlan): Promise<void> {
+  const { promoted } = await siteWorker(toHost).revokePromotion({ group, site: to, epoch: epoch + 1 })
+  if (promoted) throw workflowFailure('PAST_NO_RETURN', `${to} is promoted`, { object: to })
+  if (fromReachable) await siteWorker(fromHost).unfence({ group, site: from, epoch: epoch + 1 })
+  else await control.releaseFence({ group, site: from })
+}

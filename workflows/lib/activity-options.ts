@@ -1,0 +1,129 @@
+/** Typed proxies through which workflows call activities, with the task queue, timeouts and retry policy of each kind of activity. */
+import { ActivityCancellationType, type ActivityOptions, proxyActivities } from '@temporalio/workflow'
+import type { BackupActivities } from '../../activities/backup/backup.ts'
+import type { ImportActivities } from '../../activities/backup/import.ts'
+import type { SetActivities } from '../../activities/backup/sets.ts'
+import type { FailoverActivities } from '../../activities/failover/dns-and-probes.ts'
+import type { HostActivities } from '../../activities/failover/host-steps.ts'
+import type { KeyActivities } from '../../activities/keys/check-and-rotate.ts'
+import type { ReplicationActivities } from '../../activities/replicas/replicate.ts'
+import type { ApplicationActivities } from '../../activities/restore/applications.ts'
+import type { CopyBackActivities } from '../../activities/restore/copy-back.ts'
+import type { MigrateActivities } from '../../activities/restore/migrate.ts'
+import type { PitrActivities } from '../../activities/restore/point-in-time.ts'
+import type { RestoreActivities } from '../../activities/restore/restore.ts'
+import type { RetentionActivities } from '../../activities/retention/prune-and-hold-points.ts'
+import type { AuditActivities } from '../../activities/runtime/audit-log.ts'
+import type { LockActivities } from '../../activities/runtime/lock-client.ts'
+import type { NotifyActivities } from '../../activities/notify/detect-and-send.ts'
+import type { VerifyActivities } from '../../activities/verify/verify.ts'
+import { CONTROL_QUEUE, DATA_QUEUE, hostQueue, type OperationKind, PRIORITY } from '../../src/contract/queues-and-roles.ts'
+
+type DataActivities = ApplicationActivities &
+  BackupActivities &
+  CopyBackActivities &
+  ImportActivities &
+  KeyActivities &
+  MigrateActivities &
+  PitrActivities &
+  ReplicationActivities &
+  RestoreActivities &
+  RetentionActivities &
+  SetActivities &
+  VerifyActivities
+type ControlActivities = DataActivities & AuditActivities & FailoverActivities & LockActivities & NotifyActivities
+
+/**
+ * A set of activities as a workflow calls them. Each method takes the input of the activity, and optionally a summary for the Temporal UI.
+ */
+type ActivityProxy<A> = { [K in keyof A]: A[K] extends (...args: infer P) => infer R ? (...args: [...P, summary?: string]) => R : never }
+
+/** The activities that a workflow can run on the shared data queue or on the task queue of a host. */
+export type DataWorker = ActivityProxy<DataActivities>
+
+function createProxy<A>(options: ActivityOptions): ActivityProxy<A> {
+  // Always set explicitly, because an unset cancellation type behaves like TRY_CANCEL.
+  const cancellationType = ActivityCancellationType.WAIT_CANCELLATION_COMPLETED
+  return new Proxy({} as ActivityProxy<A>, {
+    get: (_, name: string) => (input: unknown, summary?: string) =>
+      proxyActivities({ ...options, cancellationType, summary })[name]?.(input),
+  })
+}
+
+/** The retry policy of activities on the control queue. */
+export const CONTROL_RETRY = { initialInterval: '500ms', backoffCoefficient: 2, maximumInterval: '20s', maximumAttempts: 6 } as const
+
+/** Returns a proxy for the activities on the control queue. `overrides` replaces the default timeouts and retry policy. */
+export const controlWith = (overrides: ActivityOptions) =>
+  createProxy<ControlActivities>({
+    taskQueue: CONTROL_QUEUE,
+    startToCloseTimeout: '2m',
+    heartbeatTimeout: '12s',
+    retry: CONTROL_RETRY,
+    ...overrides,
+  })
+
+/** The proxy for short activities on the control queue, such as catalog reads, lock requests and DNS updates. */
+export const control = controlWith({})
+
+/**
+ * Returns a proxy that runs data transfer activities on `host`, or on any data worker if `host` is undefined. `work` sets their priority
+ * under the worker's concurrency limit. Workers accept every task immediately, so a schedule-to-start timeout means that the host has no
+ * running worker.
+ */
+export const dataWorker = (host: string | undefined, work?: OperationKind, overrides: ActivityOptions = {}) =>
+  createProxy<DataActivities>({
+    ...(host ? { taskQueue: hostQueue(host), scheduleToStartTimeout: '90s' } : { taskQueue: DATA_QUEUE }),
+    // One day of work, plus one day of waiting for a free slot on the worker.
+    startToCloseTimeout: '48h',
+    // Short enough for a preemption to take effect within ten seconds.
+    heartbeatTimeout: '10s',
+    retry: { initialInterval: '2s', backoffCoefficient: 3, maximumInterval: '1m', maximumAttempts: 4 },
+    priority: work && { priorityKey: Math.max(1, 1 + PRIORITY.restore - PRIORITY[work]) },
+    ...overrides,
+  })
+
+/**
+ * Returns the host and the activity proxy for work that needs only a source's repository. Also works while a failover group has no primary.
+ */
+export async function findRepositoryWorker(source: string, work: OperationKind): Promise<{ host?: string; worker: DataWorker }> {
+  const { host } = await control.resolveSource({ source, repositoryOnly: true })
+  return { host, worker: dataWorker(host, work) }
+}
+
+/**
+ * Returns a proxy that runs activities on the host of a failover site. A short schedule-to-start timeout detects a missing worker quickly.
+ */
+export const siteWorker = (host: string, overrides: ActivityOptions = {}) =>
+  createProxy<HostActivities & DataActivities>({
+    taskQueue: hostQueue(host),
+    scheduleToStartTimeout: '15s',
+    startToCloseTimeout: '5m',
+    heartbeatTimeout: '10s',
+    retry: { initialInterval: '500ms', backoffCoefficient: 2, maximumInterval: '10s', maximumAttempts: 3 },
+    ...overrides,
+  })
+
+/**
+ * Returns a proxy that runs rollback activities on `host`, or on any data worker, with unlimited retries. An activity fails after 15
+ * seconds if the host has no worker, because a failover may be waiting for this run's locks.
+ */
+export const rollbackWorker = (host: string | undefined, overrides: ActivityOptions = {}) =>
+  createProxy<DataActivities>({
+    ...(host
+      ? { taskQueue: hostQueue(host), scheduleToStartTimeout: '15s', heartbeatTimeout: '10s' }
+      : { taskQueue: DATA_QUEUE, heartbeatTimeout: '30s' }),
+    startToCloseTimeout: '5m',
+    retry: { initialInterval: '1s', maximumInterval: '30s' },
+    ...overrides,
+  })
+
+/**
+ * Returns a proxy for rollback activities that are retried for at most six minutes. Without this limit, an unreachable source or repository
+ * could keep a failed run and its locks open forever.
+ */
+export const cleanupWorker = (host: string | undefined, overrides: ActivityOptions = {}) =>
+  rollbackWorker(host, { scheduleToCloseTimeout: '6m', ...overrides })
+
+/** The proxy for cleanup activities on the control queue. */
+export const controlCleanup = cleanupWorker(undefined, { taskQueue: CONTROL_QUEUE })

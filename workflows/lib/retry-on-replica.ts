@@ -1,0 +1,80 @@
+/** Retries an operation on a replica when a repository cannot provide an intact recovery point. */
+import { isCancellation } from '@temporalio/workflow'
+import { FALLBACK_ERROR_CODES } from '../../src/core/replication-policy.ts'
+import { control } from './activity-options.ts'
+import { rootFailure, workflowFailure } from './failure.ts'
+import type { Run } from './run-state.ts'
+
+/** A recovery point and the repository to try first. */
+export interface PointLocation {
+  source: string
+  id: string
+  /** The name of the replica repository to read from. Defaults to the source's own repository. */
+  repository?: string
+  /** True if the user named the repository, which disables the fallback. */
+  isFixed: boolean
+}
+
+interface RepositoryFault {
+  problem: string
+  /** True if the recovery point is in an archive storage class. Replicas are then tried, because a replica may be readable immediately. */
+  isArchived?: boolean
+}
+
+/**
+ * Runs `action` on a recovery point, and falls back to each replica in turn if the repository causes a failure. Adds a warning for each
+ * repository that failed. If every repository fails, returns the result or throws the error from the first repository.
+ *
+ * @param findProblem - Returns a description if a result shows a fault of the repository.
+ * @throws POINT_ARCHIVED if all fail and a replica is in an archive storage class.
+ */
+export async function withReplicaFallback<T>(
+  run: Run,
+  point: PointLocation,
+  action: (repository: string | undefined) => Promise<T>,
+  findProblem?: (result: T) => string | undefined,
+): Promise<{ result: T; repository?: string }> {
+  const { source, id } = point
+  const faults: (RepositoryFault & { repository?: string })[] = []
+  const warnings: string[] = []
+  const firstAttempt = action(point.repository)
+  let { repository } = point
+  for (let attempt = firstAttempt; !point.isFixed; attempt = action(repository)) {
+    const fault = await findRepositoryFault(attempt, findProblem)
+    if (!fault) {
+      run.warn(...warnings)
+      return { result: await attempt, repository }
+    }
+    faults.push({ ...fault, repository })
+    repository = (await control.findNextReplica({ source, id, tried: faults.map((tried) => tried.repository ?? '') })).repository
+    if (repository === undefined) break
+    warnings.push(`${fault.problem}: the copy of ${id} in ${repository} is used`)
+  }
+  const archived = faults.slice(1).find(({ isArchived }) => isArchived)?.repository
+  if (archived === undefined) return { result: await firstAttempt, repository: point.repository }
+  // The suggested commands name the repository, which makes the run retrieve that replica.
+  throw workflowFailure('POINT_ARCHIVED', `${faults[0]?.problem}; the copy of ${id} in ${archived} is in an archive storage class`, {
+    object: id,
+    next: `retrieve and restore it: holdfast restore ${source} ${id} --repository ${archived}; or retrieve and verify it: holdfast verify ${source} ${id} --repository ${archived} --retrieve`,
+  })
+}
+
+/**
+ * Waits for an operation on one repository, and returns the repository fault that made the operation fail. Returns undefined on success.
+ * Rethrows errors that would also occur with a replica.
+ */
+async function findRepositoryFault<T>(
+  attempt: Promise<T>,
+  findProblem?: (result: T) => string | undefined,
+): Promise<RepositoryFault | undefined> {
+  try {
+    const result = await attempt
+    const problem = findProblem?.(result)
+    return problem === undefined ? undefined : { problem }
+  } catch (error) {
+    const { code, reason } = rootFailure(error)
+    const isArchived = code === 'POINT_ARCHIVED'
+    if (isCancellation(error) || !(isArchived || FALLBACK_ERROR_CODES.includes(code))) throw error
+    return { problem: reason, isArchived }
+  }
+}

@@ -1,0 +1,199 @@
+/** The state of one workflow run: its progress, its warnings and its rollback actions. */
+import { ApplicationFailure } from '@temporalio/common'
+import { CancellationScope, log, setCurrentDetails, setHandler, upsertSearchAttributes } from '@temporalio/workflow'
+import { type RunCompletion, type RunView, type StepStatus, type StepView, viewQuery } from '../../src/contract/updates-and-signals.ts'
+import { type RunOutcome, SEARCH_ATTRIBUTES } from '../../src/contract/search-attributes.ts'
+import { asFailure, ERRORS, type ErrorCode } from '../../src/core/errors.ts'
+import { rootFailure } from './failure.ts'
+
+interface StepOptions<T> {
+  /** Text that the progress display shows while the step runs. */
+  detail?: string
+  /** Returns the text that the progress display shows after the step has succeeded. */
+  describe?: (result: T) => string | undefined
+}
+
+interface RollbackAction {
+  name: string
+  undo: () => Promise<unknown>
+  failureCode?: ErrorCode
+}
+
+/** One workflow run. Its progress is published through a query, the details pane of the Temporal UI, and search attributes. */
+export class Run {
+  /** The run's progress, as returned by the progress query. Call `refresh` after changing a field, to update the Temporal UI. */
+  readonly view: RunView = { phase: 'starting', steps: [], paused: false, log: [], noReturn: false }
+  /** Warnings for the operator. A run with any warning ends as degraded. */
+  readonly warnings: string[] = []
+  /** Information for the operator that does not affect the outcome. */
+  readonly notes: string[] = []
+  readonly #scope = CancellationScope.current()
+  readonly #startedAt = Date.now()
+  readonly #stepStarts = new Map<string, number>()
+  readonly #rollbacks: RollbackAction[] = []
+  #isDegraded = false
+
+  /** Creates the state of a run. Registers the handler of the progress query, and sets `labels` as search attributes. */
+  constructor(labels: { source?: string; group?: string; kind?: string }) {
+    setHandler(viewQuery, () => this.view, { description: 'the phase, the steps, and what waits for an operator' })
+    const names = (['source', 'group', 'kind'] as const).filter((name) => labels[name])
+    const attributes = names.map((name) => ({ key: SEARCH_ATTRIBUTES[name], value: labels[name] as string }))
+    upsertSearchAttributes([...attributes, { key: SEARCH_ATTRIBUTES.outcome, value: 'running' }])
+  }
+
+  /** Seconds since the start of the run. */
+  get seconds(): number {
+    return (Date.now() - this.#startedAt) / 1000
+  }
+
+  /** True if the whole workflow was cancelled. False if only an inner scope was cancelled, for example because a failover took a lock. */
+  get isCancelled(): boolean {
+    return this.#scope.consideredCancelled
+  }
+
+  /** The outcome that the run has if it completes now. */
+  get outcome(): RunCompletion['outcome'] {
+    return this.#isDegraded || this.warnings.length > 0 ? 'degraded' : 'success'
+  }
+
+  phase(name: string): void {
+    this.view.phase = name
+    upsertSearchAttributes([{ key: SEARCH_ATTRIBUTES.phase, value: name }])
+    this.refresh()
+  }
+
+  /** Runs `action` as a named step, and shows the step's status in the progress display. Rethrows any error of `action`. */
+  async step<T>(name: string, action: () => Promise<T>, { detail, describe }: StepOptions<T> = {}): Promise<T> {
+    this.setStep(name, 'running', detail)
+    try {
+      const result = await action()
+      this.setStep(name, 'done', describe?.(result))
+      return result
+    } catch (error) {
+      this.setStep(name, 'failed', rootFailure(error).message)
+      throw error
+    }
+  }
+
+  /** Sets the status of a step in the progress display. Use this method if the step is not run through the `step` method. */
+  setStep(name: string, status: StepStatus, detail?: string): void {
+    if (status === 'running' && !this.#stepStarts.has(name)) this.#stepStarts.set(name, Date.now())
+    const start = this.#stepStarts.get(name)
+    const seconds = start !== undefined && status !== 'running' ? (Date.now() - start) / 1000 : undefined
+    const { steps } = this.view
+    const index = steps.findIndex((step) => step.name === name)
+    steps[index < 0 ? steps.length : index] = { name, status, seconds, detail }
+    this.refresh()
+  }
+
+  /** Sets the search attribute that shows how the run ended, or that it waits for an operator. */
+  showOutcome(outcome: RunOutcome): void {
+    upsertSearchAttributes([{ key: SEARCH_ATTRIBUTES.outcome, value: outcome }])
+    this.refresh()
+  }
+
+  refresh(): void {
+    setCurrentDetails(renderDetails(this.view))
+  }
+
+  /**
+   * Adds warnings to the run. Ignores undefined values and duplicates. Duplicates occur when steps are repeated after a retrieval from an
+   * archive storage class.
+   */
+  warn(...warnings: (string | undefined)[]): void {
+    for (const warning of warnings) if (warning !== undefined && !this.warnings.includes(warning)) this.warnings.push(warning)
+  }
+
+  /**
+   * Marks the run as degraded if `condition` is true, without adding a warning. Use this method if the result already reports the problem.
+   */
+  degradeIf(condition: boolean | undefined): void {
+    if (condition) this.#isDegraded = true
+  }
+
+  /**
+   * Registers a rollback action (the saga pattern). Register the action before the step that it undoes. The action must be harmless if that
+   * step never ran.
+   *
+   * @param failureCode - Replaces the error code of the run if this action fails.
+   */
+  onRollback(name: string, undo: () => Promise<unknown>, failureCode?: ErrorCode): void {
+    this.#rollbacks.push({ name, undo, failureCode })
+  }
+
+  /** Marks the run as irreversible: discards all rollback actions, and refuses later abort requests. */
+  passPointOfNoReturn(): void {
+    this.#rollbacks.length = 0
+    this.view.noReturn = true
+    this.refresh()
+  }
+
+  /**
+   * Runs `body`, and on failure runs the rollback actions that `body` registered. Then rethrows the error, extended with any rollback
+   * failures.
+   */
+  async withRollback<T>(body: () => Promise<T>): Promise<T> {
+    const first = this.#rollbacks.length
+    try {
+      return await body()
+    } catch (error) {
+      const failures = await this.rollBack(first)
+      throw failures.length === 0 ? error : addRollbackFailures(error, failures)
+    } finally {
+      this.#rollbacks.splice(first)
+    }
+  }
+
+  /**
+   * Runs the registered rollback actions in reverse order, and returns their failures. Skips the actions before index `first`. Continues if
+   * an action fails or the run is cancelled.
+   */
+  rollBack(first = 0): Promise<RollbackFailure[]> {
+    return CancellationScope.nonCancellable(async () => {
+      const failures: RollbackFailure[] = []
+      for (const { name, undo, failureCode } of this.#rollbacks.splice(first).reverse()) {
+        try {
+          await undo()
+          this.setStep(name, 'undone')
+        } catch (error) {
+          const { message } = rootFailure(error)
+          failures.push({ name, message, failureCode })
+          log.error('undo failed', { name, error: message })
+        }
+      }
+      return failures
+    })
+  }
+}
+
+/** Returns the list, or undefined if the list is empty. Used to omit empty lists from results. */
+export const unlessEmpty = <T>(list: T[]): T[] | undefined => (list.length > 0 ? list : undefined)
+
+type RollbackFailure = Omit<RollbackAction, 'undo'> & { message: string }
+
+function addRollbackFailures(error: unknown, failures: RollbackFailure[]): ApplicationFailure {
+  const { code, reason, next, details } = rootFailure(error)
+  const failureCode = failures.find((failure) => failure.failureCode)?.failureCode
+  const list = failures.map(({ name, message }) => `${name}: ${message}`).join('; ')
+  return ApplicationFailure.create({
+    type: failureCode ?? code,
+    nonRetryable: true,
+    ...asFailure(`${reason}. Some steps could not be undone: ${list}`, { ...details, next: failureCode ? ERRORS[failureCode].next : next }),
+    cause: error instanceof Error ? error : undefined,
+  })
+}
+
+const STATUS_SYMBOLS: Record<StepStatus, string> = { waiting: '·', running: '▶', done: '✔', failed: '✘', skipped: '↷', undone: '↶' }
+/** Approximate number of lines that fit in the details pane of the Temporal UI. */
+const PANE_LINES = 6
+
+function renderDetails({ awaiting, phase, paused, waitsFor, plan, steps }: RunView): string {
+  const head = awaiting
+    ? `**waiting for an operator** ${awaiting.what}: ${awaiting.why} (${awaiting.can.join(', ')})`
+    : `**${phase}**${paused ? ' — paused' : ''}${waitsFor ? ` — waiting for ${waitsFor}` : ''}`
+  const lines = plan && phase === 'approval' ? [head, `plan \`${plan.hash}\`: ${plan.text.join('; ')}`] : [head]
+  return [...lines, '', ...steps.slice(lines.length - PANE_LINES).map(renderStep)].join('\n')
+}
+
+const renderStep = ({ status, name, seconds, detail }: StepView): string =>
+  `- ${STATUS_SYMBOLS[status]} ${name}${seconds === undefined ? '' : ` ${seconds.toFixed(1)} s`}${detail ? ` — ${detail}` : ''}`

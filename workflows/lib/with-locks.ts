@@ -1,0 +1,90 @@
+/** Acquires and releases resource locks from a workflow. Each lock is a `resourceLock` workflow. */
+import { CancellationScope, condition, getExternalWorkflowHandle, isCancellation, setHandler, workflowInfo } from '@temporalio/workflow'
+import { type OperationKind, PRIORITY } from '../../src/contract/queues-and-roles.ts'
+import { type LockAnswer, lockAnswerSignal, preemptSignal, releaseSignal } from '../../src/contract/updates-and-signals.ts'
+import { control } from './activity-options.ts'
+import { workflowFailure } from './failure.ts'
+import type { Run } from './run-state.ts'
+
+/** The locks that a run requests. */
+export interface LockOptions {
+  /** Names of the resources to lock, such as `source/orders`. */
+  resources: string[]
+  work: OperationKind
+  /** If true, the run waits for a held lock instead of failing with BUSY. */
+  wait?: boolean
+  /** A description of this run, such as `backup of orders`. Runs that wait for the lock display this text. */
+  what: string
+}
+
+/** The replies to this run's lock requests, by resource. Nested `withLocks` calls share this map, because a signal has only one handler. */
+const answers = new Map<string, LockAnswer>()
+const preemptHandlers = new Map<string, (by: string) => void>()
+
+/**
+ * Runs `body` while holding the locks of all resources, and always releases the locks. The acquisition order is fixed to prevent deadlocks.
+ * If `body` fails, its rollback actions run before the release, so that no other run sees a partial rollback.
+ *
+ * @throws BUSY if a resource is held and this run may not wait.
+ * @throws PREEMPTED if a failover takes a resource. This cancels `body`.
+ */
+export async function withLocks<T>(run: Run, options: LockOptions, body: () => Promise<T>): Promise<T> {
+  const { workflowId, runId } = workflowInfo()
+  const resources = options.resources.toSorted()
+  const scope = new CancellationScope()
+  const requested: string[] = []
+  let preemptedBy: string | undefined
+  setHandler(lockAnswerSignal, (answer) => void answers.set(answer.resource, answer))
+  setHandler(preemptSignal, ({ resource, by }) => preemptHandlers.get(resource)?.(by))
+  const acquire = async (resource: string): Promise<void> => {
+    requested.push(resource)
+    preemptHandlers.set(resource, (by) => {
+      preemptedBy ??= by
+      scope.cancel()
+    })
+    await acquireLock(run, resource, options)
+  }
+  try {
+    // Acquisition is cancellable too, so that a run that waits for one lock releases a preempted lock immediately.
+    return await scope.run(async () => {
+      // A failover requests its resources in parallel, so that the grace periods of the preempted holders overlap.
+      if (options.work === 'failover') await Promise.all(resources.map(acquire))
+      else for (const resource of resources) await acquire(resource)
+      return run.withRollback(body)
+    })
+  } catch (error) {
+    if (preemptedBy && isCancellation(error))
+      throw workflowFailure('PREEMPTED', `Stopped by ${preemptedBy}, which takes priority`, { object: preemptedBy })
+    throw error
+  } finally {
+    await CancellationScope.nonCancellable(async () => {
+      for (const resource of requested) {
+        preemptHandlers.delete(resource)
+        await getExternalWorkflowHandle(`lock/${resource}`)
+          .signal(releaseSignal, { workflowId, runId })
+          .catch(() => undefined)
+      }
+    })
+  }
+}
+
+/** Requests the lock of one resource, and waits until the lock is granted. Throws BUSY if the request is refused. */
+async function acquireLock(run: Run, resource: string, { work, wait = false, what }: LockOptions): Promise<void> {
+  const { workflowId, runId, parent } = workflowInfo()
+  const requester = { workflowId, runId, parent: parent && { workflowId: parent.workflowId, runId: parent.runId } }
+  const showHolder = (holder: string | undefined) => {
+    run.view.waitsFor = holder
+    run.refresh()
+  }
+  answers.delete(resource)
+  const response = await control.acquireLock({ resource, ...requester, work, priority: PRIORITY[work], wait, what }, `lock ${resource}`)
+  if (!answers.has(resource)) showHolder(response?.behind)
+  await condition(() => answers.has(resource)).finally(() => showHolder(undefined))
+  const { granted, holder, holderId, since = 'a moment' } = answers.get(resource) as LockAnswer
+  if (granted) return
+  throw workflowFailure('BUSY', `${resource} is busy: ${holder ?? 'another run'} since ${since}`, {
+    object: resource,
+    next: holderId && `wait for it, or cancel it: holdfast run cancel ${holderId}`,
+    details: { holder },
+  })
+}
