@@ -4,8 +4,7 @@ import type { CatalogProblem } from '../../src/repository/catalog/signed-records
 import { parsePointKey } from '../../src/repository/catalog/layout.ts'
 import type { ParsedInput, PitrTarget } from '../../src/contract/inputs.ts'
 import type { RecoveryReport } from '../../src/contract/results.ts'
-import { FALLBACK_ERROR_CODES } from '../../src/core/replication-policy.ts'
-import { errors, HoldfastError } from '../../src/core/errors.ts'
+import { errors, FALLBACK_ERROR_CODES, HoldfastError } from '../../src/core/errors.ts'
 import { newestFirst, listPointWarnings } from '../../src/core/select-point.ts'
 import type { Manifest } from '../../src/core/records.ts'
 import { type AttemptContext, withContext } from '../runtime/heartbeat-context.ts'
@@ -13,7 +12,7 @@ import { prepareCopyBack } from './copy-back.ts'
 import { type PointOrigin, type RepositoryListing, searchRepositories } from '../../src/repository/select-readable-replica.ts'
 import { instanceDir, listInstanceDirs, withAttemptInstance } from './instance-dirs.ts'
 import { listSourceHosts } from '../backup/source-host.ts'
-import { markPointIfDamaged } from '../verify/record-result.ts'
+import { markPointIfDamaged } from './mark-damaged-point.ts'
 import { openRecoveryPoint, type RepositoryDriver, type Services } from '../runtime/services.ts'
 
 interface RecoverToPointInput extends ParsedInput<'pointInTimeRecovery'> {

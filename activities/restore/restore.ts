@@ -9,7 +9,7 @@ import { type SourceDependents, listSourceDependents } from './applications.ts'
 import { getActivityHost, type AttemptContext, withContext } from '../runtime/heartbeat-context.ts'
 import { prepareCopyBack } from './copy-back.ts'
 import { instanceDir, withAttemptInstance } from './instance-dirs.ts'
-import { markPointIfDamaged } from '../verify/record-result.ts'
+import { markPointIfDamaged } from './mark-damaged-point.ts'
 import { trySwitchWal } from './point-in-time.ts'
 import { getSourceConfig, openRecoveryPoint, type RecoveryPointRef, type Services } from '../runtime/services.ts'
 

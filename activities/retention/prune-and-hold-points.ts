@@ -5,7 +5,8 @@ import { listReplicatedArchives, listArchiveRetention } from '../../src/config/l
 import { resolveRetentionRules } from '../../src/config/merge-retention-settings.ts'
 import type { RetentionReport, SnapshotExpiry } from '../../src/contract/results.ts'
 import { errors, ignoreErrorCodes } from '../../src/core/errors.ts'
-import { findNewestPoint, findUnclearedFailures, isFutureDated } from '../../src/core/select-point.ts'
+import { findNewestPoint, isFutureDated } from '../../src/core/select-point.ts'
+import { findUnclearedFailures } from '../../src/core/verification-failures.ts'
 import type { Hold, PointSummary } from '../../src/core/records.ts'
 import { planRetention } from '../../src/core/retention-policy.ts'
 import {

@@ -1,78 +1,9 @@
-/** Records the result of a verification, and marks a recovery point as failed if a restore found it damaged. */
+/** Writes the result of a verification to the catalog. */
 import { hostname } from 'node:os'
 import type { Catalog } from '../../src/repository/catalog/catalog.ts'
 import { writeIfPossible } from '../../src/repository/catalog/signed-records.ts'
-import { amendError, HoldfastError, messageOf } from '../../src/core/errors.ts'
-import type { Manifest, VerificationDepth, VerificationRecord } from '../../src/core/records.ts'
-import type { AttemptContext } from '../runtime/heartbeat-context.ts'
-import { openSourceRepository, type Services } from '../runtime/services.ts'
-
-interface FailedRestore {
-  manifest: Manifest
-  /** The replica repository that was read, if it was not the repository of the source. */
-  repository?: string
-  /**
-   * The kind of restore that failed. `plain` restores the whole recovery point to a new instance, as a verification does. `point-in-time`
-   * uses the recovery point as a base backup.
-   */
-  kind: 'plain' | 'point-in-time' | 'other'
-}
-
-/**
- * Marks a recovery point as failed if its data is certainly the cause of a restore error. Later restores then skip the recovery point, and
- * the next replication run replaces a damaged replica. Errors that a live server, a recovery target or the worker may have caused are not
- * recorded. Restores record damage only through this function.
- *
- * @returns The error to throw. If the mark could not be written, the message reports that failure too.
- */
-export async function markPointIfDamaged(services: Services, context: AttemptContext, error: unknown, restore: FailedRestore) {
-  if (!(error instanceof HoldfastError)) return error
-  const { manifest, kind } = restore
-  const isDamaged = isDamageOf(manifest, error)
-  if (!isDamaged && !(kind === 'plain' && error.details['isDataAtFault'] === true)) return error
-  const { source, id } = manifest
-  const list = `holdfast point list ${source}`
-  // Point-in-time recovery selects its base backup by time, even if that backup is marked as failed.
-  const retry =
-    kind === 'point-in-time'
-      ? `Restore another recovery point from: ${list}`
-      : `Restore again without naming a recovery point, or choose one from: ${list}`
-  const { message, next } = await recordFailure(services, context, restore, isDamaged ? 'read' : 'restore', error.message).then(
-    () => ({ message: error.message, next: `${id} is now marked as failed. ${retry}` }),
-    (cause) => ({
-      message: `${error.message} (${id} could not be marked as failed: ${messageOf(cause)})`,
-      next: `name another recovery point from: ${list}`,
-    }),
-  )
-  return amendError(error, { message, next, retryable: false })
-}
-
-/**
- * Records a failed restore as a failed verification. The failure remains in effect until a verification of at least the same `depth`
- * passes.
- */
-async function recordFailure(
-  services: Services,
-  context: AttemptContext,
-  restore: FailedRestore,
-  depth: VerificationDepth,
-  problem: string,
-) {
-  const { source, id } = restore.manifest
-  const { workflowId, runId } = context
-  const { catalog } = await openSourceRepository(services, source, restore.repository)
-  const { digest: manifestDigest } = await catalog.readManifest(source, id)
-  const checks = [{ name: 'restore', ok: false, expected: 'a whole recovery point', actual: problem }]
-  const writeError = await recordVerification(catalog, { source, id, depth, manifestDigest, checks, workflowId, runId, seconds: 0 })
-  if (writeError) throw writeError
-}
-
-/**
- * Returns true if the error reports damage to a stored object of this recovery point. The code INTEGRITY alone may also refer to a key or a
- * live server.
- */
-const isDamageOf = ({ artifacts, reference }: Manifest, { object, details }: HoldfastError): boolean =>
-  details['isDamaged'] === true && (object === reference?.stanza || artifacts.some(({ key }) => key === object))
+import type { HoldfastError } from '../../src/core/errors.ts'
+import type { VerificationRecord } from '../../src/core/records.ts'
 
 type FinishedVerification = Pick<
   VerificationRecord,

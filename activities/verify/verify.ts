@@ -50,16 +50,8 @@ export function createVerifyActivities(services: Services) {
           : [failedCheck('something to check', 'at least one check', 'none: it has neither artifacts nor a reference')]
       const seconds = (Date.now() - started) / 1000
       await context.requireCurrent()
-      const error = await recordVerification(job.catalog, {
-        source,
-        id,
-        depth,
-        seconds,
-        manifestDigest: job.digest,
-        checks,
-        workflowId,
-        runId,
-      })
+      const verification = { source, id, depth, seconds, manifestDigest: job.digest, checks, workflowId, runId }
+      const error = await recordVerification(job.catalog, verification)
       const failures = checks.filter(({ ok }) => !ok).map(({ name, expected, actual }) => `${name}: expected ${expected}, found ${actual}`)
       return {
         ...results,

@@ -184,7 +184,8 @@ export function openLogicalSource(connection: string, settings: object): Source 
 }
 
 /** Binds a driver to a source named `bench`. */
-export function openBenchSource<C extends { driver: string }>(driver: DriverDefinition<C>, config: C, connection = ''): Source {
+export function openBenchSource<C extends { driver: string }>(definition: DriverDefinition<C>, config: C, connection = ''): Source {
   const orchestrator = { address: '127.0.0.1:1', namespace: 'holdfast' }
+  const driver = typeof definition === 'function' ? definition(config) : definition
   return openSource(driver, { source: 'bench', config, connection, secret: resolveSecret, orchestrator })
 }

@@ -266,3 +266,13 @@ export function readFailureParts({ message, details }: { message: string; detail
 
 /** True if stored data is corrupt or has an invalid signature, as opposed to a store that is unreachable or denies access. */
 export const isIntegrityError = (error: unknown): error is HoldfastError => hasErrorCode(error, 'SIGNATURE_INVALID', 'INTEGRITY')
+
+/** The error codes after which a read falls back to a replica repository. Each indicates a problem that may affect only one repository. */
+export const FALLBACK_ERROR_CODES: readonly string[] = [
+  'STORE_UNREACHABLE',
+  'STALLED',
+  'STORE_DENIED',
+  'NOT_FOUND',
+  'INTEGRITY',
+  'SIGNATURE_INVALID',
+]

@@ -2,7 +2,8 @@
 import { parseSizeBytes, formatConfigSize } from './format.ts'
 import { errors } from './errors.ts'
 import type { PointKind } from './ids.ts'
-import { findUnclearedFailures, newestFirst } from './select-point.ts'
+import { newestFirst } from './select-point.ts'
+import { findUnclearedFailures } from './verification-failures.ts'
 import type { PointSummary } from './records.ts'
 
 /** The `limit` setting of a repository, with sizes like `80GB`. */

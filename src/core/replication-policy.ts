@@ -1,6 +1,7 @@
-/** Decides which recovery points to replicate, and when a read falls back to a replica repository. */
+/** Decides which recovery points to replicate, and since when a replica lags behind. */
 import type { PointKind } from './ids.ts'
-import { newestFirst, findNewestPoint, describeVerificationFailure } from './select-point.ts'
+import { newestFirst, findNewestPoint } from './select-point.ts'
+import { describeVerificationFailure } from './verification-failures.ts'
 import type { PointSummary } from './records.ts'
 import { planRetention, type RetentionRules } from './retention-policy.ts'
 import { findArchiveClass } from './storage-classes.ts'
@@ -143,13 +144,3 @@ function withParents(points: PointSummary[], primary: readonly PointSummary[], r
   for (const { id } of points) add(id)
   return ordered
 }
-
-/** The error codes after which a read falls back to a replica repository. Each indicates a problem that may affect only one repository. */
-export const FALLBACK_ERROR_CODES: readonly string[] = [
-  'STORE_UNREACHABLE',
-  'STALLED',
-  'STORE_DENIED',
-  'NOT_FOUND',
-  'INTEGRITY',
-  'SIGNATURE_INVALID',
-]

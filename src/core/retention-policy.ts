@@ -1,7 +1,8 @@
 /** Decides which recovery points to keep and which to prune. Planning has no side effects, so a dry run matches a real run. */
 import { parseDurationSeconds } from './format.ts'
 import type { PointKind } from './ids.ts'
-import { isFutureDated, newestFirst, describeVerificationFailure } from './select-point.ts'
+import { isFutureDated, newestFirst } from './select-point.ts'
+import { describeVerificationFailure } from './verification-failures.ts'
 import type { PointSummary } from './records.ts'
 import { findDeclineReference, findShrinkHold } from './shrink.ts'
 

@@ -1,5 +1,6 @@
-/** Selects the default recovery point for a restore or an incremental backup, and decides which verification failures still count. */
-import { type PointSummary, VERIFICATION_DEPTHS, type VerificationDepth } from './records.ts'
+/** Orders recovery points by age, and selects the default recovery point for a restore. */
+import type { PointSummary } from './records.ts'
+import { describeVerificationFailure } from './verification-failures.ts'
 
 /** Comparator that sorts recovery points from newest to oldest. For equal times, the greater ID comes first. */
 export function newestFirst(a: Pick<PointSummary, 'createdAt' | 'id'>, b: Pick<PointSummary, 'createdAt' | 'id'>): number {
@@ -59,82 +60,4 @@ export function listPointWarnings(point: PointSummary, points: readonly PointSum
     ...(failure === undefined ? [] : [`${point.id}: ${failure}`]),
     ...(point.kind === 'pre_restore' ? [`${point.id} is the safety backup of a restore`] : []),
   ]
-}
-
-/**
- * Returns a message if the recovery point failed verification, or if it is unverified and a dependency failed. Otherwise returns undefined.
- */
-export function describeVerificationFailure(
-  { verification, verified, parents }: PointSummary,
-  points: readonly PointSummary[],
-): string | undefined {
-  if (verification?.ok === false) return `its verification (${verification.depth}) FAILED`
-  if (verified) return undefined
-  const failed = findFailed(parents, points)
-  return failed && `it needs ${failed.id}, whose verification FAILED`
-}
-
-/**
- * Returns the first recovery point that failed verification among `ids` and their dependencies. Visits each recovery point once, because an
- * incremental backup may list all its predecessors, which makes the number of paths exponential.
- */
-function findFailed(ids: readonly string[], points: readonly PointSummary[]): PointSummary | undefined {
-  if (ids.length === 0 || !points.some(({ verification }) => verification?.ok === false)) return undefined
-  const byId = new Map(points.map((point) => [point.id, point]))
-  const needed = new Set(ids)
-  for (const id of needed) {
-    const point = byId.get(id)
-    if (point?.verification?.ok === false) return point
-    if (point && !point.verified) for (const parent of point.parents) needed.add(parent)
-  }
-  return undefined
-}
-
-/** Returns the newest recovery point as the base for an incremental backup. Returns undefined if that recovery point may be damaged. */
-export function selectIncrementalBase(points: readonly PointSummary[]): PointSummary | undefined {
-  return unlessSuspect(points.toSorted(newestFirst)[0], points)
-}
-
-/**
- * Returns the recovery point whose stored objects a new dump may reuse: the newest recovery point without dependencies. Returns undefined
- * if that recovery point may be damaged. Always reusing the previous dump would form a chain of dependencies that retention could never
- * prune.
- */
-export function selectDumpBase(points: readonly PointSummary[]): PointSummary | undefined {
-  const standalone = points.filter(({ kind, parents }) => kind !== 'pre_restore' && parents.length === 0)
-  return unlessSuspect(standalone.sort(newestFirst)[0], points)
-}
-
-/**
- * Returns the base recovery point unless it may be damaged. The base is suspect if any recovery point since its oldest dependency failed
- * verification, because a shared object may be the cause.
- */
-function unlessSuspect(base: PointSummary | undefined, points: readonly PointSummary[]): PointSummary | undefined {
-  const owners = points.filter(({ id }) => id === base?.id || base?.parents.includes(id))
-  const since = Math.min(...owners.map(({ createdAt }) => Date.parse(createdAt)))
-  return points.some(({ verification, createdAt }) => verification?.ok === false && Date.parse(createdAt) >= since) ? undefined : base
-}
-
-/** The depth, time and result of one verification. */
-export type VerificationOutcome = NonNullable<PointSummary['verification']>
-
-/** Returns the rank of a verification's depth, from 0 for `list` to 3 for `full`. */
-export function getDepthRank({ depth }: { depth: VerificationDepth }): number {
-  return VERIFICATION_DEPTHS.indexOf(depth)
-}
-
-/** Returns true if the verification `later` clears an earlier failure: it passed afterwards, at the same or a greater depth. */
-export function clearsFailure(later: VerificationOutcome, failure: VerificationOutcome): boolean {
-  return later.ok && getDepthRank(later) >= getDepthRank(failure) && Date.parse(later.at) > Date.parse(failure.at)
-}
-
-/**
- * Returns the recovery points of one source whose verification failure still counts. A failure is cleared when any recovery point of the
- * source later passes at the same or a greater depth. Until then, the source is unhealthy.
- */
-export function findUnclearedFailures(points: readonly PointSummary[]): PointSummary[] {
-  const verifications = points.flatMap(({ verification }) => verification ?? [])
-  return points.filter(
-    ({ verification }) => verification && !verification.ok && !verifications.some((later) => clearsFailure(later, verification)),
-  )
 }

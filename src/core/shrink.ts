@@ -5,7 +5,8 @@
  * The guard's state is part of the manifests, so it is published and replicated atomically with a backup. Each new manifest
  * repeats the unaccepted shrink and the last acceptance, so pruning older recovery points changes neither.
  */
-import { type PointSelection, isFutureDated, newestFirst, describeVerificationFailure, selectDefaultPoint } from './select-point.ts'
+import { type PointSelection, isFutureDated, newestFirst, selectDefaultPoint } from './select-point.ts'
+import { describeVerificationFailure } from './verification-failures.ts'
 import { formatBytes } from './format.ts'
 import type { Manifest, PointSummary, Shrink } from './records.ts'
 

@@ -8,7 +8,7 @@ import { createSilentContext, type DriverContext } from '../core/progress.ts'
 import type { Manifest } from '../core/records.ts'
 import type { ArtifactSink } from '../repository/stream/artifact-sink.ts'
 import type { ArtifactSource } from '../repository/stream/artifact-source.ts'
-import type { ConfirmedJob, Driver, DriverDefinition, InPlace, RestoreOption } from './driver.ts'
+import type { ConfirmedJob, Driver, InPlace, RestoreOption } from './driver.ts'
 import type { BackupRequest, DriverRestoreOptions, Job, ReplayStopTarget, RestoredInstance, SourceContext, VerifyJob } from './job.ts'
 import { requireConfirmed, withDiff } from './kit/confirm-in-place.ts'
 import { requireFreeSpace } from './kit/free-space.ts'
@@ -40,8 +40,7 @@ export interface NewInstanceRequest {
 }
 
 /** Binds a driver to a source. No connection is opened until a method of the result is called. */
-export function openSource<C extends { driver: string }>(definition: DriverDefinition<C>, source: SourceContext<C>) {
-  const driver = typeof definition === 'function' ? definition(source.config) : definition
+export function openSource<C extends { driver: string }>(driver: Driver<C>, source: SourceContext<C>) {
   const runJob = createJobRunner(source)
   const bindJobs = <T extends object>(capability: T | undefined) =>
     bind<T, DriverContext>(capability, (method, context: DriverContext, ...rest) => runJob(context, (job) => method(job, ...rest)))

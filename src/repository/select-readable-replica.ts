@@ -5,9 +5,8 @@
  */
 import { getConfigEntry, getSourceConfig, listArchiveRepositories, selectRepositories } from '../config/lookup.ts'
 import type { Config } from '../config/schema.ts'
-import { amendError, errors, type HoldfastError } from '../core/errors.ts'
+import { amendError, errors, FALLBACK_ERROR_CODES, type HoldfastError } from '../core/errors.ts'
 import type { PointSummary } from '../core/records.ts'
-import { FALLBACK_ERROR_CODES } from '../core/replication-policy.ts'
 import { findArchiveClass } from '../core/storage-classes.ts'
 import type { Catalog } from './catalog/catalog.ts'
 import type { CatalogListing } from './catalog/list.ts'

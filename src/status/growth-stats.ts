@@ -2,7 +2,8 @@
 import type { SourceConfig } from '../config/schema.ts'
 import { formatBytes, parseDurationSeconds, parseSizeBytes } from '../core/format.ts'
 import type { PointKind } from '../core/ids.ts'
-import { findUnclearedFailures, newestFirst } from '../core/select-point.ts'
+import { newestFirst } from '../core/select-point.ts'
+import { findUnclearedFailures } from '../core/verification-failures.ts'
 import type { PointSummary } from '../core/records.ts'
 import { findUnacceptedShrink, shrinkWarning } from '../core/shrink.ts'
 

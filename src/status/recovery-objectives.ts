@@ -4,7 +4,8 @@
  */
 import { formatDuration, parseDurationSeconds } from '../core/format.ts'
 import type { RecoveryWindows } from '../core/pitr-plan.ts'
-import { findUnclearedFailures, newestFirst } from '../core/select-point.ts'
+import { newestFirst } from '../core/select-point.ts'
+import { findUnclearedFailures } from '../core/verification-failures.ts'
 import type { PointSummary, Shrink } from '../core/records.ts'
 import { findUnacceptedShrink } from '../core/shrink.ts'
 

@@ -54,11 +54,12 @@ export interface Repository {
 
 /** Binds a driver to a source named `orders`, as a worker does. */
 export function openTestSource<C extends { driver: string }>(
-  driver: DriverDefinition<C>,
+  definition: DriverDefinition<C>,
   config: C,
   overrides: Partial<SourceContext<C>> = {},
 ): Source {
   const orchestrator = { address: '127.0.0.1:1', namespace: 'holdfast' }
+  const driver = typeof definition === 'function' ? definition(config) : definition
   return openSource(driver, { source: 'orders', config, connection: '', secret: resolveSecret, orchestrator, ...overrides })
 }
 

@@ -6,7 +6,7 @@ import { openSource } from '../../src/drivers/source.ts'
 
 const [, , json = '{}', id = ''] = process.argv
 const config = raftClusterSource.parse(JSON.parse(json))
-const source = openSource(driver, {
+const source = openSource(driver(config), {
   source: 'orders',
   config,
   connection: '',

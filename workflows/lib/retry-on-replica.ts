@@ -1,6 +1,6 @@
 /** Retries an operation on a replica when a repository cannot provide an intact recovery point. */
 import { isCancellation } from '@temporalio/workflow'
-import { FALLBACK_ERROR_CODES } from '../../src/core/replication-policy.ts'
+import { FALLBACK_ERROR_CODES } from '../../src/core/errors.ts'
 import { control } from './activity-options.ts'
 import { rootFailure, workflowFailure } from './failure.ts'
 import type { Run } from './run-state.ts'

@@ -2,33 +2,9 @@
 import { z } from 'zod'
 import { checkNameSchema, commonSourceFields, buildSchedulesSchema, buildVerifySchema } from '../../config/schema/source-common.ts'
 import { duration } from '../../config/schema/values.ts'
+import { SECRET_NAMES } from './secrets.ts'
 
 const globs = z.array(z.string().min(1).regex(/^[^!]/, 'do not use "!": write the pattern into the opposite list'))
-
-/**
- * File names that usually hold secrets, and the default of `secrets.exclude`. SSH keys are listed by exact name, because `id_*` would also
- * exclude unrelated files from every backup. Keys with other names are detected by their content.
- */
-export const SECRET_NAMES = [
-  '.env',
-  '.env.!(example|sample|template|dist)',
-  '*.key',
-  '*.pem',
-  '*.p12',
-  '*.pfx',
-  '*.jks',
-  '*.keystore',
-  '*.kdbx',
-  '*.ppk',
-  'id_{rsa,dsa,ecdsa,ecdsa_sk,ed25519,ed25519_sk}',
-  'secret{s,}.{yaml,yml,json,toml,env}',
-  '.netrc',
-  '.pgpass',
-  '.htpasswd',
-  '.vault-token',
-  '**/.aws/credentials',
-  '**/.docker/config.json',
-]
 
 /** Schema of a source with `driver: files`, which backs up a directory tree. */
 export const filesSource = z.strictObject({

@@ -1,9 +1,33 @@
 /**
- * Detects secrets in files, and defines the reasons for omitting such files. The rules are narrow to avoid false positives, and results
- * never contain the matched text.
+ * Detects secrets by file name and content, and defines the reasons for omitting such files. The rules are narrow to avoid false positives,
+ * and results never contain the matched text.
  */
 import { excludedBy, type OmissionReason } from '../../core/omissions.ts'
-import { type FilesSourceConfig, SECRET_NAMES } from './config.ts'
+
+/**
+ * File names that usually hold secrets, and the default of `secrets.exclude`. SSH keys are listed by exact name, because `id_*` would also
+ * exclude unrelated files from every backup. Keys with other names are detected by their content.
+ */
+export const SECRET_NAMES = [
+  '.env',
+  '.env.!(example|sample|template|dist)',
+  '*.key',
+  '*.pem',
+  '*.p12',
+  '*.pfx',
+  '*.jks',
+  '*.keystore',
+  '*.kdbx',
+  '*.ppk',
+  'id_{rsa,dsa,ecdsa,ecdsa_sk,ed25519,ed25519_sk}',
+  'secret{s,}.{yaml,yml,json,toml,env}',
+  '.netrc',
+  '.pgpass',
+  '.htpasswd',
+  '.vault-token',
+  '**/.aws/credentials',
+  '**/.docker/config.json',
+]
 
 /** Maximum size of a file that is buffered until its secret scan is complete. A larger file is streamed during the scan. */
 export const MAX_BUFFERED_SCAN_BYTES = 8 * 1024 * 1024
@@ -65,7 +89,7 @@ export const secretContentReason = (rule: string): OmissionReason => ({
  * Returns the reason to report for a file that was left out because of its name. With the default `secrets.exclude` list, the file is
  * reported as a suspected secret. With a custom list, the file is reported as a configured exclusion.
  */
-export function secretNameReason({ secrets }: Pick<FilesSourceConfig, 'secrets'>): OmissionReason {
+export function secretNameReason({ secrets }: { secrets: { exclude: string[] } }): OmissionReason {
   return secrets.exclude.join('\0') === SECRET_NAMES.join('\0')
     ? { cause: 'secret', reason: 'the name suggests a secret', next: INCLUDE_SECRETS_HINT }
     : excludedBy('secrets.exclude')

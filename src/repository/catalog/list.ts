@@ -1,5 +1,5 @@
 /** Lists and summarizes the recovery points of a repository. An index of cached summaries avoids reading unchanged records. */
-import { clearsFailure, getDepthRank, type VerificationOutcome } from '../../core/select-point.ts'
+import { clearsFailure, getDepthRank, type VerificationOutcome } from '../../core/verification-failures.ts'
 import { type Hold, isRestoreDepth, type Manifest, type Omission, type PointSummary, type VerificationRecord } from '../../core/records.ts'
 import { findShrinkHold } from '../../core/shrink.ts'
 import { type StoreReader, compareKeys } from '../stores/store.ts'

@@ -1,7 +1,7 @@
 /** Selects the earlier recovery point whose objects a new backup may reuse. */
 import type { PointKind } from '../../core/ids.ts'
-import { selectDumpBase, selectIncrementalBase } from '../../core/select-point.ts'
-import type { Manifest } from '../../core/records.ts'
+import { newestFirst } from '../../core/select-point.ts'
+import type { Manifest, PointSummary } from '../../core/records.ts'
 import { isArchiveClass } from '../../core/storage-classes.ts'
 import type { StoreReader } from '../stores/store.ts'
 import type { Catalog } from './catalog.ts'
@@ -56,4 +56,29 @@ export async function selectBasePoint(catalog: Catalog, store: StoreReader, back
   const isLocked = objects.some((object) => object?.retainUntil !== undefined)
   const hasSameReaders = base.encryption.recipients.toSorted().join() === recipients.toSorted().join()
   return hasSameReaders && !isLocked ? { base } : {}
+}
+
+/** Returns the newest recovery point as the base for an incremental backup. Returns undefined if that recovery point may be damaged. */
+export function selectIncrementalBase(points: readonly PointSummary[]): PointSummary | undefined {
+  return unlessSuspect(points.toSorted(newestFirst)[0], points)
+}
+
+/**
+ * Returns the recovery point whose stored objects a new dump may reuse: the newest recovery point without dependencies. Returns undefined
+ * if that recovery point may be damaged. Always reusing the previous dump would form a chain of dependencies that retention could never
+ * prune.
+ */
+function selectDumpBase(points: readonly PointSummary[]): PointSummary | undefined {
+  const standalone = points.filter(({ kind, parents }) => kind !== 'pre_restore' && parents.length === 0)
+  return unlessSuspect(standalone.sort(newestFirst)[0], points)
+}
+
+/**
+ * Returns the base recovery point unless it may be damaged. The base is suspect if any recovery point since its oldest dependency failed
+ * verification, because a shared object may be the cause.
+ */
+function unlessSuspect(base: PointSummary | undefined, points: readonly PointSummary[]): PointSummary | undefined {
+  const owners = points.filter(({ id }) => id === base?.id || base?.parents.includes(id))
+  const since = Math.min(...owners.map(({ createdAt }) => Date.parse(createdAt)))
+  return points.some(({ verification, createdAt }) => verification?.ok === false && Date.parse(createdAt) >= since) ? undefined : base
 }

@@ -1,5 +1,6 @@
 import { describe, expect, it } from 'vitest'
-import { selectIncrementalBase, findNewestPoint, selectDefaultPoint } from '../../../src/core/select-point.ts'
+import { findNewestPoint, selectDefaultPoint } from '../../../src/core/select-point.ts'
+import { selectIncrementalBase } from '../../../src/repository/catalog/select-backup-base.ts'
 import type { PointSummary } from '../../../src/core/records.ts'
 
 const point = (day: number, kind: PointSummary['kind']) =>

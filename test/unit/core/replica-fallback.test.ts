@@ -1,7 +1,6 @@
 /** Tests the fallback from one repository to the next. */
 import { describe, expect, it } from 'vitest'
-import { HoldfastError } from '../../../src/core/errors.ts'
-import { FALLBACK_ERROR_CODES } from '../../../src/core/replication-policy.ts'
+import { FALLBACK_ERROR_CODES, HoldfastError } from '../../../src/core/errors.ts'
 import { tryRepositories } from '../../../src/repository/try-repositories.ts'
 
 const away = new HoldfastError('STORE_UNREACHABLE', 'it is away')

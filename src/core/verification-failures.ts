@@ -1,0 +1,55 @@
+/** Decides which recovery points count as failed after a verification, and when a later verification clears the failure. */
+import { type PointSummary, VERIFICATION_DEPTHS, type VerificationDepth } from './records.ts'
+
+/**
+ * Returns a message if the recovery point failed verification, or if it is unverified and a dependency failed. Otherwise returns undefined.
+ */
+export function describeVerificationFailure(
+  { verification, verified, parents }: PointSummary,
+  points: readonly PointSummary[],
+): string | undefined {
+  if (verification?.ok === false) return `its verification (${verification.depth}) FAILED`
+  if (verified) return undefined
+  const failed = findFailed(parents, points)
+  return failed && `it needs ${failed.id}, whose verification FAILED`
+}
+
+/**
+ * Returns the first recovery point that failed verification among `ids` and their dependencies. Visits each recovery point once, because an
+ * incremental backup may list all its predecessors, which makes the number of paths exponential.
+ */
+function findFailed(ids: readonly string[], points: readonly PointSummary[]): PointSummary | undefined {
+  if (ids.length === 0 || !points.some(({ verification }) => verification?.ok === false)) return undefined
+  const byId = new Map(points.map((point) => [point.id, point]))
+  const needed = new Set(ids)
+  for (const id of needed) {
+    const point = byId.get(id)
+    if (point?.verification?.ok === false) return point
+    if (point && !point.verified) for (const parent of point.parents) needed.add(parent)
+  }
+  return undefined
+}
+
+/** The depth, time and result of one verification. */
+export type VerificationOutcome = NonNullable<PointSummary['verification']>
+
+/** Returns the rank of a verification's depth, from 0 for `list` to 3 for `full`. */
+export function getDepthRank({ depth }: { depth: VerificationDepth }): number {
+  return VERIFICATION_DEPTHS.indexOf(depth)
+}
+
+/** Returns true if the verification `later` clears an earlier failure: it passed afterwards, at the same or a greater depth. */
+export function clearsFailure(later: VerificationOutcome, failure: VerificationOutcome): boolean {
+  return later.ok && getDepthRank(later) >= getDepthRank(failure) && Date.parse(later.at) > Date.parse(failure.at)
+}
+
+/**
+ * Returns the recovery points of one source whose verification failure still counts. A failure is cleared when any recovery point of the
+ * source later passes at the same or a greater depth. Until then, the source is unhealthy.
+ */
+export function findUnclearedFailures(points: readonly PointSummary[]): PointSummary[] {
+  const verifications = points.flatMap(({ verification }) => verification ?? [])
+  return points.filter(
+    ({ verification }) => verification && !verification.ok && !verifications.some((later) => clearsFailure(later, verification)),
+  )
+}
