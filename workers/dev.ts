@@ -71,14 +71,14 @@ export async function dev({ configFile, dbFile, uiPort, onReady }: DevOptions): 
 /** Returns the address for the dev server. The configured address must be on the loopback interface and not in use. */
 async function resolveServerAddress(config: Config, uiPort: number | undefined): Promise<{ ip: string; port: number; uiPort: number }> {
   const { address } = config.temporal
-  const found = /^(127\.[\d.]+|localhost|\[::1\]):(\d+)$/.exec(address)
-  if (!found)
+  const match = /^(127\.[\d.]+|localhost|\[::1\]):(\d+)$/.exec(address)
+  if (!match)
     throw errors.configInvalid(`Cannot start Temporal at ${address}: holdfast dev starts it on this machine only`, {
       object: address,
       next: 'set temporal.address to 127.0.0.1:7233, or run holdfast worker against the server there',
     })
-  const ip = found[1] === 'localhost' ? '127.0.0.1' : (found[1] ?? '').replace(/[[\]]/g, '')
-  const port = Number(found[2])
+  const ip = match[1] === 'localhost' ? '127.0.0.1' : (match[1] ?? '').replace(/[[\]]/g, '')
+  const port = Number(match[2])
   if (await isPortOpen(ip, port)) {
     throw errors.busy(`Cannot start Temporal: another program uses the address ${address}`, {
       object: address,

@@ -40,13 +40,13 @@ export const createServices = (config: Config, client: Client): WiredServices =>
 export function openServices(config: Config): Omit<WiredServices, 'client'> {
   const stores = new Map<string, Promise<Store>>()
   const signers = new Map<string, Promise<Signer | undefined>>()
-  const memoize = <T>(cache: Map<string, Promise<T>>, key: string, make: () => Promise<T>): Promise<T> => {
+  const memoize = <T>(cache: Map<string, Promise<T>>, key: string, create: () => Promise<T>): Promise<T> => {
     const found = cache.get(key)
     if (found) return found
-    const made = make()
-    cache.set(key, made)
-    made.catch(() => cache.delete(key))
-    return made
+    const created = create()
+    cache.set(key, created)
+    created.catch(() => cache.delete(key))
+    return created
   }
   const store = (repository: string) =>
     memoize(stores, repository, async () => openStore(repository, getConfigEntry('repository', config.repositories, repository)))
@@ -110,15 +110,18 @@ const resolveConfiguredConnection = async (source: SourceConfig): Promise<string
 
 async function resolveLiveConnection(config: Config, name: string): Promise<string> {
   const source = getSourceConfig(config, name)
-  const pair = findGroupOfSource(config, name)
-  const site = pair?.[1].sites[await findPrimarySite(pair[1])]
+  const group = findGroupOfSource(config, name)?.[1]
+  const site = group?.sites[await findPrimarySite(group)]
   return site ? resolveSiteConnection(site, source) : resolveConfiguredConnection(source)
 }
 
 const resolveSiteConnection = async ({ address, port }: SiteConfig, source: SourceConfig): Promise<string> =>
   formatConnection({ ...parseConnection(await resolveConfiguredConnection(source)), host: address, port: String(port) })
 
-/** Extra slots for safety backups beyond the concurrency limit, because applications are down during a safety backup. */
+/**
+ * Number of backups that may exceed a repository's concurrency limit if they precede a restore in place. Applications are stopped during
+ * such a backup, so it must not wait.
+ */
 const SAFETY_BACKUP_SLOTS = 1
 
 /** Creates a lookup of each repository's bandwidth and concurrency limits, which all activities of a worker share. */
@@ -140,7 +143,7 @@ export function createLimits(repositories: Readonly<Record<string, RepositoryCon
 /** Creates a function that returns the current bandwidth limit in bytes per second, or undefined if there is none. */
 export function createBandwidthSchedule({ limit, at, timezone }: BandwidthConfig, now = () => new Date()): () => number | undefined {
   const clock = createLocalClock(timezone)
-  const spans = at.map((one) => ({ span: parseWeeklyWindow(one.window), limit: parseSizeBytes(one.limit) }))
+  const spans = at.map((entry) => ({ span: parseWeeklyWindow(entry.window), limit: parseSizeBytes(entry.limit) }))
   const otherwise = limit === undefined ? undefined : parseSizeBytes(limit)
   return () => {
     const { day, minute } = clock(now())

@@ -49,9 +49,9 @@ export async function openTracing(): Promise<Tracing | undefined> {
     sinks: {
       exporter: {
         export: {
-          fn({ workflowType, workflowId, runId }, found) {
+          fn({ workflowType, workflowId, runId }, workflowSpans) {
             // Passes only the ids, so that other workflow data, such as the last result, stays out of traces.
-            if (!UNTRACED_WORKFLOWS.has(workflowType)) exporter.export.fn({ workflowType, workflowId, runId } as never, found)
+            if (!UNTRACED_WORKFLOWS.has(workflowType)) exporter.export.fn({ workflowType, workflowId, runId } as never, workflowSpans)
           },
         },
       },

@@ -12,6 +12,6 @@ export async function bundleWorkflows(signal?: AbortSignal, file?: string): Prom
   const program = fileURLToPath(new URL('./bundle-program.ts', import.meta.url))
   const options = { timeoutMs: 120_000, signal }
   const { stdout, truncated } = await run({ program: process.execPath, args: file ? [program, file] : [program] }, options)
-  if (truncated) throw errors.unexpected(`the bundle of the workflows is longer than ${stdout.length} bytes and was cut`)
+  if (truncated) throw errors.unexpected(`the workflow bundle exceeds ${stdout.length} bytes and was truncated`)
   return stdout
 }

@@ -6,8 +6,8 @@ import { parseInput, runChild } from './lib/define-workflow.ts'
 /**
  * Runs a backup if the source's driver reports that a backup is due. The check itself writes no audit record, so it can be scheduled often.
  */
-export async function backupWhenDue(given: unknown): Promise<WorkflowResult<'backupWhenDue'>> {
-  const { source, kind } = parseInput('backupWhenDue', given)
+export async function backupWhenDue(rawInput: unknown): Promise<WorkflowResult<'backupWhenDue'>> {
+  const { source, kind } = parseInput('backupWhenDue', rawInput)
   const { host } = await control.resolveSource({ source })
   const { due, detail } = await dataWorker(host, 'backup').isDue({ source }, source)
   if (!due) return { due, detail }

@@ -17,8 +17,8 @@ import { type Run, unlessEmpty } from './lib/run-state.ts'
 import { listPruned } from './retention.ts'
 
 /**
- * The raised priority of urgent kinds of backup. Applications may be down during the backup before a restore or migration. After a
- * failover, the new timeline has no base backup yet.
+ * Maps urgent kinds of backup to the operation whose higher priority they use. Backups before a restore or migration are urgent because
+ * applications may be stopped. A backup after a failover is urgent because the new timeline has no base backup yet.
  */
 const PRIORITY_BY_KIND: Partial<Record<PointKind, OperationKind>> = {
   pre_restore: 'restore',
@@ -133,14 +133,14 @@ async function replicate(run: Run, { source, id }: PublishedPoint, repositories:
     run.phase('replicas')
     const report = await runChild('replicate', `replicas/${to}`, { source, to }).catch(
       tolerate(({ code, message }) => {
-        if (code === 'BUSY') run.setStep('replicas', 'skipped', `another run is already copying: ${message}`)
-        else run.warn(`copy to ${to}: ${message}`)
+        if (code === 'BUSY') run.setStep('replicas', 'skipped', `another run is already replicating: ${message}`)
+        else run.warn(`replication to ${to}: ${message}`)
       }),
     )
     if (!report) continue
     if (report.replicas.some(({ copied }) => copied.includes(id))) replicas.push(to)
     pruned.push(...report.replicas.flatMap((replica) => replica.pruned ?? []))
-    run.warn(...report.warnings.map((warning) => `copy to ${warning}`))
+    run.warn(...report.warnings.map((warning) => `replication to ${warning}`))
   }
   return { replicas, pruned }
 }

@@ -45,7 +45,7 @@ export const checkKeys = defineWorkflow('checkKeys', {
 
 async function rotateSource(run: Run, request: { source: string; dryRun: boolean; retrieve: boolean }): Promise<RotationReport> {
   const { source } = request
-  const report = await onKeyWorker(run, source, `keys of ${source}`, (worker) => worker.rotateKeys(request, `keys of ${source}`))
+  const report = await onKeyWorker(run, source, `key rotation of ${source}`, (worker) => worker.rotateKeys(request, `keys of ${source}`))
   const [first] = report.problems
   if (!first) return report
   const point = first.repository === undefined ? first.id : `${first.id} in ${first.repository}`
@@ -60,8 +60,8 @@ function mergeRotationReports({ toRetrieve: _, ...first }: RotationReport, later
 }
 
 function describeKeyCheck({ point, archived }: DecryptionCheck): string {
-  if (archived === undefined) return point ? `${point} opens` : 'nothing encrypted'
-  return `${point ? `${point} opens` : 'nothing encrypted that can be read'}, ${archived} in an archive storage class`
+  if (archived === undefined) return point ? `${point} can be decrypted` : 'nothing encrypted'
+  return `${point ? `${point} can be decrypted` : 'nothing encrypted that can be read'}, ${archived} in an archive storage class`
 }
 
 /**

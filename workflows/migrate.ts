@@ -34,7 +34,7 @@ export const migrate = defineWorkflow('migrate', {
     const backup = await runChild('backup', 'backup', { source, kind: 'pre_migration', description, schemaVersion: from })
     const { id: recoveryPoint, verification } = backup
     if (verification?.ok === false) {
-      const message = `Cannot migrate ${source}: the verification of ${recoveryPoint} failed, so a failed migration could not be undone`
+      const message = `Cannot migrate ${source}: the verification of ${recoveryPoint} failed, so a failed migration could not be rolled back`
       throw workflowFailure('VERIFY_FAILED', message, { object: recoveryPoint })
     }
     run.warn(...backup.warnings, ...omissionWarnings(backup.omissions))
@@ -62,7 +62,7 @@ async function rollBackMigration(
   if (isCancellation(error) && !run.isCancelled)
     return workflowFailure(
       'PREEMPTED',
-      `the migration ${name} of ${source} was stopped half-way by a failover, and ${source} was NOT restored`,
+      `the migration ${name} of ${source} was interrupted by a failover, and ${source} was NOT restored`,
       {
         object: source,
         next: `run the migration again, or restore the backup: ${manualRestore}`,
@@ -91,7 +91,7 @@ async function rollBackMigration(
   if (isCancellation(error)) return error
   return workflowFailure('MIGRATION_FAILED', `${problem}. ${source} was restored from ${recoveryPoint}`, {
     object: name,
-    next: 'read what the migration printed; the source is as it was before',
+    next: 'check the output of the migration; the source is back in its previous state',
     details: { recoveryPoint, restored: true },
   })
 }

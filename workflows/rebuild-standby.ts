@@ -10,7 +10,7 @@ import { defineWorkflow } from './lib/define-workflow.ts'
 import { tolerate, workflowFailure } from './lib/failure.ts'
 import { withLocks } from './lib/with-locks.ts'
 
-const DATA_KIND_LABELS = { nothing: 'new data', standby: 'a standby', own: 'data that may exist nowhere else' }
+const DATA_KIND_LABELS = { nothing: 'no data', standby: 'a standby', own: 'data that may exist nowhere else' }
 /** How long to wait for a restarted standby to resume streaming. After this timeout, the standby is rebuilt. */
 const RESTART_TIMEOUT_MS = 30_000
 
@@ -81,7 +81,7 @@ function tryRestartStandby({ run, plan: { group, from: primary, fromHost, to: si
     await primaryWorker.awaitStreaming({ group, site, primary, epoch, timeoutMs: RESTART_TIMEOUT_MS }, site)
     return true
   }
-  return run.step(`start ${site}`, restart, { describe: () => 'it streams' }).catch(tolerate(() => false))
+  return run.step(`start ${site}`, restart, { describe: () => 'streaming' }).catch(tolerate(() => false))
 }
 
 /** Ends the workflow for a standby that needs no rebuild. Deletes any old data directory left by an interrupted rebuild. */

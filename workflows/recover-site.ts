@@ -51,7 +51,7 @@ export const recoverSite = defineWorkflow('recoverSite', {
       throw workflowFailure('SET_INCOMPLETE', [...problems, ...warnings].join('; '), {
         object: record.id,
         // A new backup of the set would become the newest set, although the restored systems may be incomplete.
-        next: 'repair the source that the message names, then restore only that one: docs/total-loss.md; do not back up the set before that',
+        next: 'fix the reported problem, then restore only the failed source: docs/total-loss.md; do not back up the set before that',
         details: { members },
       })
     run.warn(...warnings, ...problems, ...members.flatMap((member) => member.warnings.map((warning) => `${member.source}: ${warning}`)))
@@ -84,7 +84,7 @@ async function restoreMember(
   }
   const missing = after.find((name) => earlier.some((member) => member.source === name && member.problem !== undefined))
   if (missing !== undefined) return skip(`it needs ${missing}, which was not restored`)
-  if (id === undefined) return skip(`the set has no recovery point of it: ${problem ?? 'not taken'}`)
+  if (id === undefined) return skip(`the set has no recovery point of this source: ${problem ?? 'not taken'}`)
 
   const started = Date.now()
   const restore = async () => {

@@ -44,7 +44,7 @@ export const replicate = defineWorkflow('replicate', {
       return []
     }
     const replicateWithLock = (target: ReplicaTarget, wait: boolean) => {
-      const lock = { resources: [`replicas/${source}/${target.to}`], wait, what: `replicas of ${source} to ${target.to}` }
+      const lock = { resources: [`replicas/${source}/${target.to}`], wait, what: `replication of ${source} to ${target.to}` }
       return withLocks(run, { ...lock, work: 'copy' }, () => replicateTo(job, target)).catch((error) => recordFailure(target, error))
     }
     const report = () => ({ source, replicas: [...job.summaries.values()], warnings: run.warnings })
@@ -69,7 +69,7 @@ export const replicate = defineWorkflow('replicate', {
     }
     for (const target of unfinished) {
       const { length } = await replicateWithLock(target, true)
-      const hint = `To retrieve and copy them: holdfast point replicate ${source} --retrieve`
+      const hint = `To retrieve and replicate them: holdfast point replicate ${source} --retrieve`
       if (length > 0) run.warn(`${target.to}: ${length} recovery points are in an archive storage class. ${hint}`)
     }
     return report()
@@ -81,7 +81,7 @@ async function replicateTo({ run, worker, source, retrieve, summaries }: Replica
   const { to } = target
   const warn = (...warnings: (string | undefined)[]) => run.warn(...warnings.map((warning) => warning && `${to}: ${warning}`))
   const warnOnFailure = (prefix: string) => tolerate(({ message }) => warn(`${prefix}: ${message}`))
-  run.phase(`copy to ${to}`)
+  run.phase(`replicate to ${to}`)
   run.setStep(to, 'running')
   const {
     points,
@@ -97,7 +97,7 @@ async function replicateTo({ run, worker, source, retrieve, summaries }: Replica
   const copied: string[] = []
   for (const point of points) {
     const { id } = point
-    const sent = await worker.replicatePoint({ source, to, ...point }, `${id} to ${to}`).catch(warnOnFailure(`Cannot copy ${id}`))
+    const sent = await worker.replicatePoint({ source, to, ...point }, `${id} to ${to}`).catch(warnOnFailure(`Cannot replicate ${id}`))
     if (!sent) continue
     copied.push(id)
     summary.copied.push(id)
@@ -109,7 +109,7 @@ async function replicateTo({ run, worker, source, retrieve, summaries }: Replica
   // The WAL follows the recovery points, because they determine which segments the replica needs.
   const logs =
     target.log &&
-    (await worker.replicateWalArchives({ source, to }, `log of ${source} to ${to}`).catch(warnOnFailure('Cannot copy the log')))
+    (await worker.replicateWalArchives({ source, to }, `WAL of ${source} to ${to}`).catch(warnOnFailure('Cannot replicate the WAL')))
   if (logs) {
     summary.logs = [...(summary.logs ?? []), ...logs.map(({ problems: _, ...log }) => log).filter(({ segments }) => segments > 0)]
     warn(...logs.flatMap(({ problems = [] }) => problems))
@@ -121,12 +121,12 @@ async function replicateTo({ run, worker, source, retrieve, summaries }: Replica
   // A failed verification is recorded in the replica repository, so the next run replicates the recovery point again.
   for (const id of [...copied, ...unverified]) {
     const input = { source, recoveryPoint: id, depth: target.verify, repository: to }
-    const verification = await runChild('verifyRestore', `${to}/${id}`, input).catch(warnOnFailure(`the copy of ${id} is damaged`))
+    const verification = await runChild('verifyRestore', `${to}/${id}`, input).catch(warnOnFailure(`the replica of ${id} is damaged`))
     if (!verification) continue
     warn(describeMissingRecord(verification))
     summary.verified += 1
   }
-  if (left > 0) warn(`${left} more follow in the next run. To copy them now: holdfast point replicate ${source} --to ${to}`)
+  if (left > 0) warn(`${left} more wait for the next run. To replicate them now: holdfast point replicate ${source} --to ${to}`)
 
   // Retention is skipped if the recovery points are locked, for example by a restore.
   const reports = await runChild('retention', `${to}/retention`, { source, repository: to }).catch(
@@ -135,6 +135,6 @@ async function replicateTo({ run, worker, source, retrieve, summaries }: Replica
   if (reports) summary.pruned = unlessEmpty([...(summary.pruned ?? []), ...listPruned(reports)])
 
   await worker.removeIncompleteReplicas({ source, to }, to)
-  run.setStep(to, 'done', `${summary.copied.length} copied, ${summary.verified} checked there`)
+  run.setStep(to, 'done', `${summary.copied.length} replicated, ${summary.verified} verified`)
   return toRetrieve.map((point) => ({ source, ...point }))
 }

@@ -26,8 +26,8 @@ import { controlWith } from './lib/activity-options.ts'
  */
 const { isRunOpen } = controlWith({ retry: { initialInterval: '500ms', maximumInterval: '2s' } })
 /**
- * Time that a preempted run has to release its lock. A failover must get the lock within ten seconds, and two of those seconds are reserved
- * for timer rounding and signal delivery.
+ * How long a run may keep its lock after a failover has told it to stop. A failover must get the lock within ten seconds, which leaves two
+ * seconds for timer rounding and signal delivery.
  */
 const PREEMPT_GRACE_MS = 8_000
 /**
@@ -51,8 +51,8 @@ export interface LockState {
  * Grants a resource to one run at a time, in order of priority. A child run shares the lock of its parent, and a failover preempts holders
  * of lower priority. Requests arrive by signal-with-start, and answers are sent as signals. Ends when no run holds or waits for the lock.
  */
-export async function resourceLock(given: LockState): Promise<void> {
-  const state: LockState = { ...given, waiting: [...given.waiting] }
+export async function resourceLock(initialState: LockState): Promise<void> {
+  const state: LockState = { ...initialState, waiting: [...initialState.waiting] }
   const inbox: LockRequest[] = []
   setHandler(acquireSignal, (request) => void inbox.push(request))
   setHandler(releaseSignal, (run) => {
@@ -87,7 +87,7 @@ export async function resourceLock(given: LockState): Promise<void> {
 }
 
 type RunRef = Pick<LockRequest, 'workflowId' | 'runId'>
-const isSameRun = (one: RunRef, other: RunRef) => one.workflowId === other.workflowId && one.runId === other.runId
+const isSameRun = (a: RunRef, b: RunRef) => a.workflowId === b.workflowId && a.runId === b.runId
 
 /** Signals a run that its lock request was granted or refused. Returns false if the run has ended and cannot receive the signal. */
 function sendAnswer({ resource, granted: number, holder }: LockState, to: LockRequest, granted: boolean): Promise<boolean> {

@@ -53,8 +53,7 @@ export const restore = defineWorkflow('restore', {
 
 async function restoreToNewInstance(job: RestoreJob): Promise<RestoreReport> {
   const { point } = await selectAndCheckPoint(job)
-  const { report } = await stageRestore(job, point)
-  return report
+  return (await stageRestore(job, point)).report
 }
 
 async function restoreInPlace(job: RestoreJob): Promise<RestoreReport> {
@@ -198,8 +197,8 @@ async function takeSafetyBackup({ run, input }: RestoreJob, id: string): Promise
 }
 
 /**
- * Builds the error for a restore whose safety backup cannot be taken. The error has the same code as its cause, and suggests the command
- * that restores without a safety backup.
+ * Builds the error for a restore in place that cannot back up the live data first. The error has the same code as its cause, and suggests
+ * the command that restores without that safety backup.
  */
 function safetyBackupError(input: RestoreInput, id: string, cause: { code: string; reason: string; next?: string }): Error {
   const message = `Cannot restore ${input.source} in place, and nothing was replaced: the safety backup cannot be taken: ${cause.reason}`

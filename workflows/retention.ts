@@ -79,7 +79,7 @@ async function pruneSource(run: Run, source: string, input: ParsedInput<'retenti
   for (const { archive, keep } of walRetention) {
     const request = { source, repository, archive, keep }
     // Planning is a separate activity, so the recorded numbers are unaffected by retries of the deletion.
-    const log = await worker.planWalPruning({ ...request, prunedIds: dryRun ? prunedIds : [] }, `log ${archive} of before the last ${keep}`)
+    const log = await worker.planWalPruning({ ...request, prunedIds: dryRun ? prunedIds : [] }, `WAL of ${archive} older than ${keep}`)
     if (!dryRun && log.last !== undefined) {
       Object.assign(log, await worker.deleteWal({ ...request, last: log.last }, `${log.segments} segments of ${archive}`))
       await record({ source, repository, log })
@@ -88,7 +88,7 @@ async function pruneSource(run: Run, source: string, input: ParsedInput<'retenti
   }
 
   if (pitrWindow !== undefined) {
-    report.archive = await worker.expireArchive({ source, prunedIds, dryRun }, `WAL of ${source} before the last ${pitrWindow}`)
+    report.archive = await worker.expireArchive({ source, prunedIds, dryRun }, `WAL of ${source} older than ${pitrWindow}`)
     if (!dryRun && report.archive.segments > 0) await record({ source, archive: report.archive })
   }
   return { ...report, logs: unlessEmpty(logs) }
@@ -99,8 +99,8 @@ async function pruneSource(run: Run, source: string, input: ParsedInput<'retenti
  * on hold or needed by another backup.
  */
 function listDeleted({ delete: planned, locked, held, needed = [] }: RetentionReport): RetentionReport['delete'] {
-  const kept = new Set([...locked, ...held, ...needed.map(({ id }) => id)])
-  return planned.filter(({ id }) => !kept.has(id))
+  const skippedIds = new Set([...locked, ...held, ...needed.map(({ id }) => id)])
+  return planned.filter(({ id }) => !skippedIds.has(id))
 }
 
 /** Summarizes the report of one source for the progress display. */
@@ -108,8 +108,8 @@ function describeReport(report: RetentionReport, dryRun: boolean): string {
   const { keep, move = [], moved, archive, logs = [] } = report
   const deleted = dryRun ? 'would be deleted' : 'deleted'
   const count = listDeleted(report).length
-  const spared = report.delete.length - count
-  const parts = [`${count} ${deleted}, ${keep.length} kept${spared > 0 ? `, ${spared} kept: locked, on hold or needed` : ''}`]
+  const skipped = report.delete.length - count
+  const parts = [`${count} ${deleted}, ${keep.length} kept${skipped > 0 ? `, ${skipped} kept: locked, on hold or needed` : ''}`]
   if (move.length > 0) {
     const locked = moved?.locked ? `, ${moved.locked} objects still locked` : ''
     const mismatchNote = moved?.mismatched ? `, ${moved.mismatched.objects} objects not moved: ${moved.mismatched.first}` : ''
@@ -118,10 +118,10 @@ function describeReport(report: RetentionReport, dryRun: boolean): string {
     )
   }
   if (archive)
-    parts.push(archive.skipReason === undefined ? `${archive.segments} WAL segments ${deleted}` : `no WAL: ${archive.skipReason}`)
+    parts.push(archive.skipReason === undefined ? `${archive.segments} WAL segments ${deleted}` : `no WAL pruned: ${archive.skipReason}`)
   for (const log of logs) {
-    if (log.skipReason !== undefined) parts.push(`none of ${log.archive}: ${log.skipReason}`)
-    else if (log.locked !== undefined) parts.push(`${log.archive} only up to ${log.locked}, which is locked`)
+    if (log.skipReason !== undefined) parts.push(`${log.archive} not pruned: ${log.skipReason}`)
+    else if (log.locked !== undefined) parts.push(`${log.archive} pruned only up to ${log.locked}, which is locked`)
     else parts.push(`${log.segments} segments of ${log.archive} ${deleted}`)
   }
   return parts.join('; ')

@@ -71,8 +71,8 @@ const findRepositoryDamage = ({ ok, depth, failures }: VerificationResult): stri
   ok || isRestoreDepth(depth) ? undefined : failures.join('; ')
 
 /**
- * Builds the error for a failed verification. The message starts with the restore's notes, which name the objects that were not restored. A
- * failed check shows only that a digest differs.
+ * Builds the error for a failed verification. The message lists the restore's notes before the failed checks, because the notes name the
+ * objects that were not restored, whereas a failed check may only report a differing digest.
  */
 function verificationError(source: string, verification: VerificationResult) {
   const { id, failures, notes = [], kept, instance } = verification
@@ -82,6 +82,6 @@ function verificationError(source: string, verification: VerificationResult) {
     details: { verification },
     next:
       kept &&
-      `look at the restored instance, which still runs at ${doubleQuote(kept)}; then: holdfast instance discard ${source} ${instance}`,
+      `inspect the restored instance, which still runs at ${doubleQuote(kept)}; then: holdfast instance discard ${source} ${instance}`,
   })
 }

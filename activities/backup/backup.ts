@@ -111,7 +111,7 @@ export function createBackupActivities(services: Services) {
     /** Tells the database engine to write a snapshot or dump file. A retry with the same id reuses the existing snapshot. */
     async snapshot({ source, id, kind }: BackupRef & { kind: PointKind }): Promise<{ snapshot: SnapshotHandle }> {
       const { snapshots, kind: driver } = await services.driver(source)
-      if (!snapshots) throw errors.unexpected(`the driver ${driver} cannot make snapshots`, { object: source })
+      if (!snapshots) throw errors.unexpected(`the driver ${driver} does not support snapshots`, { object: source })
       return { snapshot: await withProgress((context) => snapshots.create(context, { id, kind, attempt: context.attempt })) }
     },
 
@@ -132,7 +132,7 @@ export function createBackupActivities(services: Services) {
       const manifest = newest && (await catalog.findManifest(source, newest.id))
       const { snapshots, kind } = await services.driver(source)
       const result = await withProgress(async (context) => snapshots?.isDue?.(context, manifest))
-      return result ?? { due: false, detail: `the driver ${kind} can only back up by calendar` }
+      return result ?? { due: false, detail: `the driver ${kind} supports only time-based backup schedules` }
     },
 
     switchWal: ({ source }: { source: string }) => switchWal(services, source),
@@ -243,8 +243,8 @@ export async function stageBackup(
 }
 
 /**
- * Removes the engine's backup and snapshot if the workflow has abandoned the recovery point. Must run after the attempt's last write,
- * because the workflow's own cleanup may already be over.
+ * Removes the backup and the snapshot that an engine such as pgBackRest created, if the workflow has abandoned the recovery point. Call it
+ * after the attempt's last write, because the workflow's own cleanup may have run before that write.
  */
 async function discardIfAbandoned(services: Services, context: AttemptContext, { source, id }: BackupRef): Promise<void> {
   const { store, catalog } = await openSourceRepository(services, source)
@@ -253,7 +253,7 @@ async function discardIfAbandoned(services: Services, context: AttemptContext, {
   if (await hasSnapshots(getSourceConfig(services.config, source))) await removeSnapshot(services, context, { source, id })
 }
 
-/** Removes a backup from the engine's own repository, unless it is published. */
+/** Removes a backup from an external repository such as pgBackRest's, unless the backup was published as a recovery point. */
 async function discardUnpublished(services: Services, context: AttemptContext, { source, id }: BackupRef): Promise<void> {
   const { externalRepository } = await services.repositoryDriver(source, context.host)
   const { catalog } = await openSourceRepository(services, source)
@@ -288,7 +288,7 @@ async function switchWal(services: Services, source: string): Promise<{ segment:
   const { pointInTime, kind } = await services.driver(source)
   if (!pointInTime?.switchWal) {
     const archived = Object.keys(config.sources).filter((name) => isCluster(getSourceConfig(config, name)))
-    throw errors.inputInvalid(`${source} is ${kind}, which has no WAL archive`, {
+    throw errors.inputInvalid(`Cannot switch the WAL of ${source}: its driver ${kind} has no WAL archive`, {
       object: source,
       next: archived.length > 0 ? `choose one of ${archived.join(', ')}` : 'add a source with the driver postgres-physical',
     })

@@ -20,15 +20,15 @@ export function createImportActivities(services: Services) {
   const getImporter = async (source: string, host: string | undefined) => {
     const { kind, importer } = await services.repositoryDriver(source, host)
     if (importer) return importer
-    throw errors.inputInvalid(`Cannot import backups into ${source}: its driver ${kind} has no import`, {
+    throw errors.inputInvalid(`Cannot import backups into ${source}: its driver ${kind} does not support imports`, {
       object: source,
       next: 'choose a source with the driver postgres-logical, postgres-physical or rocksdb',
     })
   }
 
   /**
-   * Lists the backups that already have a recovery point. `known` has the origins of imported backups and the labels of all sources that
-   * share the stanza. `own` has the labels of this source only.
+   * Lists the backups that already have a recovery point, so that they are not imported twice. `known` has the original locations of
+   * imported backups, and the pgBackRest labels of all sources that share this source's stanza. `own` has this source's labels only.
    */
   const listKnownBackups = async (source: string): Promise<{ known: Set<string>; own: Set<string> }> => {
     const { catalog } = await openSourceRepository(services, source)

@@ -11,8 +11,8 @@ import { openSourceRepository, type Services, getSourceConfig } from '../runtime
 import { isActivityAbandoned, requireCurrentAttempt } from '../runtime/stale-attempt.ts'
 
 /**
- * Identifies the staging record, which describes an uploaded but unpublished backup. The digest detects tampering by other writers to the
- * repository.
+ * Identifies a staging record, which describes an uploaded but unpublished backup. `digest` is the record's hash, and reveals if another
+ * client of the repository has altered the record.
  */
 interface StagingRecordRef {
   source: string
@@ -72,8 +72,7 @@ export function createPublishActivities(services: Services) {
       })
       if (!staged) {
         await catalog.deleteAttemptLeftovers(source, id)
-        const shrink = findUnacceptedShrink(await catalog.listPoints(source))
-        return { id, shrink }
+        return { id, shrink: findUnacceptedShrink(await catalog.listPoints(source)) }
       }
       const { driver, shrinkThreshold } = getSourceConfig(config, source)
       const points = await catalog.listPoints(source)
@@ -132,7 +131,7 @@ export function createPublishActivities(services: Services) {
   }
 }
 
-/** Returns the size of a backup in the repository, or in the engine's own repository. */
+/** Returns the stored size of a backup in bytes: the size that an engine such as pgBackRest reported, or else the sum of its artifacts. */
 export const countStoredBytes = ({ storedBytes, artifacts }: StagedBackup): number =>
   storedBytes ?? artifacts.reduce((sum, artifact) => sum + artifact.storedBytes, 0)
 

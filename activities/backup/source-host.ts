@@ -26,13 +26,13 @@ export function findGroupOfSource(config: Config, source: string): [string, Fail
  */
 export async function findPrimarySite(group: FailoverGroupConfig): Promise<string> {
   const roles = await probeSiteRoles(group)
-  const primaries = roles.filter((one) => one.primary)
+  const primaries = roles.filter((probe) => probe.primary)
   if (primaries.length === 1 && primaries[0]) return primaries[0].site
-  const summary = roles.map((one) => `${one.site}: ${one.primary ? 'takes writes' : (one.error ?? 'standby')}`).join('; ')
-  throw errors.sourceUnreachable(primaries.length > 1 ? `both sites take writes: ${summary}` : `no site takes writes: ${summary}`, {
+  const summary = roles.map((probe) => `${probe.site}: ${probe.primary ? 'accepts writes' : (probe.error ?? 'standby')}`).join('; ')
+  throw errors.sourceUnreachable(primaries.length > 1 ? `both sites accept writes: ${summary}` : `no site accepts writes: ${summary}`, {
     next:
       primaries.length > 1
-        ? 'stop one of the two now: clients may be writing to both'
+        ? 'stop one of the two sites now: clients may be writing to both'
         : 'fail over: holdfast failover <group> --reason <text>',
     retryable: false,
   })
@@ -44,7 +44,7 @@ export async function findPrimarySite(group: FailoverGroupConfig): Promise<strin
  */
 async function selectRepositorySite(group: FailoverGroupConfig, configured: string | undefined): Promise<string | undefined> {
   const roles = await probeSiteRoles(group)
-  const primaries = roles.filter((one) => one.primary)
+  const primaries = roles.filter((probe) => probe.primary)
   if (primaries.length === 1) return primaries[0]?.site
   const isConfigured = ({ site }: { site: string }) => group.sites[site]?.host === configured
   const answering = roles.filter(({ error }) => error === undefined)
@@ -52,8 +52,8 @@ async function selectRepositorySite(group: FailoverGroupConfig, configured: stri
 }
 
 /**
- * Selects the site for a restore in place: the primary, or else the site that is not the standby. If the roles do not decide it, selects
- * the configured primary site.
+ * Selects the site for a restore in place. Prefers the running primary. If only a standby is running, selects the other site. Otherwise
+ * selects the site that is configured as the primary.
  *
  * @throws SOURCE_UNREACHABLE if both sites accept writes.
  */
@@ -100,7 +100,7 @@ export async function resolveRestoreHost(config: Config, name: string): Promise<
   return group ? group.sites[await selectRestoreSite(group)]?.host : getSourceConfig(config, name).host
 }
 
-/** Returns the host for work that needs only the repository. Works in any state of a failover group. */
+/** Returns the host for activities that use only a source's repository and not its database. Works even while a failover group is down. */
 export async function resolveRepositoryHost(config: Config, name: string): Promise<string | undefined> {
   const { host } = getSourceConfig(config, name)
   const [, group] = findGroupOfPhysicalSource(config, name) ?? []

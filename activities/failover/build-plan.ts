@@ -62,7 +62,7 @@ export async function buildPlan(config: Config, { group: name, mode, facts }: Pl
     checks,
     text: [
       `fence ${from}`,
-      `archive what ${from} wrote last`,
+      `archive the remaining WAL of ${from}`,
       `promote ${to}`,
       ...group.traffic.map(({ record }) => `${record} to ${to}`),
       lag.text,
@@ -76,8 +76,8 @@ export async function buildPlan(config: Config, { group: name, mode, facts }: Pl
 
 async function checkRunningServers(sites: Site[], facts: FactsBySite): Promise<FailoverPlan['checks']> {
   const running = sites.filter(({ name }) => ['primary', 'standby'].includes(facts[name]?.role ?? 'down'))
-  const found = (await Promise.all(running.map(checkServerHealth))).flat()
-  return found.map(({ name, ok, detail, next }) => ({ name, ok, blocks: false, detail: next ? `${detail}; ${next}` : detail }))
+  const results = (await Promise.all(running.map(checkServerHealth))).flat()
+  return results.map(({ name, ok, detail, next }) => ({ name, ok, blocks: false, detail: next ? `${detail}; ${next}` : detail }))
 }
 
 /**
@@ -93,8 +93,9 @@ async function probeUnreachableSites(group: FailoverGroupConfig, facts: FactsByS
 }
 
 /**
- * Summarizes the replication lag for a failover plan. The lag behind a stopped primary counts as known if the primary's WAL is readable, an
- * archive exists, and the standby is on the same timeline. In that case the remaining WAL is archived and replayed before the promotion.
+ * Summarizes the replication lag for a failover plan. If the primary is stopped, its lag cannot be measured. The lag still counts as known
+ * if the primary's remaining WAL can be archived and replayed before the promotion. That requires readable WAL, a WAL archive, and a
+ * standby on the same timeline.
  */
 function summarizeLag(lag: ReplicationLag, facts: FactsBySite, { from, to }: FailoverDecision, archived: boolean): FailoverPlan['lag'] {
   const { receivedLsn, replayedLsn, primaryLsn, bytes = 0, seconds: age } = lag
@@ -118,8 +119,8 @@ async function inspectTraffic(config: TrafficConfig, signal: AbortSignal) {
   const check = (name: string, detail: string) => ({ name: `traffic: ${name}`, ok: false, blocks: false, detail })
   try {
     const traffic = await createDnsProvider(config)
-    const broken = (await traffic.precheck({ signal })).filter(({ ok }) => !ok)
-    return { state: await traffic.current({ signal }), checks: broken.map(({ name, detail }) => check(name, detail)) }
+    const failed = (await traffic.precheck({ signal })).filter(({ ok }) => !ok)
+    return { state: await traffic.current({ signal }), checks: failed.map(({ name, detail }) => check(name, detail)) }
   } catch (error) {
     return { state: null, checks: [check(config.record, messageOf(error))] }
   }

@@ -80,7 +80,7 @@ export function createFailoverActivities(services: Services) {
       if (!fence.release)
         throw errors.fenceUnverified(`Cannot end the isolation of the host of ${site}: its fence has no release command`, {
           object: site,
-          next: `undo by hand what ${fence.isolate[0]} did`,
+          next: `undo the effect of ${fence.isolate[0]} manually`,
         })
       await releaseCommandFence({ ...fence, signal })
     }),
@@ -108,7 +108,7 @@ async function noFenceCommandError(site: Site): Promise<HoldfastError> {
       object: site.name,
       next: 'make sure that the host accepts no writes, then confirm it with a second person: holdfast run attest-fenced <run> --second <name> --reason <text>',
     })
-  return errors.fenceUnverified(`${site.name} is alive: its server answers at ${site.address}:${site.port}; only ${reason}`, {
+  return errors.fenceUnverified(`${site.name} is still running: its server answers at ${site.address}:${site.port}, but ${reason}`, {
     object: site.name,
     next: `start a worker there: holdfast worker --roles host:${site.host}; then holdfast run retry-step <run> <step> --reason <text>. Or abort: nothing has changed yet`,
   })

@@ -78,13 +78,13 @@ const HOST_STEPS = {
   async drainArchive({ services, group, site }: SiteJob, options: DrainOptions) {
     const push = createWalCommands(services.config, group, site)?.push ?? (await readArchiveCommand(site))
     if (!push) return { reachable: false, segments: 0, detail: 'the failover group has no archive' }
-    const { reachable, segments, lastRecord, why = 'its log cannot be read' } = await drainArchive(site, push, options)
+    const { reachable, segments, lastRecord, why = 'its WAL cannot be read' } = await drainArchive(site, push, options)
     return { reachable, segments: segments.length, lastRecord, detail: reachable ? `${segments.length} WAL segments archived` : why }
   },
 
   /**
-   * Waits until the standby has replayed the old primary's WAL. The target is the shutdown checkpoint `mustReach` or the LSN `mustPass`.
-   * Without a target, waits until no more WAL arrives.
+   * Waits until the standby has replayed the old primary's WAL. The target position is `mustReach` after a clean shutdown, and otherwise
+   * `mustPass`. If neither is set, waits until no more WAL arrives.
    *
    * @throws LAG_TOO_LARGE on timeout, unless `mayMiss` allows losing the WAL up to `mustPass`.
    */
@@ -92,9 +92,9 @@ const HOST_STEPS = {
     if (mustReach) return { replayedLsn: await awaitReplayPast(site, mustReach, timeoutMs), reached: true }
     const { replayedLsn, reached } = await awaitReplayEnd(site, { quietMs: REPLAY_IDLE_MS, timeoutMs, mustPass })
     if (reached || mayMiss) return { replayedLsn, reached }
-    throw errors.lagTooLarge(`site ${site.name} has replayed the log up to ${replayedLsn}, but the old primary wrote past ${mustPass}`, {
+    throw errors.lagTooLarge(`site ${site.name} has replayed the WAL up to ${replayedLsn}, but the old primary wrote past ${mustPass}`, {
       object: site.name,
-      next: 'check restore_command and the log of the standby, then run: holdfast run retry-step <run> <step> --reason <text>. Or lose the missing writes: holdfast run skip-step <run> <step> --reason <text>',
+      next: 'check restore_command and the server log of the standby, then run: holdfast run retry-step <run> <step> --reason <text>. Or accept the loss of the missing writes: holdfast run skip-step <run> <step> --reason <text>',
     })
   },
 
@@ -119,8 +119,7 @@ const HOST_STEPS = {
 
   /** Prevents stale attempts of this run from promoting the site. Returns whether the site is already promoted. */
   async revokePromotion({ site }: SiteJob, { epoch }: { epoch: number }): Promise<{ promoted: boolean }> {
-    const { promoted } = await revokePromotion(site, epoch)
-    return { promoted }
+    return { promoted: (await revokePromotion(site, epoch)).promoted }
   },
 
   async unfence({ site }: SiteJob, { epoch }: { epoch: number }): Promise<void> {

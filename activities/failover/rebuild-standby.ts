@@ -167,7 +167,7 @@ async function createLostWritesSink({ services, group, signal, onProgress }: Sit
   const source = group.source ?? Object.keys(config.sources)[0]
   if (!source)
     throw errors.configInvalid('Cannot store the exported rows: the failover group has no source', {
-      next: 'set source of the group in failoverGroups to its postgres-physical source',
+      next: 'set failoverGroups.<group>.source to a postgres-physical source',
     })
   return createArtifactSink({
     store: await services.store(getSourceConfig(config, source).repository),

@@ -32,7 +32,7 @@ interface KeyLocation {
 
 interface PointRecipients {
   id: string
-  /** The recipients that can decrypt the recovery point. */
+  /** The age recipients (public keys) for which the recovery point is encrypted. */
   readers: string[]
 }
 
@@ -78,10 +78,10 @@ async function decryptOldest({ services, context, source, repository }: KeyLocat
     const { manifest, readOptions } = await openRecoveryPoint(services, { source, id, repository }, context.signal)
     const [smallest] = manifest.artifacts.filter(({ encryption }) => encryption === 'age').sort((a, b) => a.storedBytes - b.storedBytes)
     if (!smallest) continue
-    context.onProgress({ phase: `open ${smallest.key}` })
+    context.onProgress({ phase: `decrypt ${smallest.key}` })
     const extent = await checkDecryptable(smallest, readOptions).catch((error: unknown) => {
       if (repository === undefined || !hasErrorCode(error, 'KEY_WRONG')) throw error
-      // A rotation writes its key notes to the source's own repository, so they must be replicated too.
+      // A rotation writes its key rotation records to the source's own repository, so they must be replicated too.
       throw amendError(error, {
         message: `${error.message} in ${repository}`,
         next: `put the earlier identity into encryption.identityFile, then run: holdfast keys rotate ${source} && holdfast point replicate ${source} --to ${repository}`,
@@ -116,8 +116,8 @@ async function rotateKeys(
   const rotated: string[] = []
   const problems: RotationProblem[] = []
   const toRetrieve: RotationReport['toRetrieve'] = []
-  // The next replication run copies key notes to the replicas. Only recovery points that exist solely in a replica are rotated in that
-  // repository.
+  // The next replication run copies key rotation records to the replicas. Only recovery points that exist solely in a replica are
+  // rotated in that repository.
   for (const repository of [undefined, ...listReplicaRepositories(services, source)]) {
     const location = { services, context, source, repository }
     const { catalog } = await openSourceRepository(services, source, repository)
@@ -140,7 +140,7 @@ async function rotateKeys(
     const rewrap = dryRun || outdated.length === 0 ? undefined : await createRewrapper(location, recipients)
     for (const point of outdated) {
       const { id } = point
-      context.onProgress({ phase: `keys of ${id}`, parts: rotated.length })
+      context.onProgress({ phase: `rotate the keys of ${id}`, parts: rotated.length })
       const problem = await rewrap?.(id).catch((error: unknown) => toRotationProblem(location, id, error))
       if (!problem) rotated.push(id)
       else if (retrieve && problem.code === 'POINT_ARCHIVED')
@@ -183,7 +183,10 @@ async function createRewrapper({ services, context, source, repository }: KeyLoc
   }
 }
 
-/** Returns the number of recovery points that each former recipient can decrypt. A former recipient is no longer in the configuration. */
+/**
+ * Counts the recovery points that each former recipient can still decrypt. A former recipient is an age public key that was removed from
+ * the configuration.
+ */
 function countFormerRecipients(points: readonly PointRecipients[], recipients: readonly string[]): Record<string, number> {
   const counts: Record<string, number> = {}
   for (const reader of points.flatMap(({ readers }) => readers))
@@ -205,8 +208,8 @@ async function findArtifactFileKey(
     if (hasErrorCode(error, 'POINT_ARCHIVED')) return error
     throw error
   })
-  const opened = own instanceof HoldfastError ? undefined : unwrapFileKey(own, identities, key)
-  if (opened) return opened
+  const originalKey = own instanceof HoldfastError ? undefined : unwrapFileKey(own, identities, key)
+  if (originalKey) return originalKey
   for (const read of rotatedHeaders) {
     const header = await read()
     const fileKey = header === undefined ? undefined : unwrapFileKey(Buffer.from(header), identities, key)

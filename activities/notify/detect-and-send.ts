@@ -24,7 +24,7 @@ export interface NotifyActivities {
   detectIncidents(before: NotifyState | null): Promise<PendingNotifications>
   /** Sends one message. `problem` describes a partial failure, such as email recipients that the server rejected. */
   sendMessage(message: NotificationMessage): Promise<{ problem?: string }>
-  /** Pings the monitor of a source, or the heartbeat monitor if no source is given. */
+  /** Pings the external monitoring URL of a source. Without a source, pings the heartbeat URL, which shows that Holdfast is running. */
   ping(about: Partial<BackupPing>): Promise<void>
 }
 

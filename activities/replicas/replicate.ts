@@ -47,11 +47,11 @@ export function createReplicationActivities(services: Services) {
   const { config } = services
   const getReplicaTarget = ({ source, to }: ReplicationRoute): ReplicaSettings => {
     const targets = listReplicaTargets(getSourceConfig(config, source))
-    const found = targets.find((target) => target.to === to)
-    if (found) return found
+    const replica = targets.find((target) => target.to === to)
+    if (replica) return replica
     const names = targets.map((target) => target.to).join(', ')
     throw errors.inputInvalid(
-      `Cannot copy ${source} to "${to}": its configuration ${names ? `names the repositories ${names}` : 'names no repository for replicas'}`,
+      `Cannot replicate ${source} to "${to}": ${names ? `its replica repositories are ${names}` : 'it has no replica repositories'}`,
       { object: to, next: names ? `choose one of ${names}` : `add replicas to sources.${source} in holdfast.yaml` },
     )
   }
@@ -65,8 +65,8 @@ export function createReplicationActivities(services: Services) {
     async listReplicaTargets({ source, to }: { source: string; to?: string }): Promise<{ targets: ReplicaTargetInfo[] }> {
       const targets = to === undefined ? listReplicaTargets(getSourceConfig(config, source)) : [getReplicaTarget({ source, to })]
       if (targets.length === 0) getReplicaTarget({ source, to: '' })
-      const hasLog = (to: string) => listReplicatedArchives(config, getSourceConfig(config, source), to).length > 0
-      return { targets: targets.map((target) => ({ to: target.to, verify: target.verify, ...(hasLog(target.to) && { log: true }) })) }
+      const hasWal = (to: string) => listReplicatedArchives(config, getSourceConfig(config, source), to).length > 0
+      return { targets: targets.map((target) => ({ to: target.to, verify: target.verify, ...(hasWal(target.to) && { log: true }) })) }
     },
 
     /** Lists the recovery points to replicate and the replicas to verify. With `retrieve`, also lists the recovery points to retrieve first. */
@@ -76,12 +76,12 @@ export function createReplicationActivities(services: Services) {
         const rules = resolveRetentionRules(getSourceConfig(config, source), to)
         const { store, catalog } = await openSourceRepository(services, source)
         await (await services.catalog(to)).checkRepositoryId()
-        const [here, replicas] = [await catalog.listPoints(source), await (await services.catalog(to)).listPoints(source)]
+        const [points, replicas] = [await catalog.listPoints(source), await (await services.catalog(to)).listPoints(source)]
         const now = new Date()
         const choose = (retrieved?: ReadonlySet<string>) =>
-          selectPointsToReplicate(here, replicas, { kinds, newest, rules, most: MAX_POINTS_PER_RUN, retrieved }, now)
+          selectPointsToReplicate(points, replicas, { kinds, newest, rules, most: MAX_POINTS_PER_RUN, retrieved }, now)
         const { selection, toRetrieve } = retrieve
-          ? await partitionByReadability({ source, store, catalog, here, signal }, choose)
+          ? await partitionByReadability({ source, store, catalog, points, signal }, choose)
           : { selection: choose(), toRetrieve: [] }
         const states = await catalog.compareReplicas(await services.store(to), source)
         const unverified = states.flatMap(({ id, hasOwnVerification }) =>
@@ -175,8 +175,8 @@ async function replicateWalArchive(
 }
 
 function listMissingSegments(origin: WalArchiveAnalysis, destination: WalArchiveAnalysis): string[] {
-  const settled = new Set([...origin.prunable, ...destination.files.map(({ name }) => name)])
-  return origin.files.map(({ name }) => name).filter((name) => !settled.has(name))
+  const unneeded = new Set([...origin.prunable, ...destination.files.map(({ name }) => name)])
+  return origin.files.map(({ name }) => name).filter((name) => !unneeded.has(name))
 }
 
 /** An error handler that ignores an unreadable fallback replica. Rethrows cancellations and unexpected errors. */
@@ -190,12 +190,12 @@ function ignoreReplicaError(error: unknown): undefined {
 const MAX_PROBLEMS_LISTED = 20
 
 function describeWalProblems(archive: string, { missing }: WalArchiveAnalysis, unusable: ReadonlyMap<string, string>): string[] {
-  const damaged = [...unusable].map(([name, message]) => `Cannot copy ${name} of ${archive}: ${message}`)
+  const damaged = [...unusable].map(([name, message]) => `Cannot replicate ${name} of ${archive}: ${message}`)
   const gaps = missing?.gaps.map(
-    ({ from, to }) => `entries ${from} to ${to} of ${archive} are missing: later moments cannot be recovered from ${missing.after}`,
+    ({ from, to }) => `entries ${from} to ${to} of ${archive} are missing: later targets cannot be recovered from ${missing.after}`,
   )
   return [damaged, gaps ?? []].flatMap((all) => [
     ...all.slice(0, MAX_PROBLEMS_LISTED),
-    ...(all.length > MAX_PROBLEMS_LISTED ? [`and ${all.length - MAX_PROBLEMS_LISTED} more of ${archive}`] : []),
+    ...(all.length > MAX_PROBLEMS_LISTED ? [`and ${all.length - MAX_PROBLEMS_LISTED} more problems in ${archive}`] : []),
   ])
 }

@@ -95,4 +95,4 @@ export async function prepareCopyBack(
 }
 
 const describeUnknownTable = (name: string) =>
-  `there was no table ${name} at that time${/^[a-z0-9_.]*$/.test(name) ? '' : `; write a name with capitals or special characters in double quotes, like --table '"Orders"'`}`
+  `the restored database has no table ${name}${/^[a-z0-9_.]*$/.test(name) ? '' : `; write a name with capitals or special characters in double quotes, like --table '"Orders"'`}`

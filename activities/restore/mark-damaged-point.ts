@@ -17,9 +17,9 @@ interface FailedRestore {
 }
 
 /**
- * Marks a recovery point as failed if its data is certainly the cause of a restore error. Later restores then skip the recovery point, and
- * the next replication run replaces a damaged replica. Errors that a live server, a recovery target or the worker may have caused are not
- * recorded. Restores record damage only through this function.
+ * Marks a recovery point as failed if a restore error proves that its data is damaged. Later restores then skip the recovery point, and the
+ * next replication run replaces a damaged replica. Ignores errors that may have another cause, such as the live server, the recovery target
+ * or the worker.
  *
  * @returns The error to throw. If the mark could not be written, the message reports that failure too.
  */
@@ -54,7 +54,7 @@ async function recordFailure(services: Services, context: AttemptContext, restor
   const { workflowId, runId } = context
   const { catalog } = await openSourceRepository(services, source, restore.repository)
   const { digest: manifestDigest } = await catalog.readManifest(source, id)
-  const checks = [{ name: 'restore', ok: false, expected: 'a whole recovery point', actual: cause }]
+  const checks = [{ name: 'restore', ok: false, expected: 'an intact recovery point', actual: cause }]
   const writeError = await recordVerification(catalog, { source, id, depth, manifestDigest, checks, workflowId, runId, seconds: 0 })
   if (writeError) throw writeError
 }

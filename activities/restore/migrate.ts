@@ -18,8 +18,8 @@ export interface MigrationRequest {
 export function createMigrateActivities(services: Services) {
   const getMigration = ({ source, run: name }: MigrationRequest) => {
     const { migrations } = getSourceConfig(services.config, source)
-    const found = migrations[name]
-    if (found) return found
+    const migration = migrations[name]
+    if (migration) return migration
     const known = Object.keys(migrations).join(', ')
     throw errors.notFound(`${source} has no migration "${name}"`, {
       object: name,
@@ -30,7 +30,7 @@ export function createMigrateActivities(services: Services) {
     const driver = await services.driver(source)
     if (driver.inPlace) return driver.inPlace
     throw errors.inputInvalid(
-      `Cannot migrate ${source}: its driver ${driver.kind} cannot restore in place, so a failed migration could not be undone`,
+      `Cannot migrate ${source}: its driver ${driver.kind} cannot restore in place, so a failed migration could not be rolled back`,
       { object: source, next: 'migrate by hand: back up first, and restore to a new instance if the migration fails' },
     )
   }

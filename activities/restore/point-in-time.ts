@@ -65,7 +65,7 @@ async function recoverToPoint(services: Services, context: AttemptContext, input
     })
     const { stoppedAt, notes } = restored
     if (!stoppedAt)
-      throw errors.targetNotReached('Cannot tell which moment was recovered: the database does not report where replay stopped', {
+      throw errors.targetNotReached('Cannot confirm the recovery target: the database does not report where replay stopped', {
         object: source,
       })
     const { connection, database } = restored.target
@@ -124,9 +124,9 @@ export async function findBaseBackup(
   const driver = await services.repositoryDriver(source, host)
   const plan = driver.pointInTime?.plan
   if (!plan)
-    throw errors.inputInvalid(`Cannot recover ${source} to a point in time: its driver ${driver.kind} keeps no log`, {
+    throw errors.inputInvalid(`Cannot recover ${source} to a point in time: its driver ${driver.kind} has no WAL archive`, {
       object: source,
-      next: 'restore a recovery point instead: holdfast restore; the drivers postgres-physical, raft-cluster and postgres-logical with events can do it',
+      next: 'restore a recovery point instead: holdfast restore; the drivers postgres-physical, raft-cluster and postgres-logical with events support point-in-time recovery',
     })
   // Replay can only confirm that it reached the target if the WAL after the target is archived too.
   const walSwitched = await trySwitchWal(services, source)
@@ -136,8 +136,10 @@ export async function findBaseBackup(
     select: (listing) => findBaseBackupIn(services, plan, query, listing, walSwitched),
     canFallBack: (error) => !(error instanceof WalUnavailableError) && FALLBACK_CODES.includes(error.code),
     // No warning is needed if an old recovery point exists only in a replica repository.
-    describeFallback: (own, place, { code, message }) =>
-      code === 'TARGET_OUT_OF_RANGE' ? undefined : `Cannot read the recovery point from ${own} (${message}): the copy in ${place} is used`,
+    describeFallback: (own, replica, { code, message }) =>
+      code === 'TARGET_OUT_OF_RANGE'
+        ? undefined
+        : `Cannot read the recovery point from ${own} (${message}): the replica in ${replica} is used`,
   })
 }
 
@@ -169,7 +171,7 @@ async function findBaseBackupIn(
   const manifest = manifests.find(({ id, reference }) => id === choice.pointId || reference?.label === choice.label)
   const point = points.find(({ id }) => id === manifest?.id)
   if (!point)
-    throw errors.targetOutOfRange(`Cannot recover to this moment: the backup ${choice.label}, which it needs, has no recovery point`, {
+    throw errors.targetOutOfRange(`Cannot recover to this target: the required backup ${choice.label} has no recovery point`, {
       object: choice.label,
     })
   return {
@@ -199,9 +201,9 @@ function toWalUnavailableError(error: HoldfastError, { source, target }: BaseBac
   const until = target.time === undefined ? Number.POSITIVE_INFINITY : Date.parse(target.time)
   const sorted = manifests.toSorted(newestFirst)
   const nearest = sorted.find(({ createdAt }) => Date.parse(createdAt) <= until) ?? (sorted[0] as Manifest)
-  return new WalUnavailableError(error.code, `Cannot read the log of ${source}, and no copy has it: ${error.message}`, {
+  return new WalUnavailableError(error.code, `Cannot read the WAL of ${source} from any repository: ${error.message}`, {
     object: error.object,
-    next: `restore the state at ${nearest.createdAt}: holdfast restore ${source} ${nearest.id} --repository ${repository}; or wait until the log can be read again`,
+    next: `restore the state at ${nearest.createdAt}: holdfast restore ${source} ${nearest.id} --repository ${repository}; or wait until the WAL can be read again`,
     retryable: error.retryable,
     cause: error,
   })

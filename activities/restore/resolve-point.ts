@@ -88,7 +88,7 @@ function refuseUntrusted(problems: readonly CatalogProblem[], id: string): void 
 function describeFallback(own: string, replica: string, { code, object, message }: HoldfastError, requested: string): string | undefined {
   const isMissing = code === 'NOT_FOUND' && object === requested
   if (isMissing && !isPointAlias(requested)) return undefined
-  return `${isMissing ? `${own} has no recovery point of it` : `Cannot read the recovery point from ${own} (${message})`}: the copy in ${replica} is used`
+  return `${isMissing ? `${own} has no recovery point of this source` : `Cannot read the recovery point from ${own} (${message})`}: the replica in ${replica} is used`
 }
 
 /**

@@ -146,7 +146,7 @@ function requireTableRestoreSupport(config: SourceConfig, source: string, target
       next: 'choose what to restore with --part',
     })
   if (target === 'in-place')
-    throw errors.inputInvalid(`Cannot restore a table of ${source} in place: that replaces the whole database`, {
+    throw errors.inputInvalid(`Cannot restore a table of ${source} in place: a restore in place replaces the whole database`, {
       object: source,
       next: 'restore it to a new instance (leave out --in-place), then copy it back',
     })

@@ -64,7 +64,7 @@ interface ReplicationOrigin {
   store: Store
   catalog: Catalog
   /** All recovery points of the source. */
-  here: readonly PointSummary[]
+  points: readonly PointSummary[]
   signal: AbortSignal
 }
 
@@ -77,21 +77,22 @@ export async function partitionByReadability(
   origin: ReplicationOrigin,
   choose: (retrieved: ReadonlySet<string>) => ReplicationSelection,
 ): Promise<{ selection: ReplicationSelection; toRetrieve: PendingRetrieval[] }> {
-  const { here } = origin
+  const { points } = origin
   const archives = new Map<string, string>()
-  for (const point of here) {
-    const archive = findArchiveClass(point, here)
+  for (const point of points) {
+    const archive = findArchiveClass(point, points)
     if (archive !== undefined) archives.set(point.id, archive)
   }
-  const wanted = choose(new Set(archives.keys())).points.filter(({ id }) => archives.has(id))
-  const readable = await mapConcurrently(wanted, async ({ id }) => ({ id, open: await isReadable(origin, id) }))
+  const candidates = choose(new Set(archives.keys())).points.filter(({ id }) => archives.has(id))
+  const readable = await mapConcurrently(candidates, async ({ id }) => ({ id, isAvailable: await isReadable(origin, id) }))
   const retrieved = new Set<string>()
   // Parents come before their children in this list. A recovery point is replicated only if its parents are available too.
-  for (const { id, open } of readable) {
-    const { parents = [] } = here.find((point) => point.id === id) ?? {}
-    if (open && parents.every((parent) => retrieved.has(parent) || !wanted.some((one) => one.id === parent))) retrieved.add(id)
+  for (const { id, isAvailable } of readable) {
+    const { parents = [] } = points.find((point) => point.id === id) ?? {}
+    if (isAvailable && parents.every((parent) => retrieved.has(parent) || !candidates.some((other) => other.id === parent)))
+      retrieved.add(id)
   }
-  const toRetrieve = wanted.flatMap(({ id }) => (retrieved.has(id) ? [] : [{ id, archived: archives.get(id) ?? '' }]))
+  const toRetrieve = candidates.flatMap(({ id }) => (retrieved.has(id) ? [] : [{ id, archived: archives.get(id) ?? '' }]))
   return { selection: choose(retrieved), toRetrieve }
 }
 

@@ -18,8 +18,8 @@ type MovePointsInput = { source: string; repository?: string; move: TransitionPl
 
 /** Returns the storage class transitions of a repository. Only S3 repositories have any. */
 export function getTransitions({ repositories }: Config, repository: string): readonly Transition[] {
-  const found = repositories[repository]
-  return found?.type === 's3' ? (found.transitions ?? []) : []
+  const configured = repositories[repository]
+  return configured?.type === 's3' ? (configured.transitions ?? []) : []
 }
 
 /** Creates the activity that moves recovery points between storage classes. */

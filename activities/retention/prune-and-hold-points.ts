@@ -136,7 +136,7 @@ export function createRetentionActivities(services: Services) {
 function refuseIfShrinkHold(action: string, source: string, id: string, points: readonly PointSummary[]): void {
   const shrink = findUnacceptedShrink(points)
   if (!shrink || findShrinkHold(points)?.id !== id) return
-  throw errors.pointProtected(`Cannot ${action} ${id}: it is held because ${source} shrank, and nobody has accepted that`, {
+  throw errors.pointProtected(`Cannot ${action} ${id}: it is on hold because ${source} shrank, and the shrink is not accepted yet`, {
     object: id,
     next: acceptShrinkCommand(source, shrink),
   })
@@ -158,8 +158,8 @@ async function keepRequiredBaseBackups(
   const bases = await findBases({ window, points })
   // Engines with their own repository identify backups by label instead of id.
   const isBase = ({ id, label = id }: { id: string; label?: string }) => bases.includes(label)
-  const stay = report.delete.filter(isBase).map(({ id }) => ({ id, reasons: [`recovery to any moment of the last ${window} needs it`] }))
-  return { ...report, keep: [...report.keep, ...stay], delete: report.delete.filter((point) => !isBase(point)) }
+  const kept = report.delete.filter(isBase).map(({ id }) => ({ id, reasons: [`recovery to any moment of the last ${window} needs it`] }))
+  return { ...report, keep: [...report.keep, ...kept], delete: report.delete.filter((point) => !isBase(point)) }
 }
 
 async function buildRetentionPlan(services: Services, source: string, replica: string | undefined): Promise<RetentionReport> {
@@ -175,8 +175,8 @@ async function buildRetentionPlan(services: Services, source: string, replica: s
   const now = new Date()
   const keepDeclineReference = !isReplica && parseShrinkThreshold(configured.shrinkThreshold) !== undefined
   const plan = planRetention(points, { ...resolveRetentionRules(configured, repository), keepDeclineReference }, now, { healthy })
-  const kept = points.filter((point) => plan.keep.some(({ id }) => id === point.id))
-  const { move, stay } = planTransitions(kept, getTransitions(config, repository), now, { healthy })
+  const keptPoints = points.filter((point) => plan.keep.some(({ id }) => id === point.id))
+  const { move, stay } = planTransitions(keptPoints, getTransitions(config, repository), now, { healthy })
   const labels = new Map(points.map(({ id, label }) => [id, label]))
   const archives = listArchiveRetention(config, configured).filter(
     ({ archive }) => !isReplica || listReplicatedArchives(config, configured, repository).includes(archive),
@@ -204,7 +204,8 @@ const unlessEmpty = <T>(items: T[]): T[] | undefined => (items.length > 0 ? item
 export type RetentionActivities = ReturnType<typeof createRetentionActivities>
 
 /**
- * Accepts the shrink (a sudden drop in the size of a source) that put the recovery point `id` on hold. Idempotent for the same `at`.
+ * Records that an operator accepted a shrink, which is a sudden drop in the size of a source. This ends the automatic hold on the recovery
+ * point `id`. Idempotent for the same `at`.
  *
  * The record is stored with the newest recovery point, which retention keeps until the next manifest repeats the acceptance.
  *

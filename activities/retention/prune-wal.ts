@@ -28,11 +28,11 @@ export const getPitrWindow = (source: SourceConfig): string | undefined => ('pit
 interface WalArchiveLocation {
   source: string
   archive: string
-  /** The name of a replica repository. If set, that repository's WAL is pruned according to the recovery points in the same repository. */
+  /** The replica repository whose WAL is pruned. Only the recovery points in that repository then determine which segments are kept. */
   repository?: string
 }
 
-/** The WAL archive to prune, and in `keep` the minimum time to retain WAL, as a duration such as `7d`. */
+/** Identifies the WAL archive to prune. `keep` is the minimum time to retain WAL, as a duration such as `7d`. */
 type WalPruneInput = WalArchiveLocation & { keep: string }
 
 /** IDs of the recovery points that retention deletes. In a dry run they still exist, and are treated as deleted. */
@@ -81,7 +81,7 @@ export function createWalPruneActivities(services: Services) {
         } catch (error) {
           if (!(error instanceof HoldfastError) || error.code === 'CANCELLED') throw error
           // A replica that cannot be read may still lack the segments.
-          return { ...empty, skipReason: `Holdfast cannot tell whether its replicas have it: ${error.message}`, unhealthy: true }
+          return { ...empty, skipReason: `Holdfast cannot tell whether the WAL is replicated: ${error.message}`, unhealthy: true }
         }
       })
     },
@@ -126,7 +126,7 @@ export interface AssessedPoint {
   failed: boolean
 }
 
-/** The recovery points that decide which WAL must be kept. */
+/** The recovery points that depend on a WAL archive, and therefore determine which segments must be kept. */
 interface PointInventory {
   points: AssessedPoint[]
   /**
@@ -190,16 +190,16 @@ async function readArchiveDependents(services: Services, location: WalArchiveLoc
   const users = listArchiveOwners(config, archive).flatMap((name) => {
     const owner = getSourceConfig(config, name)
     const candidates = repository === undefined ? [owner.repository, ...listReplicasSharingArchive(config, owner, archive)] : [repository]
-    return candidates.filter((where) => listSourceRepositories(owner).includes(where)).map((where) => ({ name, where }))
+    return candidates.filter((repo) => listSourceRepositories(owner).includes(repo)).map((repo) => ({ name, repo }))
   })
   const pruned = new Set<AssessedPoint>()
-  const current = users.map(async ({ name, where }) => {
-    const inventory = await readPointInventory(services, name, where)
-    if (name === source && where === prunedRepository)
+  const current = users.map(async ({ name, repo }) => {
+    const inventory = await readPointInventory(services, name, repo)
+    if (name === source && repo === prunedRepository)
       for (const point of inventory.points) if (prunedIds.includes(point.manifest.id)) pruned.add(point)
     return inventory
   })
-  const former = [...new Set(users.map(({ where }) => where))].map((where) => readFormerSourcePoints(services, location, where))
+  const former = [...new Set(users.map(({ repo }) => repo))].map((repo) => readFormerSourcePoints(services, location, repo))
   const inventory = await mergeInventories([...current, ...former])
   return { ...inventory, remaining: inventory.points.filter((point) => !pruned.has(point)) }
 }
@@ -215,7 +215,7 @@ function listSourcesSharingArchive(sources: Record<string, SourceConfig>, name: 
 
 /** Returns the reason why WAL must not be pruned now, or undefined. During a fault, a recovery may need more WAL than planned. */
 async function findPruneBlocker(services: Services, source: string, { points, untrusted }: PointInventory, context: DriverContext) {
-  if (untrusted.length > 0) return `Holdfast cannot tell what ${untrusted[0]} needs, because its manifest cannot be trusted`
+  if (untrusted.length > 0) return `Holdfast cannot tell which WAL ${untrusted[0]} needs, because that manifest cannot be trusted`
   const failed = points.filter((point) => point.failed).map(({ manifest }) => manifest.id)
   if (failed.length > 0) return `the verification of ${failed.join(', ')} failed`
   try {

@@ -22,7 +22,7 @@ export function createAuditActivities(services: Services) {
     async writeAuditRecord({ source, group, workflow, outcome, report }: AuditRecordInput): Promise<{ writer: string; number: number }> {
       const owner = source ?? (group && config.failoverGroups[group]?.source)
       const repository = owner ? getSourceConfig(config, owner).repository : Object.keys(config.repositories)[0]
-      if (!repository) throw errors.configInvalid('Cannot write the record of this run: no repository is configured')
+      if (!repository) throw errors.configInvalid('Cannot write the audit record of this run: no repository is configured')
       const { workflowId = '', runId = '' } = Context.current().info.workflowExecution ?? {}
       const catalog = await services.catalog(repository)
       const writer = hostname()

@@ -27,7 +27,8 @@ export interface Services {
   /** Opens the driver of a source. In a failover group, the driver uses the site on `host`, or else the current primary. */
   driver(source: string, host?: string): Promise<Source>
   /**
-   * Opens the driver for work that needs only the repository, as configured on `host`. Also works while a failover group has no primary.
+   * Opens a source's driver for operations that use only the repository and not the live source. Uses the source's settings for `host`.
+   * Works even while a failover group has no primary.
    */
   repositoryDriver(source: string, host?: string): Promise<RepositoryDriver>
   /**

@@ -47,7 +47,7 @@ export function createVerifyActivities(services: Services) {
       const checks =
         results.checks.length > 0
           ? results.checks
-          : [failedCheck('something to check', 'at least one check', 'none: it has neither artifacts nor a reference')]
+          : [failedCheck('verifiable content', 'at least one check', 'none: it has neither artifacts nor a reference')]
       const seconds = (Date.now() - started) / 1000
       await context.requireCurrent()
       const verification = { source, id, depth, seconds, manifestDigest: job.digest, checks, workflowId, runId }
@@ -99,14 +99,14 @@ async function restoreAndCompare(job: VerificationJob, depth: 'restore' | 'full'
 }
 
 /**
- * Converts a restore error to a failed check if the backed-up data caused the error. Rethrows errors that the worker caused. The error's
- * `details.isDataAtFault` decides if set, and otherwise its code. Errors about damaged or missing objects are also rethrown, so that the
- * workflow falls back to a replica.
+ * Converts a restore error to a failed check if the content of the backup caused the error. That is the case if `details.isDataAtFault` is
+ * true, or if that field is unset and the code is PROCESS_FAILED. Rethrows all other errors, including damaged or missing objects, for
+ * which the workflow tries a replica.
  */
 function toFailedRestoreCheck(error: unknown): { checks: VerificationCheck[] } {
   if (!(error instanceof HoldfastError) || error.retryable) throw error
   if (!(error.details['isDataAtFault'] ?? error.code === 'PROCESS_FAILED')) throw error
-  return { checks: [failedCheck('restore', 'everything comes back', error.message)] }
+  return { checks: [failedCheck('restore', 'a complete restore', error.message)] }
 }
 
 /** Returns a verification check with a name. If the configuration has no name, builds a name from the check's values. */
@@ -135,8 +135,8 @@ async function checkObjectMetadata({ store, manifest }: VerificationJob): Promis
     checks.push({
       name: `object ${part}`,
       ok: object?.size === storedBytes && hasSameChecksum,
-      expected: `${storedBytes} bytes, crc32 ${storeChecksum?.value ?? 'not kept'}`,
-      actual: object ? `${object.size} bytes, crc32 ${object.crc32 ?? 'not kept'}` : 'absent',
+      expected: `${storedBytes} bytes, crc32 ${storeChecksum?.value ?? 'not recorded'}`,
+      actual: object ? `${object.size} bytes, crc32 ${object.crc32 ?? 'not recorded'}` : 'absent',
     })
   }
   return checks

@@ -13,7 +13,10 @@ import { type Site, siteUser } from './site.ts'
 export interface WalFileToArchive {
   name: string
   path: string
-  /** A directory that contains `global/pg_control`, for programs that read it. In the data directory, fencing may have renamed the file. */
+  /**
+   * A directory that contains `global/pg_control`, for archive programs that read this file. Differs from the data directory if fencing has
+   * renamed the file there.
+   */
   pgPath: string
 }
 

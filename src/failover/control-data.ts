@@ -79,7 +79,7 @@ export const isShutDownBefore = (control: SiteControlData, lsn: string): boolean
 export async function withControlFileDir<T>(site: { dataDir: string }, use: (dir: string) => Promise<T>): Promise<T> {
   if (await pathExists(controlFile(site))) return use(site.dataDir)
   if (!(await pathExists(blockedControlFile(site)))) {
-    throw errors.notFound(`${site.dataDir} has no control file of PostgreSQL`, {
+    throw errors.notFound(`${site.dataDir} has no PostgreSQL control file`, {
       object: site.dataDir,
       next: 'correct dataDir in holdfast.yaml, or mount its disk',
     })

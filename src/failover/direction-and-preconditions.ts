@@ -58,7 +58,7 @@ function checkTargetSite(mode: FailoverMode, to: string, target: SiteFacts | und
 /** Returns a non-blocking failed check if the old primary's server still answers and only its worker is down. */
 function checkOldPrimaryDown(from: string, old: SiteFacts | undefined): PlanChecks {
   if (old?.listensAt === undefined) return []
-  const detail = `the server of ${from} answers at ${old.listensAt}; only the worker on its host does not. Start that worker: you may not need a failover`
+  const detail = `the server of ${from} answers at ${old.listensAt}; only the worker on its host is down. Start that worker: you may not need a failover`
   return [{ name: 'old primary is down', ok: false, blocks: false, detail }]
 }
 
@@ -96,18 +96,18 @@ function noPrimaryError(group: string, facts: FailoverPlanInput['facts']): Holdf
     return notReadyError(
       group,
       `the server of ${name} answers at ${listensAt}, but the worker on its host does not${why === undefined ? '' : ` (${why})`}`,
-      `start or restart the worker on the host of ${name}, then try again: an unplanned failover is for a primary that is gone`,
+      `start or restart the worker on the host of ${name}, then try again: an unplanned failover is for a primary that is down`,
     )
   }
   return notReadyError(
     group,
     `Holdfast cannot tell which site accepts writes: ${reasons.join('; ')}`,
-    `check its server and the worker on its host; if it is gone: holdfast failover ${group} --reason <text>`,
+    `check its server and the worker on its host; if the site is lost: holdfast failover ${group} --reason <text>`,
   )
 }
 
-function notReadyError(group: string, why: string, next: string): HoldfastError {
-  return errors.notReady(`${group}: ${why}`, { object: group, next })
+function notReadyError(group: string, reason: string, next: string): HoldfastError {
+  return errors.notReady(`${group}: ${reason}`, { object: group, next })
 }
 
 export interface SlotCheckInput {
@@ -124,7 +124,7 @@ export function checkMissingSlots({ from, to, facts, own }: SlotCheckInput): Pla
   const old = facts[from]?.slots
   if (!old) {
     if (facts[to]?.walLevel !== 'logical') return []
-    return check(false, `Cannot read the slots of ${from}: subscriptions and other consumers of changes need new ones on ${to}`)
+    return check(false, `Cannot read the slots of ${from}: subscriptions and other consumers of changes need new slots on ${to}`)
   }
   const synced = new Set(facts[to]?.slots?.filter((slot) => slot.synced).map(({ name }) => name))
   const missing = old.filter(({ name }) => name !== own && !synced.has(name))

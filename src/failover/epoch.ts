@@ -8,7 +8,7 @@
  */
 import { chmod, mkdir, readdir, readFile, stat, writeFile } from 'node:fs/promises'
 import { join } from 'node:path'
-import { amendError, errors, HoldfastError } from '../core/errors.ts'
+import { amendError, errors, HoldfastError, ignoreErrno } from '../core/errors.ts'
 import { type Command, describeCommand } from '../process/command.ts'
 import { DENIED, listPids, readAsOwners, readProc, readStatus, sendSignal } from '../process/procfs.ts'
 import { run, type RunOptions, type RunResult } from '../process/run.ts'
@@ -55,13 +55,10 @@ const RAISE_EPOCH_SCRIPT = `${LOCK_SCRIPT}
 [ "$now" = "$epoch" ] && exit 0
 printf '%s\\n' "$epoch" >"$folder/epoch.new" && sync "$folder/epoch.new" && mv "$folder/epoch.new" "$folder/epoch" && sync "$folder"`
 
-/** Returns the site's epoch, or 0 if no run has set it yet. */
+/** Returns the site's fencing epoch, a counter that locks out older runs. Returns 0 if no run has set it yet. */
 export async function readEpoch(site: { dataDir: string }): Promise<number> {
-  const text = await readFile(epochFile(site), 'utf8').catch((error: NodeJS.ErrnoException) => {
-    if (error.code === 'ENOENT') return '0'
-    throw error
-  })
-  const epoch = Number(text.trim())
+  const text = await readFile(epochFile(site), 'utf8').catch(ignoreErrno('ENOENT'))
+  const epoch = Number(text?.trim() ?? 0)
   if (!Number.isSafeInteger(epoch) || epoch < 0)
     throw errors.integrity(`Cannot read the epoch in ${epochFile(site)}`, {
       object: epochFile(site),
@@ -114,8 +111,8 @@ function hideGuardInError(error: unknown, guarded: Command, command: Command): u
 }
 
 /**
- * Raises the site's epoch to `to`. Waits `patienceMs` for the lock and then kills its holders. Afterwards no command of an older epoch can
- * start.
+ * Raises the site's fencing epoch to `to`, so that no command of an older run can start. If the epoch's file lock is still held after
+ * `patienceMs`, kills the processes that hold it.
  *
  * @throws EPOCH_STALE if the epoch is already higher.
  */
@@ -138,7 +135,7 @@ export async function raiseEpoch(site: EpochSite, to: number, { patienceMs = 3_0
 
 function buildGuardedCommand(script: string, site: EpochSite, epoch: number, waitMs: number, command?: Command): Command {
   if (!Number.isSafeInteger(epoch) || epoch < 1)
-    throw errors.inputInvalid(`an epoch must be a whole number from 1, not ${epoch}`, { object: 'epoch' })
+    throw errors.inputInvalid(`an epoch must be a positive integer, not ${epoch}`, { object: 'epoch' })
   const words = command ? [command.program, ...command.args] : []
   const args = ['-c', script, 'holdfast-epoch', epochFolder(site), String(epoch), String(waitMs / 1000), ...words]
   return { ...command, program: 'sh', args }
@@ -174,7 +171,7 @@ async function ensureEpochFolder(site: EpochSite): Promise<void> {
   await chmod(lockFile(site), 0o644)
 }
 
-/** Durably writes a small file in the epoch directory. */
+/** Writes and syncs a small file in `<dataDir>.holdfast`, the directory that holds the site's fencing epoch. */
 export async function writeEpochFolderFile(site: EpochSite, name: string, text: string): Promise<void> {
   await ensureEpochFolder(site)
   await writeSynced(join(epochFolder(site), name), text, 0o644)

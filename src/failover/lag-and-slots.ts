@@ -87,7 +87,7 @@ export async function measureLag(primary: Site | undefined, standby: Site): Prom
 function explainReplayDelay({ standby, paused, delay }: StandbyRow): string | undefined {
   if (paused) return 'its replay is paused: select pg_wal_replay_resume();'
   if (!standby || delay === null) return undefined
-  return `it replays ${delay} late: alter system set recovery_min_apply_delay = 0; select pg_reload_conf();`
+  return `its replay is delayed by ${delay}: alter system set recovery_min_apply_delay = 0; select pg_reload_conf();`
 }
 
 export interface ReplicationSlot {
@@ -141,7 +141,7 @@ export async function readSlotFiles(dataDir: string): Promise<SlotFile[]> {
 }
 
 /**
- * Deletes the group's slot and all logical slots of a demoted site. The server must be stopped.
+ * Deletes the failover group's replication slot and all logical slots from a former primary. The server must be stopped.
  *
  * Their consumers follow the new primary, so the slots would retain WAL forever. PostgreSQL 17 also does not synchronize a slot if an old
  * slot has the same name.
@@ -212,7 +212,7 @@ export async function checkSlotWalLimit(site: Site): Promise<HealthCheckResult> 
   return {
     name,
     ok: false,
-    detail: 'max_slot_wal_keep_size is -1: while a standby is down, WAL piles up until the disk is full',
-    next: "alter system set max_slot_wal_keep_size = '<what the disk can spare>'; select pg_reload_conf()",
+    detail: 'max_slot_wal_keep_size is -1: while a standby is down, WAL accumulates until the disk is full',
+    next: "alter system set max_slot_wal_keep_size = '<size>'; select pg_reload_conf()",
   }
 }

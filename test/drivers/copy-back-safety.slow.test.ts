@@ -184,7 +184,7 @@ describe('free space', () => {
 it('previews the tables of a recovered instance while its failover group has no primary', async () => {
   await cluster.query(T, 'copy')
   await mkdir(join(cluster.socketDir, 'pitr-1'))
-  const noPrimary = () => Promise.reject(errors.sourceUnreachable('no site takes writes'))
+  const noPrimary = () => Promise.reject(errors.sourceUnreachable('no site accepts writes'))
   const config = { sources: { shop: { driver: 'postgres-physical' } } }
   const services = { config, scratchRoot: () => cluster.socketDir, driver: noPrimary, liveConnection: noPrimary } as unknown as Services
   const instance = { source: 'shop', instance: 'pitr-1', connection: cluster.connection('copy'), signal: new AbortController().signal }

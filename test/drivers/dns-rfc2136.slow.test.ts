@@ -201,7 +201,7 @@ describe('several authoritative servers', () => {
       const traffic = await trafficFor(name, { servers: [behind.server] })
       const error = await failureOf(traffic.move(WEST, { signal, timeoutMs: 10_000 }))
       expect(error).toMatchObject({ code: 'TRAFFIC_UNCONFIRMED', retryable: true, object: name, details: { confirmedBy: [dns.server] } })
-      expect(error.message).toContain(`${behind.server} gives A 127.0.0.2`)
+      expect(error.message).toContain(`${behind.server} returns A 127.0.0.2`)
     } finally {
       await behind.stop()
     }

@@ -265,7 +265,7 @@ describe('a recovery point without artifacts or a backup reference', () => {
   test('fails verification at depths list and read', async () => {
     for (const depth of ['list', 'read'] as const) {
       expect(await runVerification(EMPTY, depth)).toMatchObject({ code: 'VERIFY_FAILED' })
-      expect(await newest(EMPTY)).toMatchObject({ ok: false, checks: [{ name: 'something to check', ok: false }] })
+      expect(await newest(EMPTY)).toMatchObject({ ok: false, checks: [{ name: 'verifiable content', ok: false }] })
     }
   })
 })

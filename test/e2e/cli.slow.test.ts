@@ -122,8 +122,7 @@ describe('doctor and apply', { timeout: 300_000 }, () => {
       expect(names).toContain(name)
     const [check, ...others] = checks.filter(({ ok }) => !ok)
     expect([check?.name, others]).toEqual(['slots', []])
-    for (const statement of (check?.next ?? '').replace('<what the disk can spare>', '1GB').split(';'))
-      await stack.pair.primary.query(statement)
+    for (const statement of (check?.next ?? '').replace('<size>', '1GB').split(';')) await stack.pair.primary.query(statement)
     await until(async () => (await runCli('doctor', ...local)).code === 0, {
       timeoutMs: 120_000,
       everyMs: 1_000,

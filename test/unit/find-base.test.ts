@@ -52,12 +52,12 @@ describe('base backup selection for a Raft cluster', () => {
   it('uses the replica if the primary and WAL repositories are both lost', async () => {
     await inActivity(() => createReplicationActivities(services(['dr'])).replicateWalArchives({ source: 'pages', to: 'dr' }))
     for (const repository of ['hot', 'logs']) await lose(repository)
-    expect(await find()).toMatchObject({ id: OLD, repository: 'dr', fallbackWarning: expect.stringContaining('the copy in dr is used') })
+    expect(await find()).toMatchObject({ id: OLD, repository: 'dr', fallbackWarning: expect.stringContaining('the replica in dr is used') })
   })
 
   it('fails if the lost WAL was not replicated, and suggests the replica closest to the target', async () => {
     for (const repository of ['hot', 'logs']) await lose(repository)
-    const refusal = { code: 'NOT_FOUND', message: expect.stringMatching(/^Cannot read the log of pages, and no copy has it: /) }
+    const refusal = { code: 'NOT_FOUND', message: expect.stringMatching(/^Cannot read the WAL of pages from any repository: /) }
     const next = (id: string) => expect.stringContaining(`: holdfast restore pages ${id} --repository dr; or wait`)
     await expect(find([{ to: 'dr', log: false }])).rejects.toMatchObject({ ...refusal, next: next(OLD) })
     await expect(find([{ to: 'dr', log: false }], { latest: true })).rejects.toMatchObject({ ...refusal, next: next(YOUNG) })

@@ -14,7 +14,7 @@ const shown = (error: unknown) => failureOf(new WorkflowFailedError('Workflow ex
 test('a schedule-to-start timeout names the host or source, and the command to start a worker', () => {
   expect(shown(explainMissingWorker(timedOut('SCHEDULE_TO_START'), 'shop', 'db-east'))).toEqual({
     code: 'WORKER_UNREACHABLE',
-    message: 'shop: no worker began the step readTargetFingerprint in time',
+    message: 'shop: no worker started the step readTargetFingerprint in time',
     object: 'db-east',
     next: 'start a worker there: holdfast worker --roles host:db-east; then start the run again',
     exitCode: 8,

@@ -75,7 +75,7 @@ test('rejects an approval after the deadline, while the run waits for an operato
     const handle = await start()
     await awaitView(handle, (v) => v.awaiting?.what === 'approval')
     expect(await rejectionMessage(handle.executeUpdate(approve, { args: [{ actor: 'bo', ...APPROVAL }] }))).toContain(
-      'the time for an approval has passed',
+      'the approval period has expired',
     )
     await handle.executeUpdate(reject, { args: [{ actor: 'bo', reason: 'too late' }] })
     expect((await failureOf(handle.result())).code).toBe('REJECTED')
@@ -153,7 +153,7 @@ describe('an unplanned failover whose standby does not reach the end of the old 
       expect(await handle.result()).toMatchObject({
         outcome: 'degraded',
         loss: { zero: false },
-        guaranteesLost: ['awaitReplay: the last writes of the old primary are missing on the new one'],
+        guaranteesLost: ['awaitReplay: the last writes of the old primary are missing on the new primary'],
       })
     })
   })
@@ -230,7 +230,7 @@ test('retries an unconfirmed fence in an unplanned failover before asking an ope
   const verified = failoverGroupFakes()['fenceOldPrimary']
   let tries = 0
   const fenceOldPrimary = async (input: object) => {
-    if (++tries === 1) throw ApplicationFailure.nonRetryable('the socket opened before did not end', 'FENCE_UNVERIFIED')
+    if (++tries === 1) throw ApplicationFailure.nonRetryable('the test socket remained open after the stop', 'FENCE_UNVERIFIED')
     return verified?.(input)
   }
   await stage.play(failoverGroupFakes({ approvals: { count: 0, withinMs: 1 } }, { fenceOldPrimary }), async () => {

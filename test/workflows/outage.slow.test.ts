@@ -107,7 +107,7 @@ describe('while both sites are down', () => {
     await source.served(ALL_ROLES, async () => {
       const copy = await recover({ latest: true }, ['nope', 'public.kept'])
       expect(copy).toMatchObject({ walSwitched: false, host: 'east', tables: [{ name: 'public.kept', rows: 500 }] })
-      expect(copy).toMatchObject({ outcome: 'degraded', warnings: ['there was no table nope at that time'] })
+      expect(copy).toMatchObject({ outcome: 'degraded', warnings: ['the restored database has no table nope'] })
       expect(await notes(copy.connection)).toBe(500)
       expect(copy.tables[0]?.changes).toEqual([expect.stringContaining('Cannot compare it with the live table')])
       expect(await discard(copy.instance)).toMatchObject({ host: 'east' })
@@ -152,7 +152,7 @@ test('while both sites accept writes, a backup fails but verification still work
   }
   await source.served(ALL_ROLES, async () => {
     expect(await awaitFailureDetails(source.run('backup', { source: 'shop' }))).toMatchObject({
-      message: expect.stringContaining('both sites take writes'),
+      message: expect.stringContaining('both sites accept writes'),
     })
     expect(await source.run('verifyRestore', { source: 'shop', depth: 'restore' })).toMatchObject({ ok: true })
   })

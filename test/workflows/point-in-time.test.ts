@@ -54,7 +54,7 @@ describe('a point-in-time recovery', () => {
     await stage.play(orders.fakes, async () => {
       const report = await recover(3)
       expect(report).toMatchObject({ outcome: 'degraded', base: old, repository: 'dr' })
-      expect(report.warnings).toEqual([expect.stringMatching(/^Cannot read the recovery point from hot .* the copy in dr is used$/)])
+      expect(report.warnings).toEqual([expect.stringMatching(/^Cannot read the recovery point from hot .* the replica in dr is used$/)])
       expect(orders.restored).toEqual([`files of ${old}`])
     })
   })
@@ -65,7 +65,7 @@ describe('a point-in-time recovery', () => {
     await stage.play(orders.fakes, async () => {
       const report = await recover(3)
       expect(report).toMatchObject({ outcome: 'degraded', base: old, repository: 'dr' })
-      expect(report.warnings).toEqual([expect.stringContaining(`the copy of ${old} in dr is used`)])
+      expect(report.warnings).toEqual([expect.stringContaining(`the replica of ${old} in dr is used`)])
       expect(report.instance).toMatch(/^pitr-.{12}1$/)
       expect(orders.restored).toEqual([`files of ${old}`])
       const found = (await (await orders.catalog('hot')).listPoints('orders')).find(({ id }) => id === old)
@@ -151,7 +151,7 @@ describe('a point-in-time recovery', () => {
     await stage.play(orders.fakes, async () => {
       expect(await awaitFailureDetails(recover(3))).toMatchObject({
         code: 'NOT_FOUND',
-        message: expect.stringContaining('Cannot read the log of orders, and no copy has it: there is no folder /srv/log'),
+        message: expect.stringContaining('Cannot read the WAL of orders from any repository: there is no folder /srv/log'),
         next: expect.stringContaining(`holdfast restore orders ${old} --repository dr`),
       })
       expect(stage.ran).not.toContain('recoverToPoint')

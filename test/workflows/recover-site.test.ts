@@ -165,7 +165,7 @@ test('fails if a required member fails, after restoring the other members', asyn
   await stage.play(siteFakes([member('db'), member('files')], restored, failingFor('db')), async () => {
     const end = await awaitFailureDetails((await start()).result())
     expect(end).toMatchObject({ code: 'SET_INCOMPLETE', object: SET })
-    expect(end.message).toContain('restore only that one: docs/total-loss.md; do not back up the set before that')
+    expect(end.message).toContain('restore only the failed source: docs/total-loss.md; do not back up the set before that')
     expect(restored).toEqual(['files'])
   })
 })

@@ -74,7 +74,7 @@ describe('replication', () => {
       const handle = await start('replicate')
       const report = await handle.result()
       expect(report.replicas).toMatchObject([{ copied: [good] }])
-      expect(report.warnings).toEqual([expect.stringContaining(`dr: Cannot copy ${bad}: ${key} has the BLAKE3`)])
+      expect(report.warnings).toEqual([expect.stringContaining(`dr: Cannot replicate ${bad}: ${key} has the BLAKE3`)])
       expect(await outcomeOf(handle)).toBe('degraded')
       expect(await orders.idsIn('dr')).toEqual([good])
       await orders.damage('hot', key)
@@ -194,7 +194,7 @@ describe('a backup', () => {
     }
     await stage.play(copied(['dr'], { replicatePoint }), async () => {
       const result = await run('backup')
-      expect(result).toMatchObject({ outcome: 'degraded', warnings: [`copy to dr: Cannot copy ${POINT}: the disk is full`] })
+      expect(result).toMatchObject({ outcome: 'degraded', warnings: [`replication to dr: Cannot replicate ${POINT}: the disk is full`] })
       expect(result).not.toHaveProperty('replicas')
     })
   })
@@ -235,7 +235,7 @@ describe('a restore', () => {
     await stage.play(orders.fakes, async () => {
       const report = await run('restore', BACK)
       expect(report).toMatchObject({ outcome: 'degraded', id, repository: 'dr' })
-      expect(report.warnings).toEqual([expect.stringMatching(/^Cannot read the recovery point from hot .* the copy in dr is used$/)])
+      expect(report.warnings).toEqual([expect.stringMatching(/^Cannot read the recovery point from hot .* the replica in dr is used$/)])
       expect(orders.restored).toEqual([`files of ${id}`])
     })
   })
@@ -246,7 +246,7 @@ describe('a restore', () => {
     await stage.play(orders.fakes, async () => {
       const report = await run('restore', { ...BACK, recoveryPoint: id })
       expect(report).toMatchObject({ outcome: 'degraded', id, repository: 'dr' })
-      expect(report.warnings).toEqual([expect.stringContaining(`the copy of ${id} in dr is used`)])
+      expect(report.warnings).toEqual([expect.stringContaining(`the replica of ${id} in dr is used`)])
       expect(orders.restored).toEqual([`files of ${id}`])
       expect(await (await orders.catalog('hot')).listPoints('orders')).toMatchObject([{ verification: { depth: 'read', ok: false } }])
     })

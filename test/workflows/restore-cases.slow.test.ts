@@ -207,7 +207,7 @@ describe('a corrupt recovery point whose replica is in an archive storage class'
       expect(await awaitFailureDetails((await restore({})).result())).toMatchObject({
         code: 'POINT_ARCHIVED',
         object: POINT,
-        message: expect.stringMatching(/expected aa, found bb; the copy of .* in cold is in an archive/),
+        message: expect.stringMatching(/expected aa, found bb; the replica of .* in cold is in an archive/),
         next: expect.stringContaining('--repository cold'),
       })
     })
@@ -233,7 +233,7 @@ test('the error of a failed restore includes the cleanup steps that failed', asy
   }
   await stage.play(sourceFakes({ commitRestore: fail, rollBackRestore }), async () => {
     const end = await awaitFailureDetails((await restore(LIVE)).result())
-    expect(end.message).toContain('the disk is full. Some steps could not be undone: rollBackRestore: no route to the server')
+    expect(end.message).toContain('the disk is full. Rollback failed: rollBackRestore: no route to the server')
     expect(end).toMatchObject({ object: 'shop', next: 'look' })
   })
   const commitRestore = async () => {
@@ -242,7 +242,7 @@ test('the error of a failed restore includes the cleanup steps that failed', asy
   }
   await stage.play(sourceFakes({ commitRestore, rollBackRestore }), async () => {
     const end = await awaitFailureDetails((await restore({ ...LIVE, to: 'latest' })).result())
-    expect(end.message).toContain('it is another one by now. Some steps could not be undone: rollBackRestore: no route to the server')
+    expect(end.message).toContain('it is another one by now. Rollback failed: rollBackRestore: no route to the server')
     expect(end.next).toBe(`if so: ${CONFIRMED} --to latest`)
   })
 })
@@ -274,7 +274,7 @@ test('a cancelled restore holds the lock until its cleanup has finished', async 
 })
 
 test('a point-in-time recovery keeps its instance and ends as degraded if a requested table is missing', async () => {
-  const warnings = ['there was no table nope at that time']
+  const warnings = ['the restored database has no table nope']
   const recoverToPoint = async () => ({ stoppedAt: { time: '2026-01-15T12:00:00Z' }, tables: [], warnings })
   await stage.play(sourceFakes({ recoverToPoint }), async () => {
     const run = await start('pointInTimeRecovery', { target: { latest: true }, tables: ['nope'] })

@@ -50,14 +50,14 @@ test('still replicates recovery points if WAL replication fails, and ends as deg
     const run = await start()
     expect(await run.result()).toMatchObject({
       replicas: [{ to: 'dr', copied: [expect.any(String)], verified: 1 }],
-      warnings: ['dr: Cannot copy the log: no access to the log'],
+      warnings: ['dr: Cannot replicate the WAL: no access to the log'],
     })
     expect(await outcomeOf(run)).toBe('degraded')
   })
 })
 
 test('reports gaps in the replicated WAL, and ends as degraded', async () => {
-  const lacking = 'entries 11 to 20 of pages-2 are missing: later moments cannot be recovered from 20250101_120000_full'
+  const lacking = 'entries 11 to 20 of pages-2 are missing: later targets cannot be recovered from 20250101_120000_full'
   const replicateWalArchives = async () => [{ archive: 'pages-2', segments: 2, bytes: 64, problems: [lacking] }]
   await stage.play(sourceFakes({ listReplicaTargets, replicateWalArchives }), async () => {
     const run = await start()

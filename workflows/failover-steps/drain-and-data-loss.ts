@@ -4,12 +4,12 @@ import { siteWorker } from '../lib/activity-options.ts'
 import { tolerate } from '../lib/failure.ts'
 import type { SwitchJob } from './step-runner.ts'
 
-/** How long to wait for the standby to replay the streamed WAL. It only takes longer if replay is behind. */
+/** Maximum wait for the standby to replay the WAL that it has received, by failover mode. Reached only if replay lags. */
 const STREAMED_REPLAY_TIMEOUT_MS = { planned: 60_000, unplanned: 5_000 }
 
 /**
- * Waits until the standby has replayed up to the clean shutdown of the old primary, by streaming alone. Changes nothing, so the failover
- * can still be rolled back.
+ * Waits until the standby has replayed the old primary's shutdown checkpoint, without using the WAL archive. This step changes nothing, so
+ * the failover can still be rolled back.
  *
  * @returns Undefined if the shutdown was not clean, or if the wait fails in an unplanned failover. A planned switchover waits for an
  *   operator instead.
@@ -20,13 +20,13 @@ export async function awaitStreamedWal({ run, steps, plan, mode }: SwitchJob, fe
   const awaitReplay = async (): Promise<DrainSummary> => {
     const input = { group: plan.group, site: plan.to, mustReach: { lsn, timeline }, timeoutMs: STREAMED_REPLAY_TIMEOUT_MS[mode] }
     const { replayedLsn } = await siteWorker(plan.toHost).awaitReplay(input, `${plan.to}, past ${lsn}`)
-    return { reachable: true, segments: 0, replayedLsn, detail: 'the standby had received everything' }
+    return { reachable: true, segments: 0, replayedLsn, detail: 'the standby had received all WAL' }
   }
   const describe = ({ replayedLsn }: DrainSummary) => `replayed up to ${replayedLsn}, past the clean stop at ${lsn}`
   if (mode === 'planned') return steps.required('awaitReplay', awaitReplay, describe)
   return run.step('awaitReplay', awaitReplay, { describe }).catch(
     tolerate(() => {
-      run.setStep('awaitReplay', 'waiting', 'the standby has not received everything: the rest comes from the archive')
+      run.setStep('awaitReplay', 'waiting', 'the standby has not received all WAL: the rest comes from the archive')
       return undefined
     }),
   )
@@ -39,9 +39,11 @@ export async function awaitStreamedWal({ run, steps, plan, mode }: SwitchJob, fe
 export async function drainWal(job: SwitchJob, fence: FenceSummary): Promise<DrainSummary> {
   const { steps, plan, acceptLoss } = job
   const isReadable = fence.how === 'stop-instance'
-  const pushed = isReadable ? await pushRemainingWal(job, 'the last writes of the old primary may be missing on the new one') : undefined
+  const pushed = isReadable
+    ? await pushRemainingWal(job, 'the last writes of the old primary may be missing on the new primary')
+    : undefined
   const mustPass = fence.clean ? fence.lsn : pushed?.lastRecord
-  const loss = 'the last writes of the old primary are missing on the new one'
+  const loss = 'the last writes of the old primary are missing on the new primary'
   const replay = await steps.skippable(
     'awaitReplay',
     loss,
@@ -64,7 +66,7 @@ export async function drainWal(job: SwitchJob, fence: FenceSummary): Promise<Dra
  */
 export async function archiveRemainingWal(job: SwitchJob, drain: DrainSummary): Promise<DrainSummary> {
   const pushed = await pushRemainingWal(job, 'the last writes of the old primary may be missing from the archive', { arrived: true })
-  return { ...drain, segments: pushed?.segments ?? 0, detail: `${drain.detail}; ${pushed?.detail ?? 'its archive was left as it is'}` }
+  return { ...drain, segments: pushed?.segments ?? 0, detail: `${drain.detail}; ${pushed?.detail ?? 'its remaining WAL was not archived'}` }
 }
 
 /**
@@ -75,7 +77,7 @@ export async function archiveInheritedWal({ steps, plan: { group, to, toHost } }
   if (drain.reachable) return drain
   const archived = await steps.skippable(
     'archiveInherited',
-    'the archive may have a gap right before the failover, which no recovery to a point in time can cross',
+    'the archive may have a gap right before the failover, which point-in-time recovery cannot cross',
     () => siteWorker(toHost).archiveInherited({ group, site: to }, to),
     ({ segments }) => `${segments} WAL segments archived`,
   )
@@ -95,9 +97,9 @@ export function describeDataLoss(
   { lastCanary, forkLsn }: PromoteSummary,
 ): SwitchReport['loss'] {
   if (fence.clean && drain.reachable)
-    return { zero: true, lastCanary, text: 'nothing was lost: the old primary stopped cleanly, and the new one has all of its writes' }
+    return { zero: true, lastCanary, text: 'nothing was lost: the old primary stopped cleanly, and the new primary has all of its writes' }
   if (drain.reachable) {
-    const text = `only writes that were not in the WAL of the old primary when it died: ${drain.segments} WAL segments were archived, and replayed up to ${drain.replayedLsn}`
+    const text = `only writes that were not in the WAL of the old primary when it failed: ${drain.segments} WAL segments were archived, and replayed up to ${drain.replayedLsn}`
     return { zero: false, lastCanary, text }
   }
   const text = `the writes of the old primary after ${forkLsn}. Failback counts and exports them when its data can be read. Last test write that arrived: ${lastCanary ?? 'none'}. ${lag.text}`

@@ -54,7 +54,7 @@ async function awaitManualConfirmation({ run, operator, plan }: SwitchJob, first
     const decision = await operator.awaitAttestation(STEP_NAME, problem)
     if (decision === 'retry') return decision
     const people = `${decision.actor} and ${decision.secondPerson}`
-    run.setStep(STEP_NAME, 'running', `looking for signs of life of ${plan.from}`)
+    run.setStep(STEP_NAME, 'running', `checking whether ${plan.from} is still running`)
     const contradiction = await probeOldPrimary(plan).catch(
       tolerate(({ message }) => `Holdfast cannot tell whether ${plan.from} still runs: ${message}`),
     )

@@ -99,7 +99,7 @@ function registerUpdates(run: Run, state: OperatorState): void {
     if (!approval) throw refuse('no plan is waiting for approval')
     if (planHash !== approval.hash) throw refuse(`the plan has changed: it is now ${approval.hash}, not ${planHash}`)
     if (actor === approval.requestedBy) throw refuse(`${actor} started this run, so another person must approve it`)
-    if (approval.isExpired) throw refuse('the time for an approval has passed: reopen it with holdfast run resume')
+    if (approval.isExpired) throw refuse('the approval period has expired: reopen it with holdfast run resume')
     if (approval.approvers.includes(actor)) throw refuse(`${actor} has already approved`)
     approval.approvers.push(actor)
     return `${approval.approvers.length} of ${approval.count}`
@@ -107,27 +107,26 @@ function registerUpdates(run: Run, state: OperatorState): void {
   handleUpdate(run, 'reject', ({ actor, reason }, refuse) => {
     if (!state.approval) throw refuse('no plan is waiting for approval')
     state.rejectedBy = `${actor}: ${reason}`
-    return 'the run ends'
+    return 'the run will end'
   })
   handleUpdate(run, 'pause', () => {
     view.paused = true
-    return 'stops before the next step'
+    return 'the run will pause before the next step'
   })
   handleUpdate(run, 'resume', () => {
     const { approval } = state
     view.paused = false
     if (approval?.isExpired) Object.assign(approval, { isExpired: false, deadline: Date.now() + approval.withinMs })
-    return 'continues'
+    return 'the run continues'
   })
   handleUpdate(run, 'abort', ({ actor, reason }, refuse) => {
     if (view.noReturn) throw refuse('the promotion may have happened', 'PAST_NO_RETURN')
     state.abortedBy = `${actor}: ${reason}`
-    return 'undoes its steps and ends'
+    return 'the run will roll back and end'
   })
   const decide = (decision: StepDecision, { step }: StepAction, refuse: Refuse) => {
     const { waitingStep } = state
-    if (waitingStep?.name !== step)
-      throw refuse(waitingStep ? `the step that waits is ${waitingStep.name}` : 'no step waits for an operator')
+    if (waitingStep?.name !== step) throw refuse(waitingStep ? `the waiting step is ${waitingStep.name}` : 'no step waits for an operator')
     if (decision === 'skip' && !waitingStep.actions.includes('skipStep')) throw refuse(`${step} cannot be skipped: later steps need it`)
     waitingStep.decision = decision
     return step
@@ -138,7 +137,7 @@ function registerUpdates(run: Run, state: OperatorState): void {
     if (!state.waitingStep?.actions.includes('attestFenced')) throw refuse('no fence waits for a confirmation')
     if (attestation.actor === attestation.secondPerson) throw refuse('two different people must confirm')
     state.waitingStep.attestation = attestation
-    return 'recorded as confirmed by people; refused if that site still shows signs of life'
+    return 'the manual confirmation is recorded; it will be rejected if the site is still running'
   })
 }
 

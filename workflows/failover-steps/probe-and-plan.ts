@@ -13,9 +13,15 @@ const PROBE_OPTIONS = {
   heartbeatTimeout: '5s',
   retry: { initialInterval: '500ms', maximumAttempts: 2 },
 } as const
-/** Maximum number of probe rounds while a required site does not respond. A hanging worker is more likely than a lost host. */
+/**
+ * How often the sites are probed if a required site does not respond. Probes are repeated because the cause is more often a temporarily
+ * stalled worker than a lost host.
+ */
 const MAX_PROBE_ROUNDS = 3
-/** Maximum age of a failover plan at the time of its approval. An older plan is rebuilt. A shorter approval timeout lowers this limit. */
+/**
+ * If operators take longer than this to approve a failover plan, the plan is built again to check that it still applies. The group's
+ * approval timeout is used instead if it is shorter.
+ */
 const MAX_PLAN_AGE_MS = 60_000
 
 const UNREACHABLE_SITE: SiteFacts = {
@@ -70,7 +76,7 @@ export async function buildReadyPlan({ group, sites, mode, acceptLoss }: SwitchR
   if (blocking.length > 0)
     throw workflowFailure('NOT_READY', `Cannot fail over ${group}: ${blocking.join('; ')}`, {
       object: group,
-      next: `repair what the message names, then check again: holdfast standby check ${group}`,
+      next: `fix the reported problem, then check again: holdfast standby check ${group}`,
     })
   const lagProblem = mode === 'planned' || acceptLoss ? undefined : checkLagLimit(plan)
   if (lagProblem === undefined) return plan

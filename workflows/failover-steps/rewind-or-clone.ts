@@ -69,7 +69,7 @@ async function exportLostWrites({ steps, plan: { group, epoch, from: primary, to
 
 function requireCompleteExport(site: string, { known, why, transactions, warnings = [] }: LostWrites): void {
   const next =
-    'repair what the message names, then run: holdfast run retry-step <run> <step> --reason <text>; or continue without it, and keep the old data: holdfast run skip-step <run> <step> --reason <text>'
+    'fix the reported problem, then run: holdfast run retry-step <run> <step> --reason <text>; or skip the export and keep the old data: holdfast run skip-step <run> <step> --reason <text>'
   if (!known)
     throw workflowFailure('SOURCE_UNFIT', `Holdfast cannot tell which writes exist only on ${site}: ${why}`, { object: site, next })
   if (warnings.length === 0) return
@@ -83,7 +83,7 @@ function requireCompleteExport(site: string, { known, why, transactions, warning
 export async function removeOldData({ steps, plan: { group, to: site, toHost } }: GroupJob): Promise<string | undefined> {
   const removal = await steps.skippable(
     'removeOldData',
-    'the copy of the old data was not deleted: it takes space, and the next failback needs it to be gone',
+    'the copy of the old data was not deleted: it uses disk space and blocks the next failback',
     () => rebuildWorker(toHost).removeOldData({ group, site }, site),
     (result) => (result?.kept === undefined ? 'removed' : `${result.kept} is kept, because not all of it was exported`),
   )

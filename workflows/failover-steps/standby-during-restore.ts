@@ -70,19 +70,22 @@ const rebuildStandbyHint = (group: string): string => `holdfast standby rebuild 
 /** Adds warnings about writes that existed only on the rebuilt standby. Such writes can exist if the standby is a former primary. */
 function warnAboutLostWrites(run: Run, { standby, lost, kept }: StandbyReport): void {
   if (lost.transactions > 0) run.warn(`${lost.transactions} transactions existed only on ${standby}: ${lost.exported.join(', ')}`)
-  if (!lost.known) run.warn(`Holdfast cannot tell what existed only on ${standby}: ${lost.why}`)
+  if (!lost.known) run.warn(`Holdfast cannot tell which writes existed only on ${standby}: ${lost.why}`)
   if (kept !== undefined) run.warn(`the old data of ${standby} is kept in ${kept}`)
 }
 
 type GroupSites = Record<'group' | 'primary' | 'site', string>
 
-/** Throws STANDBY_UNHEALTHY if the primary's data was replaced, or if that cannot be determined. */
+/**
+ * Checks that a rollback may restart the standby. Throws STANDBY_UNHEALTHY if the restore has already replaced the primary's data, or if
+ * that cannot be determined.
+ */
 async function requireNotDiverged(check: Promise<{ hasDiverged: boolean }>, { group, primary, site }: GroupSites): Promise<void> {
   const refuse = (reason: string, next: string) => workflowFailure('STANDBY_UNHEALTHY', `Cannot start ${site} again: ${reason}`, { next })
   const { hasDiverged } = await check.catch((error: unknown) => {
     throw refuse(
       `Holdfast cannot tell whether the data of ${primary} was replaced: ${rootFailure(error).message}`,
-      `when ${primary} accepts writes again: ${rebuildStandbyHint(group)}; if it is gone for good, docs/failover.md shows how ${site} replaces it`,
+      `when ${primary} accepts writes again: ${rebuildStandbyHint(group)}; if it is permanently lost, docs/failover.md shows how ${site} replaces it`,
     )
   })
   if (hasDiverged) throw refuse(`the data of ${primary} was replaced`, rebuildStandbyHint(group))
@@ -96,7 +99,7 @@ function requireSafeToFence({ group, primary, site, host }: GroupSites & { host:
   if (!other?.reachable)
     throw refuse(
       `Cannot fence ${site}: its host does not answer: ${other?.why ?? 'no worker'}`,
-      `start a worker there: holdfast worker --roles host:${host}; if that host is gone for good, remove ${group} from failoverGroups, and set dataDir and service of the source: docs/total-loss.md`,
+      `start a worker there: holdfast worker --roles host:${host}; if that host is permanently lost, remove ${group} from failoverGroups, and set dataDir and service of the source: docs/total-loss.md`,
     )
   if (facts[primary]?.role === 'primary' || !(other.running || other.walReadable)) return
   throw refuse(

@@ -67,7 +67,7 @@ async function prepareStop({ run, plan: { group, from: site, fromHost } }: Switc
   await run
     .step('prepareStop', () => siteWorker(fromHost).prepareStop({ group, site }, site), {
       detail: site,
-      describe: ({ waiting }) => (waiting > 1 ? `${waiting} WAL segments are not archived yet: they follow after the switch` : undefined),
+      describe: ({ waiting }) => (waiting > 1 ? `${waiting} WAL segments will be archived after the switchover` : undefined),
     })
     .catch(tolerate(() => undefined))
 }
@@ -92,7 +92,7 @@ async function completeSwitchOver(job: SwitchJob, clock: PhaseTimer, fence: Fenc
     'updateDns',
     'clients are not sent to the new primary',
     () => control.updateDns({ group, to, previous: plan.traffic }, `to ${to}`),
-    ({ changed, confirmedBy }) => (changed ? `confirmed by ${confirmedBy.join(', ')}` : 'already there'),
+    ({ changed, confirmedBy }) => (changed ? `confirmed by ${confirmedBy.join(', ')}` : 'already up to date'),
   )
   clock.mark('traffic')
 

@@ -8,8 +8,8 @@ import { rootFailure } from './failure.ts'
 import { type Run, unlessEmpty } from './run-state.ts'
 
 /**
- * Workflows that do not retry their audit record if the repository is unreachable. They need only read access to the repository, and the
- * store has already retried the request.
+ * Workflows that do not retry writing their audit record if the repository is unreachable. A recovery needs only read access and should not
+ * be delayed by a failed write, which the storage client has already retried.
  */
 const RECOVERY_WORKFLOWS: readonly WorkflowType[] = ['restore', 'verifyRestore', 'pointInTimeRecovery', 'copyBack', 'recoverSite']
 

@@ -30,8 +30,8 @@ interface WorkflowDefinition<T extends WorkflowType> {
  * the reason.
  */
 export function defineWorkflow<T extends WorkflowType>(workflow: T, { kind, isAudited, lock, execute }: WorkflowDefinition<T>) {
-  return async (given: WorkflowInput<T>): Promise<WorkflowResult<T>> => {
-    const input = parseInput(workflow, given)
+  return async (rawInput: WorkflowInput<T>): Promise<WorkflowResult<T>> => {
+    const input = parseInput(workflow, rawInput)
     const { source, group, set, requestedBy } = input as Record<string, string | undefined>
     const run = new Run({ source, group: group ?? set, kind: typeof kind === 'function' ? kind(input) : kind })
     const body = () => (lock ? withLocks(run, lock(input), () => execute(input, run)) : execute(input, run))

@@ -43,9 +43,9 @@ export function rootFailure(error: unknown): RootFailure {
   const describe = (code: string, message: string, next?: string) => ({ code, message, reason: message, next, details: {} })
   // A schedule-to-start timeout means that no worker is running, so it gets its own error code.
   if (cause instanceof TimeoutFailure && cause.timeoutType === 'SCHEDULE_TO_START')
-    return describe('WORKER_UNREACHABLE', `no worker began the step ${step} in time`, ERRORS.WORKER_UNREACHABLE.next)
+    return describe('WORKER_UNREACHABLE', `no worker started the step ${step} in time`, ERRORS.WORKER_UNREACHABLE.next)
   if (cause instanceof TimeoutFailure && cause.timeoutType === 'HEARTBEAT')
-    return describe(cause.name, `the worker stopped answering in the step ${step}: it was killed, or its host is frozen or overloaded`)
+    return describe(cause.name, `the worker stopped answering in the step ${step}: it was killed, or its host is suspended or overloaded`)
   return describe(cause instanceof TemporalFailure ? cause.name : 'FAILED', messageOf(cause))
 }
 

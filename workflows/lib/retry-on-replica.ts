@@ -48,12 +48,12 @@ export async function withReplicaFallback<T>(
     faults.push({ ...fault, repository })
     repository = (await control.findNextReplica({ source, id, tried: faults.map((tried) => tried.repository ?? '') })).repository
     if (repository === undefined) break
-    warnings.push(`${fault.problem}: the copy of ${id} in ${repository} is used`)
+    warnings.push(`${fault.problem}: the replica of ${id} in ${repository} is used`)
   }
   const archived = faults.slice(1).find(({ isArchived }) => isArchived)?.repository
   if (archived === undefined) return { result: await firstAttempt, repository: point.repository }
   // The suggested commands name the repository, which makes the run retrieve that replica.
-  throw workflowFailure('POINT_ARCHIVED', `${faults[0]?.problem}; the copy of ${id} in ${archived} is in an archive storage class`, {
+  throw workflowFailure('POINT_ARCHIVED', `${faults[0]?.problem}; the replica of ${id} in ${archived} is in an archive storage class`, {
     object: id,
     next: `retrieve and restore it: holdfast restore ${source} ${id} --repository ${archived}; or retrieve and verify it: holdfast verify ${source} ${id} --repository ${archived} --retrieve`,
   })

@@ -35,7 +35,7 @@ export class Run {
 
   /** Creates the state of a run. Registers the handler of the progress query, and sets `labels` as search attributes. */
   constructor(labels: { source?: string; group?: string; kind?: string }) {
-    setHandler(viewQuery, () => this.view, { description: 'the phase, the steps, and what waits for an operator' })
+    setHandler(viewQuery, () => this.view, { description: 'the phase, the steps, and any pending operator decision' })
     const names = (['source', 'group', 'kind'] as const).filter((name) => labels[name])
     const attributes = names.map((name) => ({ key: SEARCH_ATTRIBUTES[name], value: labels[name] as string }))
     upsertSearchAttributes([...attributes, { key: SEARCH_ATTRIBUTES.outcome, value: 'running' }])
@@ -158,7 +158,7 @@ export class Run {
         } catch (error) {
           const { message } = rootFailure(error)
           failures.push({ name, message, failureCode })
-          log.error('undo failed', { name, error: message })
+          log.error('rollback failed', { name, error: message })
         }
       }
       return failures
@@ -178,7 +178,7 @@ function addRollbackFailures(error: unknown, failures: RollbackFailure[]): Appli
   return ApplicationFailure.create({
     type: failureCode ?? code,
     nonRetryable: true,
-    ...asFailure(`${reason}. Some steps could not be undone: ${list}`, { ...details, next: failureCode ? ERRORS[failureCode].next : next }),
+    ...asFailure(`${reason}. Rollback failed: ${list}`, { ...details, next: failureCode ? ERRORS[failureCode].next : next }),
     cause: error instanceof Error ? error : undefined,
   })
 }

@@ -52,27 +52,27 @@ const ARCHIVER_SQL = `
 const MAX_ARCHIVE_DELAY_SECONDS = 60
 
 export async function checkSiteArchiver(site: Site): Promise<HealthCheckResult> {
-  const found = await queryRow<ArchiverRow>(siteConnectionString(site), ARCHIVER_SQL)
+  const row = await queryRow<ArchiverRow>(siteConnectionString(site), ARCHIVER_SQL)
   const name = `archive of ${site.name}`
   const failed = (detail: string, next: string): HealthCheckResult => ({ name, ok: false, detail, next })
-  if (found.mode === 'off') return { name, ok: true, detail: 'archive_mode is off' }
-  if (!found.configured)
-    return failed(`archive_mode is ${found.mode} and archive_command is empty: WAL is kept until the disk is full`, 'set archive_command')
-  if (!found.sends) return { name, ok: true, detail: 'it begins to archive when it becomes the primary' }
-  const backlog = `${found.count} WAL segments wait to be archived, the oldest for ${found.seconds} s`
-  if (found.failing)
+  if (row.mode === 'off') return { name, ok: true, detail: 'archive_mode is off' }
+  if (!row.configured)
+    return failed(`archive_mode is ${row.mode} and archive_command is empty: WAL is kept until the disk is full`, 'set archive_command')
+  if (!row.sends) return { name, ok: true, detail: 'archiving starts when the site becomes the primary' }
+  const backlog = `${row.count} WAL segments wait to be archived, the oldest for ${row.seconds} s`
+  if (row.failing)
     return failed(
-      `archiving ${found.failedWal} fails: last tried at ${found.failedAt?.toISOString()}; ${backlog}`,
-      archiverFailureHint(found, site),
+      `archiving ${row.failedWal} fails: last tried at ${row.failedAt?.toISOString()}; ${backlog}`,
+      archiverFailureHint(row, site),
     )
-  if (found.count > 0 && found.seconds > MAX_ARCHIVE_DELAY_SECONDS)
-    return failed(backlog, 'find out why archive_command is slow: until it has caught up, the newest moments cannot be recovered')
-  return { name, ok: true, detail: found.count === 0 ? 'the archive has every finished segment' : backlog }
+  if (row.count > 0 && row.seconds > MAX_ARCHIVE_DELAY_SECONDS)
+    return failed(backlog, 'find out why archive_command is slow: until it has caught up, the newest writes cannot be recovered')
+  return { name, ok: true, detail: row.count === 0 ? 'the archive has every finished segment' : backlog }
 }
 
 function archiverFailureHint({ failedWal, old }: ArchiverRow, { dataDir }: Pick<Site, 'dataDir'>): string {
-  const log = 'read the output of archive_command in the log of PostgreSQL'
+  const log = 'read the output of archive_command in the PostgreSQL server log'
   if (!old) return log
   const status = `${dataDir}/pg_wal/archive_status/${failedWal}`
-  return `${log}. If the archive has a different file of this name, that one is from before a failover, and complete: mv ${status}.ready ${status}.done`
+  return `${log}. If the archive has a different file with this name, the archived file is complete and predates a failover. Mark the segment as archived: mv ${status}.ready ${status}.done`
 }

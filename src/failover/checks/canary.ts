@@ -56,8 +56,9 @@ async function ensureCanaryTable(client: Client): Promise<void> {
 }
 
 /**
- * A query that checks whether `holdfast.canary` is safe to use. Its column `plain` is true if the table's owner is trusted, or if reading
- * and inserting rows cannot run the owner's code. OIDs of user-defined types start at 16384.
+ * A query that checks whether the test table `holdfast.canary` is safe to use. The result column `plain` is true if the table's owner is a
+ * superuser or the current user, or if the table has no triggers, rules or expressions that could run the owner's code. The number 16384 is
+ * the first OID of user-defined types.
  */
 const INSPECT_TABLE_SQL = `select o.rolname as owner, o.rolsuper or o.rolname = current_user or (
     c.relkind = 'r'
@@ -94,9 +95,9 @@ async function insert(client: Client, { epoch, note }: CanaryValues): Promise<Ca
 async function terminateBlockedWrite(site: Site, pid: number, timeoutMs: number): Promise<HoldfastError> {
   const sql = "select current_setting('synchronous_standby_names'), pg_terminate_backend($1)"
   const names = await queryValue(siteConnectionString(site), sql, pid)
-  const waits = names === '' ? '' : `: commits wait for a standby of synchronous_standby_names = '${names}'`
+  const cause = names === '' ? '' : `: commits wait for a standby of synchronous_standby_names = '${names}'`
   const fix = `on ${site.name}: alter system set synchronous_standby_names = ''; select pg_reload_conf(); then run: holdfast run retry-step <run> checks --reason <text>`
-  return errors.checkFailed(`a test write on ${site.name} did not finish within ${timeoutMs / 1000} s${waits}`, {
+  return errors.checkFailed(`a test write on ${site.name} did not finish within ${timeoutMs / 1000} s${cause}`, {
     object: site.name,
     next: names === '' ? undefined : fix,
   })

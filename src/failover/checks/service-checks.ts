@@ -47,7 +47,7 @@ async function runCheck(check: CheckConfig, options: ServiceCheckOptions, signal
 async function runProbe(check: CheckConfig, options: ServiceCheckOptions, signal: AbortSignal): Promise<ProbeOutcome> {
   const { connection = '', timeoutMs = 10_000 } = options
   if ('sql' in check && !connection)
-    throw errors.configInvalid(`Cannot run the check ${check.sql}: it has no database`, { object: 'checks' })
+    throw errors.configInvalid(`Cannot run the check ${check.sql}: no database is configured`, { object: 'checks' })
   const timeout = AbortSignal.timeout(timeoutMs)
   const either = AbortSignal.any([signal, timeout])
   const probe = 'http' in check ? checkHttp(check, either) : checkSql(check.sql, connection, either, timeoutMs)
@@ -64,8 +64,8 @@ function withoutSecrets(url: string): string {
 /** Sends one GET request and compares the status code. Redirects are not followed. */
 async function checkHttp({ http, status }: { http: string; status: number }, signal: AbortSignal): Promise<ProbeOutcome> {
   // A pooled connection from before the DNS change would still lead to the old site.
-  const found = await withResponse(http, { signal, newConnection: {} }, (response) => response.status)
-  return { ok: found === status, detail: `status ${found}${found === status ? '' : `, expected ${status}`}` }
+  const actual = await withResponse(http, { signal, newConnection: {} }, (response) => response.status)
+  return { ok: actual === status, detail: `status ${actual}${actual === status ? '' : `, expected ${status}`}` }
 }
 
 /** Runs the query in a read-only session. The check passes if it returns a single value `true`. */

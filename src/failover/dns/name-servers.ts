@@ -44,8 +44,8 @@ async function resolveNameServer(primary: string, name: string, signal: AbortSig
 }
 
 /**
- * Polls the name servers until each returns the record state `target`. An unreachable server is skipped unless it is listed in `required`.
- * Such a server may have failed with the old site, and cannot direct clients to that site.
+ * Polls the name servers until each returns the DNS records in `target`. An unreachable server is skipped unless it is listed in
+ * `required`, because a server that does not answer cannot send clients to the old site.
  *
  * @throws TRAFFIC_UNCONFIRMED after `timeoutMs`.
  */
@@ -60,7 +60,7 @@ export async function confirmOnNameServers(
     try {
       const state = await queryRecordState(server, target.record, signal)
       if (isSameRecordState(state, target)) pending.delete(server)
-      else pending.set(server, { failures: 0, problem: `${server} gives ${describeRecordState(state)}` })
+      else pending.set(server, { failures: 0, problem: `${server} returns ${describeRecordState(state)}` })
     } catch (error) {
       if (signal.aborted) throw error
       pending.set(server, { failures: failures + 1, problem: messageOf(error) })
@@ -75,7 +75,7 @@ export async function confirmOnNameServers(
   const confirmedBy = servers.filter((server) => !pending.has(server))
   if (isSettled) return { confirmedBy, silent: [...pending.keys()] }
   const problems = [...pending.values()].map(({ problem }) => problem).join('; ')
-  const message = `${target.record} is not ${describeRecordState(target)} everywhere after ${timeoutMs / 1000} s: ${problems}`
+  const message = `${target.record} is not ${describeRecordState(target)} on all name servers after ${timeoutMs / 1000} s: ${problems}`
   throw errors.trafficUnconfirmed(message, { object: target.record, details: { confirmedBy } })
 }
 
@@ -119,9 +119,9 @@ async function runDig(server: string, name: string, types: readonly string[], si
   // `-r` ignores the user's .digrc. `+norecurse` returns only the server's own data.
   const args = ['-r', `@${host}`, '-p', String(port), '+time=2', '+tries=2', '+norecurse', '+noall', '+comments', '+answer', ...questions]
   const { stdout, exitCode } = await run({ program: 'dig', args }, { signal, timeoutMs: 20_000, accept: [0, DIG_NO_REPLY] })
-  const verdicts = [...stdout.matchAll(/status: ([A-Z]+)/g)].map(([, status]) => status)
-  const refused = verdicts.find((verdict) => verdict !== 'NOERROR' && verdict !== 'NXDOMAIN')
-  if (refused || exitCode !== 0 || verdicts.length < types.length) {
+  const statuses = [...stdout.matchAll(/status: ([A-Z]+)/g)].map(([, status]) => status)
+  const refused = statuses.find((status) => status !== 'NOERROR' && status !== 'NXDOMAIN')
+  if (refused || exitCode !== 0 || statuses.length < types.length) {
     throw errors.trafficUnconfirmed(`the name server ${server} ${refused ? `answers ${refused}` : 'does not answer'} for ${name}`, {
       object: server,
       next: `dig @${host} -p ${port} ${name}`,

@@ -7,7 +7,7 @@ import { isIP } from 'node:net'
 import { errors, HoldfastError, messageOf } from '../../core/errors.ts'
 import type { HealthCheckResult } from '../../drivers/job.ts'
 
-/** The records of one type for a name. */
+/** The DNS records that share a name and a type, such as all A records of a host name. */
 export interface DnsRecordSet {
   type: string
   /** TTL in seconds. Missing for a Route 53 alias. */
@@ -18,7 +18,7 @@ export interface DnsRecordSet {
   exact?: Record<string, unknown>
 }
 
-/** All A, AAAA and CNAME sets of a name. `sets` is empty if the name does not exist. */
+/** All A, AAAA and CNAME records of a DNS name, grouped by type. `sets` is empty if the name does not exist. */
 export interface DnsRecordState {
   record: string
   sets: DnsRecordSet[]
@@ -32,7 +32,7 @@ export interface DnsDestination {
 export interface DnsConfirmation {
   /** Sources that confirmed the change: name servers as `address:port`, or a status of the provider such as `route53 INSYNC`. */
   confirmedBy: string[]
-  /** Name servers that did not answer. They cannot direct clients to the old site. */
+  /** Name servers that did not answer. They do not block the change, because they cannot give clients the old address either. */
   silent: string[]
 }
 
@@ -42,10 +42,7 @@ export interface DnsChangeReport extends DnsConfirmation {
   previous: DnsRecordState
   now: DnsRecordState
   seconds: number
-  /**
-   * Time (ISO 8601) until which resolvers may return the cached old answer. The failover continues meanwhile, because new answers work
-   * immediately.
-   */
+  /** Time (ISO 8601) until which DNS resolvers may still return the old address from their caches. The failover does not wait for it. */
   oldAnswersUntil: string
 }
 
@@ -137,13 +134,13 @@ export function recordForAddress(address: string): { type: 'A' | 'AAAA' | 'CNAME
  * @throws CONFIG_INVALID if the address is malformed.
  */
 export function parseNameServer(server: string): { host: string; port: number } {
-  const found = /^(?:\[([0-9a-fA-F:.]+)\]|([^:[\]\s]+))(?::(\d{1,5}))?$/.exec(server)
-  const host = found?.[1] ?? found?.[2]
+  const match = /^(?:\[([0-9a-fA-F:.]+)\]|([^:[\]\s]+))(?::(\d{1,5}))?$/.exec(server)
+  const host = match?.[1] ?? match?.[2]
   if (!host)
     throw errors.configInvalid(`"${server}" is not the address of a name server: write address:port, like 10.0.0.53:53 or [fd00::53]:53`, {
       object: server,
     })
-  return { host, port: Number(found?.[3] ?? 53) }
+  return { host, port: Number(match?.[3] ?? 53) }
 }
 
 /** Formats `host:port`, with brackets around an IPv6 address. */

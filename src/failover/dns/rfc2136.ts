@@ -82,7 +82,7 @@ async function applyChange(
   // A server silently drops a CNAME if the name has other records. Restore the old records, so that the name keeps an address.
   await compareAndSetRecords(server, now, found.sets, signal)
   throw errors.sourceUnfit(
-    `Cannot change ${name}: the server accepted ${describeRecordState(target)}, but then had ${describeRecordState(now)}; the old record was put back`,
+    `Cannot change ${name}: the server accepted ${describeRecordState(target)}, but then had ${describeRecordState(now)}; the old record was restored`,
     { object: target.record, next: 'remove other records of this name: a CNAME must be the only one' },
   )
 }
@@ -151,7 +151,7 @@ async function runNsupdate(target: UpdateServer, record: string, signal: AbortSi
 
 /** Rejects a malformed key before nsupdate sees it, because nsupdate would print the secret in its error message. */
 function validateKey(key: UpdateServer['key']): UpdateServer['key'] {
-  const problem = (what: string) => errors.configInvalid(`the DNS update key ${what}`, { object: 'traffic.key' })
+  const problem = (reason: string) => errors.configInvalid(`the DNS update key ${reason}`, { object: 'traffic.key' })
   if (!/^[\w.-]+$/.test(key.name)) throw problem(`"${key.name}" has an invalid name`)
   if (!/^hmac-[a-z0-9-]+$/.test(key.algorithm)) throw problem(`${key.name} has the unknown algorithm "${key.algorithm}"; use hmac-sha256`)
   const secret = key.secret.trim()
@@ -163,8 +163,7 @@ function validateKey(key: UpdateServer['key']): UpdateServer['key'] {
 function translateNsupdateError(message: string, { server, zone, key }: UpdateServer, record: string): HoldfastError {
   const describe = (problem: string) => `the name server ${server} ${problem} (${message})`
   const denied = (problem: string, next: string) => errors.trafficDenied(describe(problem), { object: record, next })
-  if (/BADTIME/.test(message))
-    return denied('rejects the update, because its clock differs from that of this machine', 'correct both clocks')
+  if (/BADTIME/.test(message)) return denied('rejects the update, because its clock differs from the local clock', 'correct both clocks')
   if (/BADKEY|BADSIG|BADTRUNC|TSIG error/.test(message))
     return denied(
       `does not know the key ${key.name}, or has a different secret for it`,

@@ -206,7 +206,7 @@ async function withRoute53Client<T>(config: Route53Config, send: (client: Route5
   }
 }
 
-/** Lists the A, AAAA and CNAME sets of the record, filtered by `setIdentifier` if configured. */
+/** Lists the A, AAAA and CNAME record sets of the configured DNS name, filtered by `setIdentifier` if that is configured. */
 async function listAddressSets(client: Route53Client, config: Route53Config, signal: AbortSignal): Promise<AddressSet[]> {
   const { zone, record, setIdentifier } = config
   const found: AddressSet[] = []
@@ -222,12 +222,12 @@ async function listAddressSets(client: Route53Client, config: Route53Config, sig
   }
   const mismatched = found.find((set) => (set.SetIdentifier === undefined) !== (setIdentifier === undefined))
   if (mismatched) {
-    const what = setIdentifier
+    const problem = setIdentifier
       ? `is a single record set, without an identifier "${setIdentifier}"`
       : `has several record sets (${found.map((set) => set.SetIdentifier).join(', ')})`
-    throw errors.configInvalid(`${record} ${what}`, {
+    throw errors.configInvalid(`${record} ${problem}`, {
       object: record,
-      next: setIdentifier ? 'remove setIdentifier' : 'set setIdentifier to the one to change',
+      next: setIdentifier ? 'remove setIdentifier' : 'set setIdentifier to the record set to change',
     })
   }
   return found.filter((set) => set.SetIdentifier === setIdentifier)

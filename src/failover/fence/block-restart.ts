@@ -68,9 +68,9 @@ export async function fenceSite(site: Site, options: FenceOptions): Promise<Fenc
   const steps: FenceStep[] = []
   const step = async <T>(name: string, work: () => Promise<T>, describeResult: (result: T) => string): Promise<T> => {
     options.onStep?.(name)
-    const begun = performance.now()
+    const startedAt = performance.now()
     const result = await work()
-    steps.push({ name, seconds: secondsSince(begun), detail: describeResult(result) })
+    steps.push({ name, seconds: secondsSince(startedAt), detail: describeResult(result) })
     return result
   }
   await step(
@@ -81,11 +81,11 @@ export async function fenceSite(site: Site, options: FenceOptions): Promise<Fenc
   await step(
     'mask',
     () => runSupervisorCommand(site, epoch, 'mask'),
-    () => 'the supervisor may not start it',
+    () => 'the service is masked',
   )
   const segment = (await readPidFile(site))?.segment
   const probes = await step(
-    'witness',
+    'open test connections',
     () => openConnectionProbes(site),
     (found) => `session ${found.session}, socket ${found.socket}`,
   )
@@ -101,12 +101,12 @@ export async function fenceSite(site: Site, options: FenceOptions): Promise<Fenc
       (found) => found.join('; '),
     )
     await step(
-      'pin',
+      'block start',
       () => blockStartAndRecheck(site, options, stopped),
-      () => 'the control file is moved aside',
+      () => 'the control file is renamed',
     )
     const startRefused = await step(
-      'refuse',
+      'test start',
       () => verifyStartFails(site, epoch),
       ({ exitCode, message }) => `start exits ${exitCode}: ${message}`,
     )
@@ -153,11 +153,11 @@ async function verifyStopped(site: Site, probes: ConnectionProbes, segment: Shar
   const answer = await probePort(site)
   if (answer !== 'refused') throw fenceUnverifiedError(site, `${site.address}:${site.port} answers "${answer}" instead of refusing`)
   const survivors = await probes.survivors(5_000)
-  if (survivors.length > 0) throw fenceUnverifiedError(site, `${survivors.join(' and ')} did not end`)
+  if (survivors.length > 0) throw fenceUnverifiedError(site, `${survivors.join(' and ')} remained open after the stop`)
   // pg_ctl and postgres treat a zombie process as alive, so remove the PID file now that it is known to be stale.
   await rm(join(site.dataDir, 'postmaster.pid'), { force: true })
   if (segment) await removeSharedMemory(segment)
-  return ['no process', segment ? 'shared memory free' : 'no shared memory known', 'port refuses', 'connections opened before are dead']
+  return ['no process', segment ? 'shared memory free' : 'no shared memory known', 'port refuses', 'test connections are closed']
 }
 
 /**
@@ -168,11 +168,11 @@ async function verifyStopped(site: Site, probes: ConnectionProbes, segment: Shar
  */
 async function blockStartAndRecheck(site: Site, { epoch, mode }: FenceOptions, stopped: SiteStopResult): Promise<void> {
   await blockStart(site, epoch)
-  const late = await listSitePids(site)
-  if (late.length === 0) return
+  const latePids = await listSitePids(site)
+  if (latePids.length === 0) return
   stopped.killed.push(...(await killSiteProcesses(site, epoch)))
   stopped.clean = false
-  if (mode === 'planned') throw fenceUnverifiedError(site, `the processes ${late.join(', ')} were started after the stop`)
+  if (mode === 'planned') throw fenceUnverifiedError(site, `the processes ${latePids.join(', ')} were started after the stop`)
 }
 
 /**
@@ -194,14 +194,14 @@ async function verifyStartFails(site: Site, epoch: number): Promise<{ exitCode: 
       `its supervisor can still start it: exit code ${exitCode} (processes: ${pids.join(', ') || 'none'}; port: ${answer})`,
     )
   }
-  if (!(await isStartBlocked(site))) throw fenceUnverifiedError(site, 'somebody moved its control file back')
+  if (!(await isStartBlocked(site))) throw fenceUnverifiedError(site, 'its control file was restored')
   return { exitCode, message }
 }
 
-function fenceUnverifiedError(site: Site, why: string): HoldfastError {
-  return errors.fenceUnverified(`Cannot verify that site ${site.name} is fenced: ${why}`, {
+function fenceUnverifiedError(site: Site, reason: string): HoldfastError {
+  return errors.fenceUnverified(`Cannot verify that site ${site.name} is fenced: ${reason}`, {
     object: site.dataDir,
-    next: 'repair what the message names, then run: holdfast run retry-step <run> <step> --reason <text>; or stop the host by hand, and confirm that with a second person: holdfast run attest-fenced <run> --second <name> --reason <text>',
+    next: 'fix the reported problem, then run: holdfast run retry-step <run> <step> --reason <text>; or stop the host by hand, and confirm that with a second person: holdfast run attest-fenced <run> --second <name> --reason <text>',
   })
 }
 
@@ -226,12 +226,12 @@ const durableRenameCommand = (from: string, to: string): Command => ({
 async function blockStart(site: Site, epoch: number): Promise<void> {
   if (!(await isStartBlocked(site))) await runUnderEpoch(site, epoch, durableRenameCommand(controlFile(site), blockedControlFile(site)))
   if (!(await isStartBlocked(site)))
-    throw errors.fenceUnverified(`Cannot block the start of site ${site.name}: ${controlFile(site)} is still there`, {
+    throw errors.fenceUnverified(`Cannot block the start of site ${site.name}: ${controlFile(site)} still exists`, {
       object: controlFile(site),
     })
 }
 
-/** Restores the original name of the control file, so that the server can start again. Requires the site's current epoch. Idempotent. */
+/** Undoes the rename of pg_control with which fencing prevents a start. Idempotent. Fails if `epoch` is not the site's fencing epoch. */
 export async function unblockStart(site: Site, epoch: number): Promise<void> {
   if (await isStartBlocked(site)) await runUnderEpoch(site, epoch, durableRenameCommand(blockedControlFile(site), controlFile(site)))
 }

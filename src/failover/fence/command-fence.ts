@@ -30,25 +30,25 @@ export const ALL_EXIT_CODES = Array.from({ length: 256 }, (_, code) => code)
  * @throws FENCE_UNVERIFIED if `readBack` does not exit with 0 within `timeoutMs` (default: 60 s) after `isolate` has ended.
  */
 export async function fenceByCommand(options: CommandFence): Promise<CommandFenceReport> {
-  const begun = performance.now()
+  const startedAt = performance.now()
   const timeoutMs = options.timeoutMs ?? 60_000
   const report = (isolated: 'already' | 'now', { stdout }: RunResult): CommandFenceReport => ({
     verified: true,
     isolated,
     readBack: { exitCode: 0, message: stdout.trim() },
-    seconds: secondsSince(begun),
+    seconds: secondsSince(startedAt),
   })
   const before = await readBack(options)
   if (before.exitCode === 0) return report('already', before)
   // The exit code of `isolate` is not conclusive either way. Only `readBack` decides.
-  const failure = await run(commandOf(options.isolate), { signal: options.signal, timeoutMs }).then(() => '', messageOf)
+  const failure = await run(toCommand(options.isolate), { signal: options.signal, timeoutMs }).then(() => '', messageOf)
   let last = before
   const after = await until(
     async () => {
       last = await readBack(options)
       return last.exitCode === 0 && last
     },
-    { timeoutMs, everyMs: 200, what: `${options.readBack[0]} to say that the host is isolated`, signal: options.signal },
+    { timeoutMs, everyMs: 200, what: `${options.readBack[0]} to confirm that the host is isolated`, signal: options.signal },
   ).catch((cause: unknown) => {
     if (options.signal?.aborted) throw cause
     throw errors.fenceUnverified(
@@ -61,13 +61,11 @@ export async function fenceByCommand(options: CommandFence): Promise<CommandFenc
 
 /** Ends the isolation with the `release` command, if configured. */
 export async function releaseCommandFence({ release, signal }: CommandFence): Promise<void> {
-  if (release) await run(commandOf(release), { signal, timeoutMs: 60_000 })
+  if (release) await run(toCommand(release), { signal, timeoutMs: 60_000 })
 }
 
 function readBack({ readBack: command, signal }: CommandFence): Promise<RunResult> {
-  return run(commandOf(command), { signal, timeoutMs: 30_000, accept: ALL_EXIT_CODES })
+  return run(toCommand(command), { signal, timeoutMs: 30_000, accept: ALL_EXIT_CODES })
 }
 
-function commandOf([program, ...args]: string[]): { program: string; args: string[] } {
-  return { program: program ?? '', args }
-}
+const toCommand = ([program = '', ...args]: string[]) => ({ program, args })

@@ -5,8 +5,9 @@ import { type Client, closeSession, connect as openSession, queryColumn } from '
 import { querySite, type Site, siteConnectionString } from '../site.ts'
 
 /**
- * Two test connections that are opened before a server is stopped, and must be closed by the stop. One is an authenticated session. The
- * other is a socket that has not sent its startup packet, and could still log in if only the access rules had changed.
+ * Two test connections that verify that a server has stopped. Both are opened before the stop, and the stop must close them. The first is
+ * an authenticated session. The second is a TCP connection that has not logged in yet, which detects a server that still accepts logins on
+ * existing connections.
  */
 export interface ConnectionProbes {
   session: 'open' | 'none'
@@ -41,7 +42,7 @@ export async function openConnectionProbes(site: Site): Promise<ConnectionProbes
         session && isAlive(respondsToQuery(session), timeoutMs),
         socket && isAlive(respondsToStartup(socket), timeoutMs),
       ])
-      return [...(loggedIn ? ['the session opened before'] : []), ...(silent ? ['the socket opened before'] : [])]
+      return [...(loggedIn ? ['the test session'] : []), ...(silent ? ['the test socket'] : [])]
     },
     close() {
       socket?.destroy()
@@ -53,18 +54,14 @@ export async function openConnectionProbes(site: Site): Promise<ConnectionProbes
 function openSocket(site: Site): Promise<Socket | undefined> {
   return new Promise((resolve) => {
     const socket = connect({ host: site.address, port: site.port })
-    const timer = setTimeout(() => {
-      socket.destroy()
-      resolve(undefined)
-    }, CONNECT_TIMEOUT_MS)
-    socket.once('connect', () => {
+    const settle = (isConnected: boolean) => {
       clearTimeout(timer)
-      resolve(socket)
-    })
-    socket.on('error', () => {
-      clearTimeout(timer)
-      resolve(undefined)
-    })
+      if (!isConnected) socket.destroy()
+      resolve(isConnected ? socket : undefined)
+    }
+    const timer = setTimeout(settle, CONNECT_TIMEOUT_MS, false)
+    socket.once('connect', () => settle(true))
+    socket.on('error', () => settle(false))
   })
 }
 
@@ -110,7 +107,7 @@ export async function isListening(site: Site): Promise<boolean> {
 const SLICE_MS = 100
 
 /**
- * Returns the result of `answer`, or undefined after `timeoutMs`.
+ * Awaits the promise `answer`, and returns undefined if it does not settle within `timeoutMs`.
  *
  * Waits in short intervals, because Node.js runs due timers before pending I/O. After a stall of this process, such as a suspended machine,
  * a single timer would fire before an available answer is read.
@@ -171,13 +168,13 @@ const BRIEF_WATCH_MS = 1_000
  * The receiver keeps reporting `streaming` for `wal_receiver_timeout` after the primary was cut off, or forever if that timeout is
  * disabled. After half the timeout it requests a reply from an idle primary, so longer silence means that the primary is unreachable.
  */
-async function isStillReceiving(standby: Site, patienceMs: number): Promise<boolean> {
+async function isStillReceiving(standby: Site, maxWaitMs: number): Promise<boolean> {
   const readReceiver = async () => (await querySite<WalReceiverRow>(standby, WAL_RECEIVER_SQL))[0]
-  const begun = performance.now()
+  const startedAt = performance.now()
   const first = await readReceiver()
-  for (let now = first; now; now = await readReceiver()) {
-    if (now.heardAt !== first?.heardAt) return true
-    if (now.silentMs > maxSilenceMs(now) || performance.now() - begun > patienceMs) return false
+  for (let receiver = first; receiver; receiver = await readReceiver()) {
+    if (receiver.heardAt !== first?.heardAt) return true
+    if (receiver.silentMs > maxSilenceMs(receiver) || performance.now() - startedAt > maxWaitMs) return false
     await delay(RECEIVER_POLL_MS, undefined, { signal: standby.signal })
   }
   return false

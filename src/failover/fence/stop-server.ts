@@ -29,7 +29,7 @@ export interface SiteStopOptions {
   epoch: number
   /** `planned` requires a clean shutdown. `unplanned` kills processes that do not stop. */
   mode: 'planned' | 'unplanned'
-  /** Timeout of the clean shutdown. */
+  /** How long to wait for PostgreSQL to shut down cleanly, in milliseconds. */
   timeoutMs: number
 }
 
@@ -40,7 +40,7 @@ const SLOW_SHUTDOWN_TIMEOUT_MS = 180_000
 export async function stopSite(site: Site, options: SiteStopOptions): Promise<SiteStopResult> {
   if ((await listSitePids(site)).length === 0) return { clean: await isCleanlyShutDown(site), how: 'was down', killed: [] }
   const { epoch, mode, timeoutMs } = options
-  const releasing = stopArchiverEarly(site, epoch)
+  const archiverStop = stopArchiverEarly(site, epoch)
   try {
     const exitCode = await pgCtlStop(site, epoch, 'fast', timeoutMs)
     // An archive command of the stopped server may still be exiting.
@@ -48,7 +48,7 @@ export async function stopSite(site: Site, options: SiteStopOptions): Promise<Si
     // Wait for a slow shutdown, so that the operator is not asked about a server that is about to stop.
     if (mode === 'planned') await awaitServerExit(site, SLOW_SHUTDOWN_TIMEOUT_MS)
   } finally {
-    await releasing.end()
+    await archiverStop.end()
   }
   if ((await listSitePids(site)).length === 0) return { clean: await isCleanlyShutDown(site), how: 'fast', killed: [] }
   if (mode === 'planned') throw await stopTimeoutError(site, timeoutMs)
@@ -99,7 +99,7 @@ async function stopTimeoutError(site: Site, timeoutMs: number): Promise<Holdfast
   return errors.fenceUnverified(`site ${site.name} did not stop within ${timeoutMs / 1000} s: these processes still run: ${names}`, {
     object: site.dataDir,
     details: { pids: remaining.map(({ pid }) => pid) },
-    next: 'find out what it waits for (often a standby that hangs), then run: holdfast run retry-step <run> <step> --reason <text>; or abort, and fail over without --planned, which stops it by force and may lose writes',
+    next: 'find out what blocks the shutdown (often a hung standby), then run: holdfast run retry-step <run> <step> --reason <text>; or abort, and fail over without --planned, which kills the server and may lose writes',
   })
 }
 
@@ -131,21 +131,21 @@ const STALLED_AFTER_MS = 3_000
 
 /** Waits until all server processes have exited, the remaining processes are stalled on a client or standby, or `timeoutMs` has passed. */
 async function awaitServerExit(site: Site, timeoutMs: number): Promise<void> {
-  let seen = ''
+  let previousTitles = ''
   let since = Date.now()
   const settled = async () => {
     const remaining = await listServerProcesses(site)
     const others = remaining.filter(({ title }) => title.startsWith('postgres: ') && !SELF_TERMINATING_TITLE.test(title))
-    const now = others.map(({ title }) => title).join()
-    if (now !== seen) since = Date.now()
-    seen = now
+    const titles = others.map(({ title }) => title).join()
+    if (titles !== previousTitles) since = Date.now()
+    previousTitles = titles
     return remaining.length === 0 || (others.length > 0 && Date.now() - since >= STALLED_AFTER_MS)
   }
   await becomesTrue(settled, { timeoutMs, what: `site ${site.name} to end`, signal: site.signal })
 }
 
 /**
- * Terminates the archiver after the shutdown checkpoint, in the background until `end` is called.
+ * Starts a background task that terminates the WAL archiver once the shutdown checkpoint is written. Call `end` to stop the task.
  *
  * A stopping server would otherwise archive its whole backlog while clients wait. The archiver finishes its current segment, and Holdfast
  * archives the rest once the other site serves clients. Does nothing if the site has no `archive_command`, because Holdfast needs that

@@ -61,15 +61,15 @@ async function countAndExport(request: LostWritesExportRequest): Promise<LostWri
   request.onProgress?.('reading the WAL')
   const scan = await scanOldWal(request, from)
   if (scan.unreadable) return { unknown: true, why: scan.unreadable }
-  request.onProgress?.('keeping the old data')
-  const kept = await ensureOldDataCopy(old, fork)
+  request.onProgress?.('copying the old data directory')
+  const copyDir = await ensureOldDataCopy(old, fork)
   const first = scan.commits[0]
   if (!first) return { unknown: false, transactions: 0, tables: [], files: [], bytes: 0, warnings: [] }
   request.onProgress?.('recovering the old data in isolation')
   const { lsn, at: lastAt } = scan.commits.at(-1) ?? first
   const transactions = scan.commits.length
   try {
-    const loss = await withIsolatedCluster(old, kept, async (connection) => {
+    const loss = await withIsolatedCluster(old, copyDir, async (connection) => {
       // The archive may have more WAL than the copy, which then lacks those rows.
       const recovered = await queryValue(connection, 'select checkpoint_lsn::text from pg_control_checkpoint()')
       if (parseLsn(recovered) < parseLsn(lsn))
@@ -79,7 +79,7 @@ async function countAndExport(request: LostWritesExportRequest): Promise<LostWri
     return { unknown: false, transactions, firstAt: first.at, lastAt, ...loss }
   } catch (error) {
     if (!hasErrorCode(error, 'SOURCE_UNFIT')) throw error
-    const why = `Cannot read the rows of ${transactions} transactions that were committed there after ${fork.lsn}: ${error.message}`
+    const why = `Cannot read the rows of ${transactions} transactions that the old primary committed after ${fork.lsn}: ${error.message}`
     return { unknown: true, why }
   }
 }
@@ -128,7 +128,7 @@ async function exportAll({ old, sink, onProgress }: LostWritesExportRequest, sca
 /** Selects a superuser, which can read every row. Prefers the role `$1`. */
 const SUPERUSER_SQL = 'select rolname from pg_roles where rolsuper and rolcanlogin order by rolname <> $1 limit 1'
 
-/** Crash recovery can take hours if there is much WAL to replay. */
+/** Timeout for starting the copy of the old data directory. Its crash recovery can take hours if there is much WAL to replay. */
 const RECOVERY_TIMEOUT_MS = 6 * 3600_000
 
 /**

@@ -181,7 +181,7 @@ async function listSchemaChanges({ client, xids }: LossQuery, changed: [string, 
     // If the transactions deleted more catalog rows than they inserted and removed again, they may have dropped an object. Updated rows
     // and dropped temporary tables can cause false positives, which is the safe direction.
     const remaining = await queryValue<number>(client, `select count(*)::int from pg_catalog.${catalog} where xmin = any($1::xid[])`, xids)
-    if (deletes > inserts - remaining) found.add(`possibly a drop, by ${catalog}`)
+    if (deletes > inserts - remaining) found.add(`possibly a dropped object in ${catalog}`)
   }
   return [...found].sort()
 }
@@ -197,6 +197,6 @@ export async function checkSharedCatalogs(connection: string, changes: LossQuery
   const names = selectSchemaCatalogChanges(catalogs, touched).map(([name]) => name)
   if (names.length === 0) return []
   return [
-    `the lost transactions changed roles, databases or settings of them (${formatNameList(names.sort())}); such changes are not exported`,
+    `the lost transactions changed roles, databases or their settings (${formatNameList(names.sort())}); such changes are not exported`,
   ]
 }

@@ -36,7 +36,7 @@ export interface WalScanResult {
   changesByTable: Map<string, RowChangeCounts>
   /** LSN of the last WAL record, or the end of the last segment if that segment is full. Never lower than the requested start LSN. */
   end: string
-  /** True if the scanned WAL includes the start of every reported transaction. Otherwise deletions before the start LSN may be missing. */
+  /** True if the scanned WAL includes the start of every transaction in `commits`. If false, their row change counts may be too low. */
   complete: boolean
   /** Reason why the WAL cannot be read to its end. If set, ignore the other fields. */
   unreadable?: string
@@ -85,8 +85,8 @@ async function scanWal(request: WalScanRequest): Promise<WalScanResult | string>
 }
 
 /**
- * Collects all row changes of the reported transactions. Repeats the scan from earlier segments until the scanned WAL includes the start of
- * every such transaction, or no earlier segment exists.
+ * Collects all row changes of the transactions that the first WAL scan found. A transaction may have begun before the scanned range, so the
+ * scan is repeated from earlier segments until it covers every transaction or no earlier segment exists.
  */
 async function findAllChanges(scan: WalScan, firstTally: CommitTally): Promise<Pick<WalScanResult, 'changesByTable' | 'complete'>> {
   const { segmentBytes, segments } = scan
@@ -157,8 +157,8 @@ async function* readLineBatches(stream: Readable): AsyncGenerator<string[]> {
 }
 
 /**
- * Returns the pg_waldump arguments that limit its output to the relevant resource managers. Returns no arguments before version 15, which
- * accepts only one such filter and silently ignores the others.
+ * Returns the `-r` arguments that limit pg_waldump's output to row changes and transaction records. Returns no arguments before PostgreSQL
+ * 15, whose pg_waldump accepts only one `-r` and silently ignores the others.
  */
 async function resourceManagerFilters(program: string): Promise<string[]> {
   if (parseMajorVersion(await readProgramVersion(program)) < 15) return []

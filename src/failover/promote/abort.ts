@@ -17,9 +17,9 @@ export interface RevokeResult {
 }
 
 /**
- * Revokes a pending promotion, and reports whether the standby was already promoted. Raises the standby's epoch to `to`, so that no older
- * attempt can promote the standby, and kills any stale attempt that holds the epoch lock. If a promotion request may be pending, restarts
- * the standby to discard the request.
+ * Ensures that no pending or delayed request can promote the standby, and reports whether the standby is already promoted. Raises the
+ * standby's fencing epoch to `to`, which locks out older attempts, and kills any attempt that holds the epoch's file lock. If PostgreSQL
+ * may already have received a promotion request, restarts the standby to discard the request.
  *
  * @throws EPOCH_STALE if the standby already has a higher epoch.
  * @throws STANDBY_UNHEALTHY if the standby runs but does not answer.

@@ -30,8 +30,8 @@ export interface DrainResult {
   /** Files that this call archived, oldest first. */
   segments: string[]
   /**
-   * The last, partly filled segment, which is archived under its normal name. It must be removed from the archive before an abort lets the
-   * old primary continue.
+   * The name of the old primary's last, partly filled WAL segment. The archive stores it like a complete segment, so the old primary must
+   * not be restarted as a primary while the archive has this file.
    */
   partial?: string
   /** Start of the old primary's last WAL record. A standby that has replayed past it has lost no data. */
@@ -42,9 +42,8 @@ export interface DrainResult {
 /** Options of `drainArchive`. */
 export interface DrainOptions {
   /**
-   * True if the promoted site has received all WAL. The partly filled last segment is then not archived, because the promoted site
-   * continues that segment on its own timeline. Archiving the segment would make the old timeline appear to continue, and the latest state
-   * would be ambiguous.
+   * True if the promoted standby has received all WAL of the old primary. The old primary's partly filled last segment is then not
+   * archived. Otherwise the archive would hold that segment for both timelines, and a recovery to the latest state would be ambiguous.
    */
   arrived?: boolean
 }
@@ -62,16 +61,16 @@ export async function drainArchive(site: Site, push: ArchivePush, { arrived = fa
       object: site.dataDir,
     })
   const walDir = join(site.dataDir, 'pg_wal')
-  const work = await mkdtemp(join(tmpdir(), 'holdfast-drain-'))
+  const workDir = await mkdtemp(join(tmpdir(), 'holdfast-drain-'))
   try {
-    const found = await findRemainingWal(site, walDir, join(work, 'wal')).catch((error: unknown) => ({ why: messageOf(error) }))
+    const found = await findRemainingWal(site, walDir, join(workDir, 'wal')).catch((error: unknown) => ({ why: messageOf(error) }))
     if ('why' in found) return { reachable: false, why: `Cannot read ${walDir}: ${found.why}`, segments: [] }
     const { partial, lastRecord, timeline } = found
     const names = found.names.filter((name) => !arrived || name !== partial)
     await archiveFiles(site, names, push)
     return { reachable: true, segments: names, timeline, partial, lastRecord }
   } finally {
-    await rm(work, { recursive: true, force: true })
+    await rm(workDir, { recursive: true, force: true })
   }
 }
 
@@ -117,11 +116,11 @@ async function findRemainingWal(site: Site, walDir: string, links: string) {
   await collectSegments({ walDir, timeline: control.timeline }, parseLsn(control.redoLsn), segmentBytes, links)
   const written = (await readdir(links)).sort()
   const lastRecord = await findLastRecordLsn(site, links, written, control)
-  const unsent = written.filter((name) => !done.has(`${name}.done`) && !ready.includes(name))
+  const unarchived = written.filter((name) => !done.has(`${name}.done`) && !ready.includes(name))
   // Archive history files first. They would otherwise sort after the segments, and a standby requests them first.
-  const names = [...ready.filter((name) => !SEGMENT_NAME.test(name)), ...ready.filter((name) => SEGMENT_NAME.test(name)), ...unsent]
+  const names = [...ready.filter((name) => !SEGMENT_NAME.test(name)), ...ready.filter((name) => SEGMENT_NAME.test(name)), ...unarchived]
   const last = written.at(-1)
-  return { names, timeline: control.timeline, lastRecord, partial: last && unsent.includes(last) ? last : undefined }
+  return { names, timeline: control.timeline, lastRecord, partial: last && unarchived.includes(last) ? last : undefined }
 }
 
 /**
@@ -137,7 +136,7 @@ async function findLastRecordLsn(site: Site, folder: string, written: string[], 
   if (stopped) return stopped
   const lines = await dump('"$@" 2>/dev/null | tail -n 1', [written.at(-1) ?? ''])
   const last = /lsn: ([0-9A-F]+\/[0-9A-F]+)/.exec(lines.stdout)?.[1]
-  if (!last) throw new Error(`Cannot find the end of the log: ${quiet.stdout.trim()}`)
+  if (!last) throw new Error(`Cannot find the end of the WAL: ${quiet.stdout.trim()}`)
   return last
 }
 
@@ -183,17 +182,18 @@ const REPLAY_SQL = `select pg_is_in_recovery() as standby,
 
 async function readReplayPosition(standby: Site): Promise<ReplayEnd> {
   const [row] = await querySite<{ standby: boolean; paused: string; received: string | null; replayed: string | null }>(standby, REPLAY_SQL)
-  const unhealthy = (why: string, next: string) => errors.standbyUnhealthy(`site ${standby.name}: ${why}`, { object: standby.name, next })
+  const unhealthy = (reason: string, next: string) =>
+    errors.standbyUnhealthy(`site ${standby.name}: ${reason}`, { object: standby.name, next })
   if (!row?.standby || !row.replayed)
-    throw unhealthy('it is not a standby', 'read its log; if it was promoted by hand, rebuild it: holdfast standby rebuild <group>')
+    throw unhealthy('it is not a standby', 'read its server log; if it was promoted by hand, rebuild it: holdfast standby rebuild <group>')
   if (row.paused !== 'not paused')
     throw unhealthy(`its replay is ${row.paused}`, `run select pg_wal_replay_resume() on ${standby.address}:${standby.port}`)
   return { replayedLsn: row.replayed, reached: false, receivedLsn: row.received ?? undefined }
 }
 
 /**
- * Number of already archived segments at which the backward search for unarchived WAL stops. One segment is not enough, because pgBackRest
- * archives in parallel and a crash can leave gaps.
+ * The search for unarchived WAL goes from newer to older segments, and stops after finding this many in the archive. One is not enough,
+ * because pgBackRest archives in parallel and a crash can leave gaps.
  */
 const ARCHIVED_SEGMENTS_TO_FIND = 4
 
@@ -208,18 +208,18 @@ export async function archiveInheritedWal(site: Site, archive: { push: ArchivePu
   const walDir = join(site.dataDir, 'pg_wal')
   const fork = await readTimelineBranchPoint(site, (await withSite(site, readPosition)).timeline)
   const bytes = (await readSegmentBytes(walDir)) ?? 0
-  const work = await mkdtemp(join(tmpdir(), 'holdfast-inherited-'))
+  const workDir = await mkdtemp(join(tmpdir(), 'holdfast-inherited-'))
   const missing: string[] = []
   try {
     let found = 0
     for (let at = segmentStart(parseLsn(fork.lsn), bytes) - BigInt(bytes); found < ARCHIVED_SEGMENTS_TO_FIND; at -= BigInt(bytes)) {
       const name = segmentNameAt(fork.timeline, at, bytes)
       if (at <= 0n || !(await holdsSegment(join(walDir, name), at))) break
-      if (await archive.get(name, join(work, name))) found++
+      if (await archive.get(name, join(workDir, name))) found++
       else missing.unshift(name)
     }
   } finally {
-    await rm(work, { recursive: true, force: true })
+    await rm(workDir, { recursive: true, force: true })
   }
   for (const name of missing) await archiveFile(site, name, site.dataDir, archive.push)
   return missing

@@ -1,5 +1,6 @@
 /**
- * Promotes a standby with a single command under the epoch lock.
+ * Promotes a standby to primary. The promotion is a single command that locks and checks the site's fencing epoch, a counter that locks out
+ * older runs.
  *
  * The epoch is checked immediately before the command is sent. A stale attempt that resumes before that check fails, and a stale attempt
  * that resumes after it has no further effect.
@@ -18,7 +19,7 @@ import { historyFileName } from '../wal-files.ts'
 
 export interface PromoteOptions {
   epoch: number
-  /** Records the point of no return. The promotion is sent only after this resolves. */
+  /** Called just before the promotion, to record that the failover can no longer be rolled back. The promotion waits for this call. */
   recordNoReturn(): Promise<void>
   /** For a planned switchover, the old primary's shutdown checkpoint. The standby must replay past it. */
   mustReach?: { lsn: string; timeline: number }
@@ -43,7 +44,7 @@ export interface PromoteReport {
  */
 const intentFileName = (epoch: number) => `promote-${epoch}.json`
 
-/** Lists the site's intent files. Each file records that a run was about to promote the site. */
+/** Lists the marker files that runs wrote on this site just before they requested a promotion. */
 export async function listPromotionIntents(site: Site): Promise<string[]> {
   return (await readdir(epochFolder(site))).filter((name) => /^promote-\d+\.json$/.test(name))
 }
@@ -71,7 +72,7 @@ interface PromotionIntent {
  */
 export async function promoteStandby(site: Site, options: PromoteOptions): Promise<PromoteReport> {
   const { epoch } = options
-  const begun = performance.now()
+  const startedAt = performance.now()
   const timeoutMs = options.timeoutMs ?? 60_000
   await raiseEpoch(site, epoch)
   const before = await withSite(site, readPosition)
@@ -102,7 +103,7 @@ export async function promoteStandby(site: Site, options: PromoteOptions): Promi
     throw standbyUnhealthyError(
       site,
       `was promoted, but is on timeline ${after.timeline}, which is not newer than ${fromTimeline}`,
-      'read its log',
+      'read its server log',
     )
   await removePromotionIntents(site, epoch)
   const fork = await readTimelineBranchPoint(site, after.timeline)
@@ -114,7 +115,7 @@ export async function promoteStandby(site: Site, options: PromoteOptions): Promi
     alreadyPromoted,
     replayedLsn,
     canary: canary && { at: canary.at, lsn: canary.lsn },
-    seconds: secondsSince(begun),
+    seconds: secondsSince(startedAt),
   }
 }
 
@@ -156,32 +157,32 @@ export async function awaitReplayPast(
   { lsn, timeline }: { lsn: string; timeline: number },
   timeoutMs: number,
 ): Promise<string> {
-  let seen = await withSite(site, readPosition)
-  if (seen.timeline !== timeline) {
+  let latest = await withSite(site, readPosition)
+  if (latest.timeline !== timeline) {
     // A standby records a timeline switch only at its next restartpoint, which may be hours away. Force one.
     await withSite(site, (client) => client.query('checkpoint'))
-    seen = await withSite(site, readPosition)
+    latest = await withSite(site, readPosition)
   }
-  if (seen.timeline !== timeline)
+  if (latest.timeline !== timeline)
     throw standbyUnhealthyError(
       site,
-      `is on timeline ${seen.timeline}, but the old primary stopped on ${timeline}`,
+      `is on timeline ${latest.timeline}, but the old primary stopped on ${timeline}`,
       'rebuild it: holdfast standby rebuild <group>',
     )
   const hasPassed = async () => {
-    seen = await withSite(site, readPosition)
-    return parseLsn(seen.lsn ?? '0/0') > parseLsn(lsn)
+    latest = await withSite(site, readPosition)
+    return parseLsn(latest.lsn ?? '0/0') > parseLsn(lsn)
   }
   await until(hasPassed, { timeoutMs, what: `site ${site.name} to replay past ${lsn}`, signal: site.signal }).catch((error: unknown) => {
     if (site.signal?.aborted) throw error
-    throw errors.lagTooLarge(`site ${site.name} has replayed the log up to ${seen.lsn}, but the old primary stopped at ${lsn}`, {
+    throw errors.lagTooLarge(`site ${site.name} has replayed the WAL up to ${latest.lsn}, but the old primary stopped at ${lsn}`, {
       object: site.name,
       cause: error,
-      details: { replayed: seen.lsn, mustReach: lsn },
+      details: { replayed: latest.lsn, mustReach: lsn },
       next: 'wait for the standby, then run: holdfast run retry-step <run> <step> --reason <text>; or abort, and fail over again with --accept-loss',
     })
   })
-  return seen.lsn as string
+  return latest.lsn as string
 }
 
 async function readIntent(site: Site, epoch: number): Promise<PromotionIntent | undefined> {
@@ -200,6 +201,6 @@ export async function readTimelineBranchPoint(site: Site, timeline: number): Pro
   return fork
 }
 
-function standbyUnhealthyError(site: Site, why: string, next: string): HoldfastError {
-  return errors.standbyUnhealthy(`site ${site.name} ${why}`, { object: site.name, next })
+function standbyUnhealthyError(site: Site, reason: string, next: string): HoldfastError {
+  return errors.standbyUnhealthy(`site ${site.name} ${reason}`, { object: site.name, next })
 }

@@ -41,7 +41,7 @@ export async function findDivergence(old: Site, primary: Site): Promise<Divergen
     if (!parent || parseLsn(endOfTimeline(parent.timeline)) < parseLsn(parent.lsn))
       throw errors.targetAmbiguous(
         `Cannot compare the sites: timeline ${timeline} of ${old.name} is not an ancestor of timeline ${current} of ${primary.name}`,
-        { object: old.name, next: `copy ${old.name} anew from the primary: its data belongs to another branch` },
+        { object: old.name, next: `clone ${old.name} from the primary: its timeline is unrelated` },
       )
     return { timeline, lsn: parent.lsn }
   })
@@ -67,7 +67,7 @@ async function requireSameSystem(client: Client, old: Site, primary: Site): Prom
   if (!control || control.systemId === (await queryValue(client, 'select system_identifier::text from pg_control_system()'))) return
   throw errors.targetAmbiguous(`site ${old.name} has a different database cluster than site ${primary.name}`, {
     object: old.dataDir,
-    next: `find out who needs that cluster; if nobody does, move it away`,
+    next: `if that cluster is not needed, move its data directory elsewhere`,
   })
 }
 

@@ -17,7 +17,8 @@ import { clearRebuildProgress, getRebuildPaths, readRebuildProgress, type Rebuil
 export type DivergencePoint = TimelineFork
 
 /**
- * Copies the data directory unless a copy for this divergence point exists. Returns the path of the copy.
+ * Preserves a copy of the data directory before a rebuild changes it, and returns the path of the copy. Reuses an existing copy that was
+ * made for the same `fork`, the WAL position at which the sites diverged.
  *
  * @param isDisposable - True if the copy has no unique data, so that it can be deleted without an export.
  */
@@ -35,17 +36,17 @@ export async function ensureOldDataCopy(site: Site, fork: DivergencePoint, isDis
 }
 
 /**
- * Returns true if a complete copy of the old data directory exists for this divergence point.
+ * Returns true if a complete copy of the old data directory exists for `fork`, the WAL position at which the sites diverged.
  * @throws SOURCE_UNFIT if the existing copy belongs to another divergence point.
  */
 export async function hasOldDataCopy(paths: RebuildPaths, fork: DivergencePoint | undefined): Promise<boolean> {
   if (!(await pathExists(paths.kept))) return false
   const note = await readOldDataRecord(paths)
   if (fork && note?.timeline === fork.timeline && note.lsn === fork.lsn) return true
-  const of = note ? `the fork of timeline ${note.timeline} at ${note.lsn}` : 'an unknown fork'
+  const origin = note ? `the fork of timeline ${note.timeline} at ${note.lsn}` : 'an unknown fork'
   const rows = note?.exported ? 'all of its rows were exported' : 'not all of its rows were exported'
   throw errors.sourceUnfit(
-    `Cannot keep a copy of the old data: ${paths.kept} still has the one of an earlier failback, from ${of}; ${rows}`,
+    `Cannot keep a copy of the old data: ${paths.kept} still holds the copy of an earlier failback, from ${origin}; ${rows}`,
     { object: paths.kept, next: `if nobody needs it, delete it: rm -r ${paths.kept} ${paths.keptNote}` },
   )
 }
@@ -134,15 +135,15 @@ export async function syncTree(site: Site, dataDir: string): Promise<void> {
 }
 
 async function requireUntouchedOldData(site: Site, paths: RebuildPaths, fork: DivergencePoint): Promise<void> {
-  const refuse = (why: string, next: string) =>
-    errors.sourceUnfit(`Cannot keep a copy of ${paths.data}: it ${why}`, { object: paths.data, next })
+  const refuse = (reason: string, next: string) =>
+    errors.sourceUnfit(`Cannot keep a copy of ${paths.data}: it ${reason}`, { object: paths.data, next })
   const running = await processesIn(paths.data)
   if (running.length > 0) throw refuse(`is used by process ${running.map(({ pid }) => pid).join(', ')}`, 'stop that process first')
   if (await pathExists(paths.mark))
-    throw refuse('is being rebuilt, and its copy is missing', 'copy the site anew from the primary: holdfast standby rebuild <group>')
+    throw refuse('is being rebuilt, and its copy is missing', 'clone the site from the primary: holdfast standby rebuild <group>')
   const control = await readSiteControlData({ ...site, dataDir: paths.data })
   if (control.timeline > fork.timeline)
-    throw refuse(`is already on timeline ${control.timeline}, not on ${fork.timeline}`, 'nothing: the old data is no longer there')
+    throw refuse(`is already on timeline ${control.timeline}, not on ${fork.timeline}`, 'nothing: the old data no longer exists')
 }
 
 async function measureDirectoryBytes(folder: string): Promise<number> {
@@ -155,11 +156,11 @@ async function measureDirectoryBytes(folder: string): Promise<number> {
  * failback.
  */
 export interface OldDataRecord extends DivergencePoint {
-  /** True if all lost writes were exported, so that the copy can be deleted once the site is streaming. */
+  /** True if all writes that the new primary lacks were exported. The preserved data directory can then be deleted after the rebuild. */
   exported?: boolean
 }
 
-/** The value that is recorded for a copy of the old data directory if its divergence point is unknown. */
+/** Placeholder in the metadata of a preserved data directory, used if the position at which the sites diverged is unknown. */
 const UNKNOWN_DIVERGENCE: DivergencePoint = { timeline: 0, lsn: 'unknown' }
 
 export const isDivergenceKnown = (fork: DivergencePoint): boolean => fork.timeline !== UNKNOWN_DIVERGENCE.timeline
@@ -172,8 +173,9 @@ export async function writeOldDataRecord(paths: RebuildPaths, fork = UNKNOWN_DIV
 }
 
 /**
- * Returns true if a rebuild has emptied the data directory or replaced it with a standby. The divergence point must then be read from the
- * metadata of the old data's copy. Until then, that metadata may belong to an earlier failback.
+ * Returns true if a rebuild has already emptied the data directory or replaced its content with a standby. In that case, callers read the
+ * position at which the sites diverged from the metadata file of the preserved copy. Otherwise they must ignore that file, which may be
+ * left over from an earlier failback.
  */
 export async function isDataDirReplaced(paths: RebuildPaths): Promise<boolean> {
   if (await pathExists(standbySignalPath(paths.data))) return true

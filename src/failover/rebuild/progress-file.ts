@@ -16,7 +16,7 @@ export interface RebuildPaths {
    * Temporary path of the old data directory's copy while the copy is created or removed. Its content is incomplete and must never be read.
    */
   partial: string
-  /** The new data directory while it is incomplete. The supervisor cannot start it under this name. */
+  /** The directory in which the new data is prepared. The PostgreSQL service does not use this path, so it cannot start on partial data. */
   rebuild: string
   /** The file that records the progress of the rebuild, so that a retry can resume. */
   mark: string
@@ -63,7 +63,7 @@ export async function markRebuildBegun(paths: RebuildPaths, method: RebuildProgr
 export async function markRebuildCopied(paths: RebuildPaths, begun: RebuildProgress): Promise<RebuildProgress> {
   const now = await readRebuildProgress(paths)
   if (now?.token !== begun.token) {
-    throw errors.epochStale(`this attempt is stale: a newer one rebuilds ${paths.data}`, { object: paths.mark, details: { now, begun } })
+    throw errors.epochStale(`this attempt is stale: a retry rebuilds ${paths.data}`, { object: paths.mark, details: { now, begun } })
   }
   const progress: RebuildProgress = { ...begun, stage: 'copied' }
   await writeDurably(paths.mark, JSON.stringify(progress))

@@ -27,8 +27,8 @@ export async function reclone(request: RebuildRequest): Promise<RebuildResult> {
     const progress = await markRebuildBegun(paths, 'reclone')
     await removeFolder(paths.rebuild)
     await vacateDataDir(request, paths, old)
-    await requireFreeSpace(dirname(site.dataDir), await readPrimaryBytes(primary), `copy site ${primary.name}`)
-    request.onProgress?.('copying the primary')
+    await requireFreeSpace(dirname(site.dataDir), await readPrimaryBytes(primary), `clone site ${primary.name}`)
+    request.onProgress?.('cloning the primary')
     await runBaseBackup(request, paths.rebuild)
     return progress
   })
@@ -37,7 +37,8 @@ export async function reclone(request: RebuildRequest): Promise<RebuildResult> {
 type OldDataLocation = 'none' | 'kept' | 'only here'
 
 /**
- * Reports whether the site's old data is missing (`none`), already copied (`kept`), or only in the data directory (`only here`).
+ * Locates the data that a site had before its rebuild. Returns `none` if the data directory is empty, `kept` if a preserved copy exists,
+ * and `only here` if the data exists only in the data directory.
  * @throws SOURCE_UNFIT if the data directory is in use, or the existing copy belongs to another divergence point.
  */
 async function locateOldData({ site, fork }: RebuildRequest, paths: RebuildPaths): Promise<OldDataLocation> {
@@ -53,8 +54,8 @@ async function locateOldData({ site, fork }: RebuildRequest, paths: RebuildPaths
 }
 
 /**
- * Empties the data directory without losing data. If a copy for this divergence point exists, deletes the directory's content. Otherwise
- * renames the directory, which becomes that copy.
+ * Empties the data directory before a clone, and preserves the old data. If the old data has already been copied, deletes the directory's
+ * content. Otherwise renames the directory to the path of the preserved copy.
  */
 async function vacateDataDir({ fork, isDisposable }: RebuildRequest, paths: RebuildPaths, old: OldDataLocation): Promise<void> {
   if (old === 'kept') {
@@ -89,9 +90,9 @@ async function readPrimaryBytes(primary: Site): Promise<number> {
   const sql = 'select sum(pg_database_size(oid)) as bytes, (select count(*) from pg_tablespace where oid > 1664) as spaces from pg_database'
   const [size] = await querySite<{ bytes: string; spaces: string }>(primary, sql)
   if (Number(size?.spaces) > 0)
-    throw errors.sourceUnfit(`Cannot copy site ${primary.name}: it has tablespaces outside its data directory`, {
+    throw errors.sourceUnfit(`Cannot clone site ${primary.name}: it has tablespaces outside its data directory`, {
       object: primary.name,
-      next: 'copy it by hand with pg_basebackup --tablespace-mapping',
+      next: 'clone it manually with pg_basebackup --tablespace-mapping',
     })
   return Number(size?.bytes)
 }

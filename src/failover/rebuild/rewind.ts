@@ -33,9 +33,9 @@ export interface RewindRequest extends RebuildRequest {
  */
 export async function rewind(request: RewindRequest): Promise<RebuildResult> {
   const { site, primary, fork } = request
-  if (!fork) throw rewindError(site, `its data is missing, or belongs to another branch than that of ${primary.name}`)
+  if (!fork) throw rewindError(site, `its data is missing, or its timeline is unrelated to ${primary.name}`)
   return runRebuild(request, 'rewind', async (paths) => {
-    request.onProgress?.('keeping the old data')
+    request.onProgress?.('copying the old data directory')
     await ensureOldDataCopy(site, fork, request.isDisposable).catch(throwAsRewindFailure)
     const progress = await markRebuildBegun(paths, 'rewind')
     await prepareTarget(site, paths)
@@ -48,7 +48,10 @@ export async function rewind(request: RewindRequest): Promise<RebuildResult> {
 const rewindError = (site: Site, reason: string) =>
   errors.rewindFailed(`Cannot rewind site ${site.name}: ${reason}`, { object: site.dataDir })
 
-/** Puts the old data in the rebuild directory. The first attempt renames the data directory, and a retry copies from the preserved copy. */
+/**
+ * Moves the site's data into the directory in which pg_rewind runs. The first attempt renames the data directory. A retry copies the
+ * preserved old data instead, because the first attempt may have changed the renamed directory.
+ */
 async function prepareTarget(site: Site, paths: RebuildPaths): Promise<void> {
   await removeFolder(paths.rebuild)
   const old = await readdir(paths.data).catch(ifMissing<string[]>([]))
@@ -56,7 +59,7 @@ async function prepareTarget(site: Site, paths: RebuildPaths): Promise<void> {
     await renameDurably(paths.data, paths.rebuild)
   } else {
     const spaces = await readdir(join(paths.kept, 'pg_tblspc')).catch(ifMissing<string[]>([]))
-    if (spaces.length > 0) throw rewindError(site, `an earlier attempt stopped half-way, and the tablespaces are outside ${paths.kept}`)
+    if (spaces.length > 0) throw rewindError(site, `an earlier attempt was interrupted, and the tablespaces are outside ${paths.kept}`)
     await copyDataDirectory(paths.kept, paths.rebuild, site.signal)
   }
   await ensurePlaceholderDir(paths)

@@ -42,7 +42,8 @@ export interface RebuildRequest {
 }
 
 /**
- * Rebuilds a site as a standby: raises its epoch, copies the data and starts the server. Skips the copy if an earlier attempt completed it.
+ * Rebuilds a site as a standby: raises its fencing epoch to lock out older runs, copies the data and starts the server. Skips the copy if
+ * an earlier attempt completed it.
  *
  * @param copyData - Fills the rebuild directory, and returns the result of its call to `markRebuildBegun`.
  */
@@ -85,7 +86,7 @@ export async function checkpointPrimary(primary: Site): Promise<number> {
     const { timeline, standby } = await readPosition(client)
     const recorded = await queryValue<number>(client, 'select timeline_id from pg_control_checkpoint()')
     if (!standby && recorded === timeline) return timeline
-    const state = standby ? 'a standby' : `on timeline ${timeline}, and its control file on ${recorded}`
+    const state = standby ? 'a standby' : `on timeline ${timeline}, but its control file says ${recorded}`
     throw errors.notReady(`site ${primary.name} is ${state}`, { object: primary.name })
   })
 }
@@ -93,8 +94,8 @@ export async function checkpointPrimary(primary: Site): Promise<number> {
 const MOVE_INTO_PLACE_SCRIPT = 'grep -qF -- "$1" "$2" && mv -T -- "$3" "$4" && sync -- "$5"'
 
 /**
- * Configures the rebuilt directory as a standby and moves it into place under the epoch lock. The data directory is empty until the move,
- * so the site can never start as a primary.
+ * Configures the rebuilt directory as a standby, and renames it to the site's data directory unless a newer run has taken over. The data
+ * directory is empty until the rename, so the site can never start as a primary.
  */
 async function moveIntoPlace({ site, primary, epoch, fork }: RebuildRequest, paths: RebuildPaths, { token }: RebuildProgress) {
   // The copy of the old data directory holds the site's configuration.

@@ -21,7 +21,7 @@ import { findDivergence, hasDiverged } from './divergence.ts'
 import { findUnexportedCopy, standbySignalPath, syncTree } from './old-data-dir.ts'
 import { getRebuildPaths } from './progress-file.ts'
 
-/** Unmasks and starts a site that is already configured as a standby. Idempotent. */
+/** Re-enables (unmasks) and starts the PostgreSQL service of a site that is already configured as a standby. Idempotent. */
 export async function startStandby(site: Site, epoch: number): Promise<void> {
   // Remove the intents of earlier promotions, so that a later abort does not mistake them for a pending promotion.
   await removePromotionIntents(site, epoch)
@@ -32,7 +32,7 @@ export async function startStandby(site: Site, epoch: number): Promise<void> {
         object: site.name,
         cause,
         retryable: true,
-        next: `read the log of PostgreSQL on ${site.host}`,
+        next: `read the PostgreSQL server log on ${site.host}`,
       })
     })
   }
@@ -123,11 +123,11 @@ export async function configureStandby(site: Site, primary: Site, dir: string, c
   const passfile = await writePassfile(site, primary)
   const addressLines = [formatSetting('listen_addresses', site.address), formatSetting('port', String(site.port))].join('\n')
   const own = configFrom ? await readFile(join(configFrom, 'postgresql.auto.conf'), 'utf8').catch(ifMissing('')) : addressLines
-  const kept = own.split('\n').filter((line) => line !== '' && !OBSOLETE_SETTING.test(line))
+  const retainedLines = own.split('\n').filter((line) => line !== '' && !OBSOLETE_SETTING.test(line))
   const { replicationUser, dbname, slot } = primary.database
   // Streaming replication ignores `dbname`, but PostgreSQL 17 needs it to synchronize slots.
   const conninfo = formatSiteConnection(primary, { user: replicationUser, dbname, application_name: site.name, passfile })
-  const lines = [...kept, formatSetting('primary_conninfo', conninfo), formatSetting('primary_slot_name', slot)]
+  const lines = [...retainedLines, formatSetting('primary_conninfo', conninfo), formatSetting('primary_slot_name', slot)]
   const settings = join(dir, 'postgresql.auto.conf')
   await writeDurably(settings, `${lines.join('\n')}\n`)
   for (const name of ['recovery.signal', 'postmaster.pid', 'postmaster.opts', 'backup_manifest']) await rm(join(dir, name), { force: true })
@@ -172,8 +172,8 @@ export function formatSetting(name: string, value: string): string {
 const HISTORY_PROBE_FILE = 'holdfast.history'
 
 /**
- * Returns true if the archive contains the timeline that follows the primary's timeline. A site that was promoted by hand and then
- * abandoned leaves such a timeline. By default a standby follows the newest timeline, so the standby would fail to start.
+ * Returns true if the WAL archive contains a newer timeline than the primary's. This happens if a site was promoted by hand and then
+ * abandoned. A standby follows the newest timeline by default, and would then fail to start.
  *
  * `site.dataDir` is the stopped standby. A failed fetch counts as a missing file, as it does for PostgreSQL.
  */

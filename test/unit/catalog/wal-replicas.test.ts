@@ -98,7 +98,7 @@ describe('WAL replication', () => {
   it('copies across a gap, and reports the gap while an older replica exists', async () => {
     await removeFrom('logs', '11-20.wal')
     await point('dr', OLD, 5)
-    const gap = `entries 11 to 20 of pages-2 are missing: later moments cannot be recovered from ${OLD}`
+    const gap = `entries 11 to 20 of pages-2 are missing: later targets cannot be recovered from ${OLD}`
     expect(await replicateWalArchives()).toEqual([
       { archive: 'pages-2', segments: 2, bytes: expect.any(Number), problems: [gap] },
       { archive: 'pages-1', segments: 0, bytes: 0 },
@@ -122,7 +122,7 @@ describe('WAL replication', () => {
       {
         segments: 2,
         problems: [
-          expect.stringMatching(/^Cannot copy 11-20\.wal of pages-2: .*\/11-20\.wal\//),
+          expect.stringMatching(/^Cannot replicate 11-20\.wal of pages-2: .*\/11-20\.wal\//),
           expect.stringContaining('entries 11 to 20 of pages-2'),
         ],
       },
@@ -189,7 +189,7 @@ describe('WAL replication', () => {
     expect(await plan()).toMatchObject({
       segments: 0,
       unhealthy: true,
-      skipReason: expect.stringContaining('whether its replicas have it'),
+      skipReason: expect.stringContaining('whether the WAL is replicated'),
     })
     await rename(join(dir, 'dr-away'), join(dir, 'dr'))
     await replicateWalArchives()

@@ -14,13 +14,13 @@ it('a recovery report prints runnable commands, and only a warning for a table t
     seconds: 1,
     stoppedAt: { lsn: '0/1', paused: true },
     tables: [{ name: 'public.kept', rows: 5, copyBack, changes: ['It is gone'] }],
-    warnings: ['there was no table nope at that time'],
+    warnings: ['the restored database has no table nope'],
   })
   expect(lines.slice(2)).toEqual([
     'public.kept: 5 rows',
     '  It is gone',
     `to copy back: ${copyBack}`,
-    'warning: there was no table nope at that time',
+    'warning: the restored database has no table nope',
     'to remove the restored instance: holdfast instance discard shop pitr-1',
   ])
 })

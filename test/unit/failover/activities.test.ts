@@ -64,7 +64,7 @@ describe('fencing by command', () => {
     const without = activities(configOf({ fence: commands('west') }))
     await expect(inActivity(() => without.releaseFence({ group: 'shop', site: 'west' }))).rejects.toMatchObject({
       code: 'FENCE_UNVERIFIED',
-      next: 'undo by hand what touch did',
+      next: 'undo the effect of touch manually',
     })
   })
 
@@ -100,7 +100,7 @@ describe('the failover plan', () => {
 
   it.each([
     ['there is no archive', configOf, facts(), standby],
-    ['its log cannot be read', archived, facts({ walReadable: false }), standby],
+    ['its WAL cannot be read', archived, facts({ walReadable: false }), standby],
     ['its host does not answer', archived, facts({ reachable: false }), standby],
     ['the standby is of another timeline', archived, facts(), { ...standby, timeline: 2 }],
     ['the standby does not answer', archived, facts(), facts()],

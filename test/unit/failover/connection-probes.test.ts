@@ -48,7 +48,7 @@ test('detects a connection as dead if it closed while the event loop was blocked
 test('counts a silent open connection as alive, and reports a port without a server as refused', async () => {
   const { child, site } = await silentServer()
   const witnesses = await openConnectionProbes(site)
-  expect(await witnesses.survivors(300)).toEqual(['the socket opened before'])
+  expect(await witnesses.survivors(300)).toEqual(['the test socket'])
   expect(await probePort(site)).toBe('open')
   child.kill('SIGKILL')
   await once(child, 'exit')
@@ -84,6 +84,6 @@ test.each([
 ])('a server that %s counts as alive', async (_, says) => {
   const { site } = await silentServer(says)
   const witnesses = await openConnectionProbes(site)
-  expect(await witnesses.survivors(300)).toEqual(['the socket opened before'])
+  expect(await witnesses.survivors(300)).toEqual(['the test socket'])
   witnesses.close()
 })
