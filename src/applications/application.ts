@@ -1,4 +1,7 @@
-/** Stops and restarts the applications that depend on a source during a restore in place, and rebuilds their projections afterwards. */
+/**
+ * Stops and restarts the applications that depend on a source during a restore in place. Afterwards, rebuilds their projections (data
+ * derived from the source, such as a search index).
+ */
 import { setTimeout as delay } from 'node:timers/promises'
 import type {
   ApplicationConfig,
@@ -62,8 +65,8 @@ function commandApplication({ stop, start, running, timeout }: CommandApplicatio
 function kubernetesApplication({ workload, namespace, context, timeout }: KubernetesConfig): Application {
   const timeoutMs = parseDurationSeconds(timeout) * 1000
   const kubectl = async (signal: AbortSignal, ...args: string[]): Promise<string> => {
-    const where = ['--namespace', namespace, ...(context === undefined ? [] : ['--context', context])]
-    return (await run({ program: 'kubectl', args: [...args, ...where] }, { signal, timeoutMs })).stdout
+    const scope = ['--namespace', namespace, ...(context === undefined ? [] : ['--context', context])]
+    return (await run({ program: 'kubectl', args: [...args, ...scope] }, { signal, timeoutMs })).stdout
   }
   const getReplicas = async (signal: AbortSignal): Promise<{ desired: number; running: number }> => {
     const { spec, status } = JSON.parse(await kubectl(signal, 'get', workload, '--output', 'json')) as {
@@ -81,7 +84,7 @@ function kubernetesApplication({ workload, namespace, context, timeout }: Kubern
     async stop(signal) {
       await kubectl(signal, 'scale', workload, '--replicas', '0')
       const hasStopped = async () => (await getReplicas(signal)).running === 0
-      await until(hasStopped, { timeoutMs, everyMs: 500, what: `the last replica of ${workload} to end`, signal })
+      await until(hasStopped, { timeoutMs, everyMs: 500, what: `the last replica of ${workload} to stop`, signal })
     },
     async start({ replicas = 0 }, signal) {
       if (replicas === 0) return
@@ -107,18 +110,18 @@ function systemdApplication({ unit, timeout }: SystemdConfig): Application {
     async start({ running }, signal) {
       if (!running) return
       await systemctl(signal, ['start', unit])
-      const now = await state(signal)
-      if (now === 'active') return
-      throw errors.checkFailed(`${unit} was started, but is ${now}`, { object: unit, next: `systemctl status ${unit}` })
+      const unitState = await state(signal)
+      if (unitState === 'active') return
+      throw errors.checkFailed(`${unit} was started, but its state is ${unitState}`, { object: unit, next: `systemctl status ${unit}` })
     },
   }
 }
 
-/** The parameters of one attempt to rebuild a projection. */
+/** The parameters of one attempt to rebuild a projection (data that an application derives from the source, such as a search index). */
 export interface ProjectionRebuild {
   name: string
   config: ProjectionConfig
-  /** Values that override the configured request body. */
+  /** Fields that override the configured JSON body of the rebuild request. */
   parameters: Readonly<Record<string, unknown>>
   /** True if this attempt is a retry. A retry waits for a rebuild that is still running, instead of requesting a new rebuild. */
   again: boolean
@@ -143,8 +146,8 @@ export async function rebuildProjection(rebuild: ProjectionRebuild): Promise<Rec
   const { name, config, parameters, again } = rebuild
   const before = again && config.status ? await fetchStatus(rebuild) : undefined
   const isRunning = before !== undefined && config.status?.running.includes(before.state)
-  const answer = isRunning ? {} : await callApi(rebuild, config.rebuild, { ...config.body, ...parameters })
-  if (!config.status) return answer
+  const result = isRunning ? {} : await callApi(rebuild, config.rebuild, { ...config.body, ...parameters })
+  if (!config.status) return result
   const deadline = Date.now() + parseDurationSeconds(config.timeout) * 1000
   for (;;) {
     const { state, response, progress } = await fetchStatus(rebuild)
@@ -161,12 +164,12 @@ export async function rebuildProjection(rebuild: ProjectionRebuild): Promise<Rec
 async function fetchStatus(rebuild: ProjectionRebuild): Promise<{ state: string; response: Record<string, unknown>; progress: string }> {
   const { status } = rebuild.config
   const response = await callApi(rebuild, status?.url ?? '')
-  const at = (path: string) =>
-    path.split('.').reduce<unknown>((here, key) => (here as Record<string, unknown> | undefined)?.[key], response)
-  const state = at(status?.field ?? '')
-  if (typeof state === 'string') return { state, response, progress: status?.progress ? String(at(status.progress) ?? '') : '' }
+  const readField = (path: string) =>
+    path.split('.').reduce<unknown>((value, key) => (value as Record<string, unknown> | undefined)?.[key], response)
+  const state = readField(status?.field ?? '')
+  if (typeof state === 'string') return { state, response, progress: status?.progress ? String(readField(status.progress) ?? '') : '' }
   throw errors.checkFailed(
-    `Cannot read the state of the rebuild: the answer of ${status?.url} has no text in "${status?.field}": ${JSON.stringify(response).slice(0, 200)}`,
+    `Cannot read the state of the rebuild: the response from ${status?.url} has no string field "${status?.field}": ${JSON.stringify(response).slice(0, 200)}`,
     { object: rebuild.name, next: 'correct projections.*.status.field in holdfast.yaml', retryable: false },
   )
 }
@@ -186,7 +189,7 @@ async function callApi({ name, token, signal }: ProjectionRebuild, url: string, 
   }
   const { ok, status, text } = await requestText(url, request)
   if (ok) return parseResponse(text)
-  throw errors.checkFailed(`${url} answered ${status}: ${text.slice(0, 200)}`, { object: name, retryable: status >= 500 })
+  throw errors.checkFailed(`${url} returned HTTP ${status}: ${text.slice(0, 200)}`, { object: name, retryable: status >= 500 })
 }
 
 function parseResponse(text: string): Record<string, unknown> {

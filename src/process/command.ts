@@ -34,10 +34,10 @@ export function findProgram({ program, env, cwd }: ProgramQuery): string | undef
 }
 
 /**
- * Returns the path of the command's executable. Looking it up before the start distinguishes a missing program from a program that exits
- * with code 127.
+ * Returns the path of the command's executable. This lookup is done before starting the program, because exit code 127 alone does not show
+ * whether a program is missing.
  *
- * @throws TOOL_MISSING if it is not found or not executable.
+ * @throws TOOL_MISSING if the program is not found or not executable.
  */
 export function requireProgram(command: ProgramQuery): string {
   const { program } = command

@@ -1,4 +1,4 @@
-/** Enables Node's compile cache, because compiling the sources takes longer than most commands. */
+/** Enables Node's compile cache. Without it, most CLI commands would spend more time compiling Holdfast's source code than running it. */
 import { enableCompileCache } from 'node:module'
 import { join } from 'node:path'
 import type { Command } from './command.ts'

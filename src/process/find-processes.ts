@@ -15,8 +15,8 @@ export interface FolderProcess {
 }
 
 /**
- * Maximum number of scans of /proc while a possible server is unreadable. A process is briefly unreadable while it changes its user or
- * exits.
+ * Maximum number of times to scan /proc if a process that may be using the folder cannot be inspected. A repeated scan often succeeds,
+ * because a process is briefly unreadable while it changes its user or exits.
  */
 const SCANS = 10
 const SCAN_PAUSE_MS = 200
@@ -52,8 +52,8 @@ async function readWorkingDirectories(): Promise<{ directories: Map<number, stri
     if (cwd === DENIED) denied.push(pid)
     else if (cwd !== undefined) directories.set(pid, cwd)
   }
-  const argsOf = (pids: number[]) => [...pids.map((pid) => `/proc/${pid}/cwd`), '-maxdepth', '0', '-printf', '%h %l\\0']
-  const { records, uids } = await readAsOwners(denied, 'find', argsOf)
+  const buildArgs = (pids: number[]) => [...pids.map((pid) => `/proc/${pid}/cwd`), '-maxdepth', '0', '-printf', '%h %l\\0']
+  const { records, uids } = await readAsOwners(denied, 'find', buildArgs)
   for (const record of records) {
     const [, pid, cwd] = /^\/proc\/(\d+) (.+)$/s.exec(record) ?? []
     if (cwd !== undefined) directories.set(Number(pid), cwd)
@@ -74,14 +74,16 @@ async function selectInside(root: string, directories: Map<number, string>): Pro
 }
 
 /**
- * Returns the PID of an unreadable process that may be a server using the folder. Only processes of the folder's owner are considered,
- * because every machine has unreadable processes, such as sshd. If the worker cannot act as the owner, any such process is a match.
- * Otherwise, the process must name the folder on its command line or appear in PostgreSQL's PID file.
+ * Returns the PID of a process that the worker cannot inspect and that may be a server using the folder.
+ *
+ * Only processes of the folder's owner are considered, because every machine has unreadable processes, such as sshd. If the worker cannot
+ * read that user's processes at all, any of them is a match. Otherwise, the process must name the folder on its command line or appear in
+ * PostgreSQL's PID file.
  */
 async function findHiddenServer(root: string, denied: number[], readableUids: number[]): Promise<number | undefined> {
   const folder = await stat(root).catch(ifMissing(undefined))
   if (!folder) return undefined
-  // If the pid file is unreadable, the folder belongs to another user, and the rule for owners applies.
+  // If the PID file is unreadable, the folder belongs to another user. The loop below then matches any process of that user.
   const postmaster = Number.parseInt(await readFile(join(root, 'postmaster.pid'), 'utf8').catch(() => ''), 10)
   // The process may exist although /proc omits it, as with the mount option `hidepid=invisible`.
   if (postmaster > 0 && !(await readOwner(postmaster)) && processExists(postmaster)) return postmaster
@@ -110,14 +112,11 @@ export function signalAll(processes: readonly FolderProcess[], signal: NodeJS.Si
  */
 export async function stopProcessesIn(folder: string, graceMs = 5_000): Promise<void> {
   const listTargets = async () => (await processesIn(folder)).map(({ pid }) => pid)
-  await stopProcesses(listTargets, graceMs, `the processes in ${folder} to end`, `the killed processes in ${folder} to end`)
+  await stopProcesses(listTargets, graceMs, `the processes in ${folder} to exit`)
 }
 
-/**
- * Stops the listed processes with SIGTERM, and with SIGKILL after `graceMs`. `what` and `whatAfterKill` describe the two waits in timeout
- * errors.
- */
-async function stopProcesses(listTargets: () => Promise<number[]>, graceMs: number, what: string, whatAfterKill = what): Promise<void> {
+/** Stops the listed processes with SIGTERM, and with SIGKILL after `graceMs`. `what` describes the wait in a timeout error. */
+async function stopProcesses(listTargets: () => Promise<number[]>, graceMs: number, what: string): Promise<void> {
   const signalTargets = async (signal: NodeJS.Signals) => {
     for (const pid of await listTargets()) sendSignal(pid, signal)
   }
@@ -125,7 +124,7 @@ async function stopProcesses(listTargets: () => Promise<number[]>, graceMs: numb
   // Signal on every poll, because a process may fork between the scan and the signal.
   const kill = () => signalTargets('SIGKILL').then(haveExited)
   await signalTargets('SIGTERM')
-  await until(haveExited, { timeoutMs: graceMs, what }).catch(() => until(kill, { timeoutMs: 30_000, what: whatAfterKill }))
+  await until(haveExited, { timeoutMs: graceMs, what }).catch(() => until(kill, { timeoutMs: 30_000, what: `${what} after SIGKILL` }))
 }
 
 /** Returns the environment that marks a command and all its descendants, so that `stopMarked` can find them. */
@@ -137,7 +136,7 @@ export const markerEnv = (mark: string): Record<string, string> => ({ HOLDFAST_M
  * @throws PROCESS_TIMEOUT if a process is still running 30 s after SIGKILL.
  */
 export async function stopMarked(mark: string, graceMs = 5_000): Promise<void> {
-  await stopProcesses(() => listMarkedPids(mark), graceMs, `the processes of ${mark} to end`)
+  await stopProcesses(() => listMarkedPids(mark), graceMs, `the processes of ${mark} to exit`)
 }
 
 /** Lists the processes whose HOLDFAST_MARK environment variable equals `mark`. Zombies have no environment, so they are not listed. */

@@ -132,7 +132,7 @@ export function startRequest(options: HttpRequest & { peer: string }) {
     const idleLimits: Record<string, number | undefined> = { UND_ERR_HEADERS_TIMEOUT: headersMs, UND_ERR_BODY_TIMEOUT: idleMs }
     const expiredMs = timeout?.aborted ? timeoutMs : idleLimits[code ?? '']
     if (expiredMs) {
-      const next = timeoutKey && `check the load of the server; if it only needs more time, raise ${timeoutKey} of the source`
+      const next = timeoutKey && `check the server's load, or raise ${timeoutKey} of the source`
       return new HoldfastError(errorCode, `${peer} did not answer within ${expiredMs / 1000} s${detail}`, { object: peer, cause, next })
     }
     // If all addresses of a host fail, the error has only a code.

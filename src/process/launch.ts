@@ -70,11 +70,11 @@ export function launch(command: Command, stdio: StdioOptions, { tied = true, isS
 function watchProgram({ command, pid, exited, allGone }: LaunchedProgram, isServer: boolean): void {
   const watchdog = currentWatchdog()
   if (!watchdog) return
-  const counts = progressWatchdog() !== undefined
+  const isCounted = progressWatchdog() !== undefined
   const isBusy = createUsageProbe(isServer ? 'server' : command.program === process.execPath ? 'helper' : 'tool')
   const unwatch = watchdog.watch({
     label: basename(command.program),
-    isWorking: () => counts && isBusy(pid),
+    isWorking: () => isCounted && isBusy(pid),
     async stop() {
       if (isGroupAlive(pid)) process.kill(-pid, 'SIGTERM')
       await Promise.race([exited, delay(KILL_AFTER_MS, undefined, { ref: false })])
@@ -83,7 +83,7 @@ function watchProgram({ command, pid, exited, allGone }: LaunchedProgram, isServ
   })
   void exited.then(({ code }) => {
     unwatch()
-    if (counts && code === 0) watchdog.noteProgress()
+    if (isCounted && code === 0) watchdog.noteProgress()
   })
 }
 
@@ -91,19 +91,19 @@ function watchProgram({ command, pid, exited, allGone }: LaunchedProgram, isServ
 function buildArgv(command: Command, user: OsUser | undefined, tied: boolean): [string, ...string[]] {
   const program = requireProgram(command)
   if (process.platform !== 'linux' || !(user || tied)) return [program, ...command.args]
-  const become = user ? ['--reuid', String(user.uid), '--regid', String(user.gid), '--init-groups'] : []
-  const tie = tied ? ['--pdeathsig', 'TERM'] : []
-  return [requireProgram({ program: 'setpriv' }), ...become, ...tie, '--', program, ...command.args]
+  const userArgs = user ? ['--reuid', String(user.uid), '--regid', String(user.gid), '--init-groups'] : []
+  const deathSignalArgs = tied ? ['--pdeathsig', 'TERM'] : []
+  return [requireProgram({ program: 'setpriv' }), ...userArgs, ...deathSignalArgs, '--', program, ...command.args]
 }
 
 function buildEnvironment(command: Command, user: OsUser | undefined): NodeJS.ProcessEnv {
-  const ofUser = user ? { HOME: user.home, USER: user.name, LOGNAME: user.name } : {}
-  return { ...process.env, ...ofUser, ...command.env }
+  const userEnv = user ? { HOME: user.home, USER: user.name, LOGNAME: user.name } : {}
+  return { ...process.env, ...userEnv, ...command.env }
 }
 
 function spawnFailedError(command: Command): HoldfastError {
   return errors.processFailed(
-    `Cannot run ${describeCommand(command)}: the machine has no free process or file handle, or refuses the program`,
+    `Cannot run ${describeCommand(command)}: the system is out of processes or file descriptors, or denied execution`,
     { object: command.program },
   )
 }
@@ -159,13 +159,13 @@ export async function terminate(launched: LaunchedProgram, { graceMs = 10_000, s
   sendSignal(-pid, 'SIGKILL')
   if (await waitForGroupExit(pid, SIGKILL_TIMEOUT_MS)) return
   throw errors.processTimeout(
-    `${describeCommand(command)} (process group ${pid}) still runs ${SIGKILL_TIMEOUT_MS / 1000} s after SIGKILL`,
-    { object: command.program, next: `see what it waits for: cat /proc/${pid}/stack` },
+    `${describeCommand(command)} (process group ${pid}) is still running ${SIGKILL_TIMEOUT_MS / 1000} s after SIGKILL`,
+    { object: command.program, next: `see where it is blocked: cat /proc/${pid}/stack` },
   )
 }
 
 async function waitForGroupExit(group: number, timeoutMs: number): Promise<boolean> {
-  const what = `process group ${group} to end`
+  const what = `process group ${group} to exit`
   return until(() => !isGroupAlive(group), { timeoutMs, everyMs: 20, what }).catch(() => !isGroupAlive(group))
 }
 

@@ -18,33 +18,33 @@ export interface CapturedOutput {
 /** Keeps the first `maxBytes` of a stream. The text notes any truncation. */
 export function keepHead(stream: Readable, maxBytes: number): CapturedOutput {
   const chunks: Buffer[] = []
-  let seen = 0
+  let totalBytes = 0
   stream.on('data', (chunk: Buffer) => {
-    if (seen < maxBytes) chunks.push(chunk.subarray(0, maxBytes - seen))
-    seen += chunk.length
+    if (totalBytes < maxBytes) chunks.push(chunk.subarray(0, maxBytes - totalBytes))
+    totalBytes += chunk.length
   })
-  const truncated = () => seen > maxBytes
-  const text = () => Buffer.concat(chunks).toString('utf8') + (truncated() ? `\n[truncated: ${seen - maxBytes} more bytes]` : '')
+  const truncated = () => totalBytes > maxBytes
+  const text = () => Buffer.concat(chunks).toString('utf8') + (truncated() ? `\n[truncated: ${totalBytes - maxBytes} more bytes]` : '')
   return { text, truncated }
 }
 
 /** Keeps the last `maxBytes` of a stream, where programs report why they failed. The text notes any truncation. */
 export function keepTail(stream: Readable, maxBytes: number): CapturedOutput {
-  let kept: Buffer[] = []
+  let chunks: Buffer[] = []
   let size = 0
-  let seen = 0
+  let totalBytes = 0
   stream.on('data', (chunk: Buffer) => {
-    kept.push(chunk)
+    chunks.push(chunk)
     size += chunk.length
-    seen += chunk.length
+    totalBytes += chunk.length
     if (size > 2 * maxBytes) {
-      kept = [Buffer.concat(kept).subarray(-maxBytes)]
+      chunks = [Buffer.concat(chunks).subarray(-maxBytes)]
       size = maxBytes
     }
   })
-  const truncated = () => seen > maxBytes
+  const truncated = () => totalBytes > maxBytes
   const text = () =>
-    (truncated() ? `[truncated: ${seen - maxBytes} bytes before]\n` : '') + Buffer.concat(kept).subarray(-maxBytes).toString('utf8')
+    (truncated() ? `[truncated: ${totalBytes - maxBytes} bytes before]\n` : '') + Buffer.concat(chunks).subarray(-maxBytes).toString('utf8')
   return { text, truncated }
 }
 
@@ -99,8 +99,8 @@ export function processFailedError(command: Command, exit: Exit, stderr: string,
   })
 }
 
-export function cancelledError(what: string, signal: AbortSignal | undefined): HoldfastError {
-  return errors.cancelled(`${what} was cancelled`, { object: what, cause: signal?.reason })
+export function cancelledError(label: string, signal: AbortSignal | undefined): HoldfastError {
+  return errors.cancelled(`${label} was cancelled`, { object: label, cause: signal?.reason })
 }
 
 // A program may print a secret from its environment, for example in an error about a connection string.

@@ -64,15 +64,15 @@ const STDERR_BYTES = 64 * 1024
  * @throws CANCELLED if the signal is already aborted.
  */
 export function startChain(commands: Command[], options: ChainOptions = {}): Chain {
-  const whole = commands.map(describeCommand).join(' | ')
-  if (options.signal?.aborted) throw cancelledError(whole, options.signal)
+  const commandLine = commands.map(describeCommand).join(' | ')
+  if (options.signal?.aborted) throw cancelledError(commandLine, options.signal)
   for (const command of commands) requireProgram(command)
   const stages = startAll(commands, options.stdin !== undefined)
   const stdout = new PassThrough()
   const stop = async () => {
     await Promise.all(stages.map((stage) => terminate(stage, { graceMs: options.graceMs })))
   }
-  const done = superviseChain({ ...options, stages, whole, stdout, stop })
+  const done = superviseChain({ ...options, stages, commandLine, stdout, stop })
   // A caller handles the error on either the stream or `done`. The other must not crash the worker as an unhandled error.
   stdout.on('error', () => {})
   done.catch(() => {})
@@ -82,8 +82,8 @@ export function startChain(commands: Command[], options: ChainOptions = {}): Cha
 }
 
 /**
- * Starts all programs in the same tick and closes the parent's end of each pipe at once. Otherwise bytes could be lost, or a writer could
- * outlive its reader.
+ * Starts all programs of a pipeline synchronously, and closes this process's end of each connecting pipe immediately. Otherwise Node could
+ * consume bytes meant for the next program, or a program could keep writing after its reader has exited.
  */
 function startAll(commands: Command[], hasInput: boolean): Stage[] {
   const stages: Stage[] = []
@@ -100,10 +100,10 @@ function startAll(commands: Command[], hasInput: boolean): Stage[] {
 }
 
 function startStage(command: Command, previous: Stage | undefined, hasInput: boolean): Stage {
-  const beginning = hasInput || command.stdin !== undefined ? 'pipe' : 'ignore'
-  const launched = launch(command, [previous ? previous.child.stdout : beginning, 'pipe', 'pipe'])
+  const firstInput = hasInput || command.stdin !== undefined ? 'pipe' : 'ignore'
+  const launched = launch(command, [previous ? previous.child.stdout : firstInput, 'pipe', 'pipe'])
   previous?.child.stdout?.destroy()
-  if (!launched.child.stderr) throw new Error('a stage is started with a pipe for its messages')
+  if (!launched.child.stderr) throw new Error('a pipeline stage has no stderr pipe')
   const stage: Stage = { ...launched, stderr: keepTail(launched.child.stderr, STDERR_BYTES) }
   void launched.exited.then((exit) => {
     stage.ended = { exit, at: performance.now() }
@@ -120,8 +120,8 @@ interface Stage extends LaunchedProgram {
 
 interface SupervisedChain extends ChainOptions {
   stages: Stage[]
-  /** The whole pipeline as one line, for messages. */
-  whole: string
+  /** The command line of the pipeline, such as `a | b`, for error messages. */
+  commandLine: string
   stdout: PassThrough
   stop(): Promise<void>
 }
@@ -136,7 +136,7 @@ const SAME_CAUSE_MS = 500
 async function superviseChain(chain: SupervisedChain): Promise<void> {
   const { stages, stdout, signal } = chain
   const aborted = Promise.withResolvers<never>()
-  const abort = () => aborted.reject(cancelledError(chain.whole, signal))
+  const abort = () => aborted.reject(cancelledError(chain.commandLine, signal))
   signal?.addEventListener('abort', abort, { once: true })
   try {
     const work = [pipeInput(chain), pipeOutput(chain), ...stages.map((stage) => requireSuccessfulExit(stage, chain))]
@@ -177,15 +177,15 @@ async function stopAndDiagnose(chain: SupervisedChain, error: unknown): Promise<
 }
 
 /**
- * Returns the error of the program that caused the failure, ignoring programs that only lost their reader.
- * Exit order is unreliable: a program may close its output before it exits, so that the next one fails earlier. The first failed program in
- * pipeline order with output on stderr is therefore preferred.
+ * Returns the error of the program that caused a pipeline to fail, ignoring programs that failed only with a broken pipe. Prefers the first
+ * failed program in pipeline order that wrote to stderr. The order of exits is unreliable, because a program may close its output before it
+ * exits, which makes the next program fail first.
  */
 function findRootCause(stages: Stage[]): HoldfastError {
-  const inOrder = listFailedStages(stages).sort((a, b) => a.ended.at - b.ended.at)
-  const alone = listFailedStages(stages).filter((stage) => !hasBrokenPipe(stage))
-  const culprit = alone.find(({ stderr }) => stderr.text().trim() !== '') ?? inOrder.find((stage) => alone.includes(stage)) ?? inOrder[0]
-  if (!culprit) throw new Error('a chain without a failed stage has nobody to blame')
+  const byExit = listFailedStages(stages).sort((a, b) => a.ended.at - b.ended.at)
+  const causes = listFailedStages(stages).filter((stage) => !hasBrokenPipe(stage))
+  const culprit = causes.find(({ stderr }) => stderr.text().trim() !== '') ?? byExit.find((stage) => causes.includes(stage)) ?? byExit[0]
+  if (!culprit) throw new Error('the pipeline failed, but none of its stages did')
   const all = stages.map((stage) => ({
     command: describeCommand(stage.command),
     ended: describeExit(stage.ended?.exit ?? { code: null, signal: null }),
@@ -215,39 +215,39 @@ class InputRefused extends Error {
   }
 }
 
-async function pipeInput({ stages, stdin, whole }: SupervisedChain): Promise<void> {
+async function pipeInput({ stages, stdin, commandLine }: SupervisedChain): Promise<void> {
   const first = stages[0]
-  const into = first?.child.stdin
-  if (!first || !into) return
+  const childStdin = first?.child.stdin
+  if (!first || !childStdin) return
   if (!stdin) {
-    into.on('error', () => {})
-    into.end(first.command.stdin)
+    childStdin.on('error', () => {})
+    childStdin.end(first.command.stdin)
     return
   }
   let origin: 'source' | 'program' | undefined
   stdin.once('error', () => {
     origin ??= 'source'
   })
-  into.once('error', () => {
+  childStdin.once('error', () => {
     origin ??= 'program'
   })
   try {
-    await pipeline(stdin, into)
+    await pipeline(stdin, childStdin)
   } catch (error) {
     // Node closes the stdin of an exited program without emitting an error.
     const exited = first.child.exitCode !== null || first.child.signalCode !== null
     if (origin === 'program' || (origin === undefined && exited)) throw new InputRefused(first.command, error)
-    throw errors.processFailed(`the input of ${whole} failed: ${messageOf(error)}`, { object: whole, cause: error })
+    throw errors.processFailed(`the input of ${commandLine} failed: ${messageOf(error)}`, { object: commandLine, cause: error })
   }
 }
 
 // Does not end `stdout`: `superviseChain` does so after all programs have succeeded.
-async function pipeOutput({ stages, stdout, whole }: SupervisedChain): Promise<void> {
+async function pipeOutput({ stages, stdout, commandLine }: SupervisedChain): Promise<void> {
   const from = stages.at(-1)?.child.stdout
   if (!from) return
   try {
     await pipeline(from, stdout, { end: false })
   } catch (error) {
-    throw errors.processFailed(`the output of ${whole} could not be read to its end: ${messageOf(error)}`, { object: whole, cause: error })
+    throw errors.processFailed(`Cannot read the output of ${commandLine}: ${messageOf(error)}`, { object: commandLine, cause: error })
   }
 }

@@ -10,7 +10,7 @@ import { execFile } from 'node:child_process'
 import { readdir, readFile, stat } from 'node:fs/promises'
 import { requireProgram } from './command.ts'
 
-/** The result of reading a /proc entry that exists but that this process has no permission to read. */
+/** Sentinel value that `readProc` returns if a /proc entry exists but permission to read it is denied. */
 export const DENIED = Symbol('denied')
 
 const OWNER_READ_TIMEOUT_MS = 30_000
@@ -55,13 +55,13 @@ export async function readOwner(pid: number): Promise<{ uid: number; gid: number
 /**
  * Reads the /proc entries of other users' processes, by running a program once as each owner. Does nothing unless the worker is root.
  *
- * @param argsOf - Builds the arguments for the processes of one owner. The program must end each output record with a NUL byte.
+ * @param buildArgs - Builds the arguments for the processes of one owner. The program must end each output record with a NUL byte.
  * @returns The output records, and the users that the program ran as. A process that is still unreadable has no record.
  */
 export async function readAsOwners(
   pids: readonly number[],
   program: string,
-  argsOf: (pids: number[]) => string[],
+  buildArgs: (pids: number[]) => string[],
 ): Promise<{ records: string[]; uids: number[] }> {
   const result = { records: [] as string[], uids: [] as number[] }
   if (process.getuid?.() !== 0) return result
@@ -72,8 +72,8 @@ export async function readAsOwners(
     const key = `${owner.uid}:${owner.gid}`
     groups.set(key, { ...owner, pids: [...(groups.get(key)?.pids ?? []), pid] })
   }
-  for (const { uid, gid, pids: own } of groups.values()) {
-    const output = await runAs({ uid, gid }, requireProgram({ program }), argsOf(own))
+  for (const { uid, gid, pids: ownerPids } of groups.values()) {
+    const output = await runAs({ uid, gid }, requireProgram({ program }), buildArgs(ownerPids))
     if (output === undefined) continue
     result.records.push(...output.split('\0').slice(0, -1))
     result.uids.push(uid)

@@ -47,7 +47,7 @@ export async function run(command: Command, options: RunOptions = {}): Promise<R
   const startedAt = performance.now()
   const launched = launchWithInput(command, 'pipe')
   const { child } = launched
-  if (!child.stdout || !child.stderr) throw new Error('a program is run with pipes for its output')
+  if (!child.stdout || !child.stderr) throw new Error('the program has no stdout or stderr pipe')
   const { maxOutputBytes = MAX_OUTPUT } = options
   const output = { stdout: keepHead(child.stdout, maxOutputBytes), stderr: keepTail(child.stderr, maxOutputBytes) }
   const ending = exitOrStop(launched, options, output.stderr)

@@ -1,15 +1,15 @@
 /**
- * The progress watchdog, which ends an attempt that makes no progress.
+ * The progress watchdog, which aborts an activity attempt that makes no progress.
  *
- * The current watchdog is found through AsyncLocalStorage, so shared code (programs, stores, database sessions) reports progress for every
- * driver. Without a watchdog, the reporting functions do nothing.
+ * Shared code (programs, stores, database sessions) finds the current watchdog through AsyncLocalStorage, so drivers do not have to pass it
+ * along. Without a watchdog, the reporting functions do nothing.
  */
 import { AsyncLocalStorage } from 'node:async_hooks'
 import { randomBytes } from 'node:crypto'
 import { createReadStream, type PathLike } from 'node:fs'
 import { copyFile } from 'node:fs/promises'
 
-/** A program, connection or request that an attempt holds or waits for. */
+/** A program, connection or request that the watchdog monitors, and releases if the activity attempt stalls. */
 export interface WatchedResource {
   /** The name of the resource in the error that reports a stall, such as `pg_dump`. */
   label?: string
@@ -40,13 +40,13 @@ export interface WatchdogOptions {
 
 /** Timeout for checking or releasing a watched resource. Both calls may hang on the same dead connection as the stalled work. */
 const RESOURCE_TIMEOUT_MS = 20_000
-/** How long stalled work may take for its own clean-up before it is abandoned. */
+/** How long the watchdog waits for an aborted attempt to clean up, before it reports the stall without waiting further. */
 const CLEANUP_MS = 30_000
 const LONGEST_TICK_MS = 30_000
 
 const storage = new AsyncLocalStorage<{ watchdog: Watchdog; isPolling: boolean }>()
 
-/** Monitors one attempt, and aborts it after `timeoutMs` without progress. */
+/** Monitors one activity attempt, and aborts it after `timeoutMs` without progress. */
 export class Watchdog {
   /** A random ID of the attempt, which is used to name its database sessions. */
   readonly id = randomBytes(4).toString('hex')
@@ -76,7 +76,10 @@ export class Watchdog {
     return this.#abandoned.signal
   }
 
-  /** True if no progress was made for longer than the timeout, even counting periods in which the timeout was suspended. */
+  /**
+   * True if the last progress is longer ago than the timeout. Unlike stall detection, this includes time during which the timeout was
+   * suspended.
+   */
   get isOverdue(): boolean {
     return this.#silentMs > this.timeoutMs
   }
@@ -118,8 +121,8 @@ export class Watchdog {
     this.#stalled.abort(this.#errorOf({ waitingFor, leftovers: [] }))
     const [leftovers, hasEnded] = await Promise.all([this.#stopAll(), raceTimeout(Math.min(this.timeoutMs, CLEANUP_MS), settled)])
     // The clean-up of the work may have opened connections that hang too.
-    const left = hasEnded ? leftovers : await this.#stopAll()
-    const error = this.#errorOf({ waitingFor, leftovers: left })
+    const stopErrors = hasEnded ? leftovers : await this.#stopAll()
+    const error = this.#errorOf({ waitingFor, leftovers: stopErrors })
     this.#abandoned.abort(error)
     throw error
   }
@@ -165,17 +168,17 @@ export class Watchdog {
 
 /** Returns the result of `work`, or undefined if `work` takes longer than `ms` milliseconds. */
 function raceTimeout<T>(ms: number, work: Promise<T>): Promise<T | undefined> {
-  const late = Promise.withResolvers<undefined>()
-  const timer = setTimeout(() => late.resolve(undefined), ms)
-  return Promise.race([work, late.promise]).finally(() => clearTimeout(timer))
+  const timeout = Promise.withResolvers<undefined>()
+  const timer = setTimeout(() => timeout.resolve(undefined), ms)
+  return Promise.race([work, timeout.promise]).finally(() => clearTimeout(timer))
 }
 
 /** Returns the watchdog of the current attempt, if any. */
 export const currentWatchdog = (): Watchdog | undefined => storage.getStore()?.watchdog
 
 /**
- * Returns the watchdog that receives progress reports. Returns undefined during a status check that runs under `asPolling`. If progress
- * arrives in an event callback, call this function beforehand, because the callback may run in another async context.
+ * Returns the watchdog to report progress to. Returns undefined inside `asPolling`, because polling does not count as progress. To report
+ * progress from an event callback, call this function beforehand: the callback may run in another async context.
  */
 export function progressWatchdog(): Watchdog | undefined {
   const store = storage.getStore()

@@ -158,7 +158,7 @@ describe.skipIf(!isInstalled)('FalkorDB', () => {
       await expect(restoreInPlace({ parts: ['social'] })).rejects.toMatchObject({ code: 'SOURCE_UNFIT' })
       const { keptAs, notes } = await restoreInPlace({ parts: ['social'], mode: 'replace' })
       expect(keptAs).toBe('social_pre_restore_1')
-      expect(notes).toContain('when nobody needs the old graph: GRAPH.DELETE social_pre_restore_1')
+      expect(notes).toContain('to delete the old graph when it is no longer needed: GRAPH.DELETE social_pre_restore_1')
       expect(await graphContents(server.url, 'social')).toBe(await graphContents(server.url, 'social', before))
       await ask(server.url, 'GRAPH.DELETE', 'social_pre_restore_1')
     })

@@ -87,7 +87,7 @@ describe('restoring a Raft cluster in place', () => {
     await symlink('/dev', dataDir)
     const { nodes } = source.config()
     const live = liveOf({ nodes: { ...nodes, 'node-2': { ...nodes['node-2'], dataDir } } })
-    const refusal = { code: 'SOURCE_UNFIT', object: 'node-2', message: expect.stringContaining('another file system') }
+    const refusal = { code: 'SOURCE_UNFIT', object: 'node-2', message: expect.stringContaining('not on the same file system') }
     await expect(live.check(request(), await live.fingerprint(contextFor()))).rejects.toMatchObject(refusal)
     await expect(live.stage(request())).rejects.toMatchObject(refusal)
   })
@@ -132,7 +132,7 @@ describe('an incomplete commit', { timeout: 240_000 }, () => {
     const spoiled = liveOf({ nodes: { ...nodes, 'node-3': broken } })
     await expect(spoiled.commit(request(), confirm, staged)).rejects.toMatchObject({
       code: 'VERIFY_FAILED',
-      message: expect.stringContaining('the old data was put back'),
+      message: expect.stringContaining('the restore was rolled back'),
     })
     await waitForContentsOnAllNodes(changed)
     expect(await kept()).toEqual([])

@@ -162,7 +162,7 @@ describe('a cold backup', () => {
       ['node', true],
       ['orders', false],
     ])
-    expect(verification.find(({ name }) => name === 'node')?.actual).toContain('no scratch.start')
+    expect(verification.find(({ name }) => name === 'node')?.actual).toContain('scratch.start is not set')
     await offline.destroy({ dir: target.dir })
   })
 
@@ -193,7 +193,7 @@ describe('a cold backup', () => {
   it('warns and does not resume writes if they were already paused', async () => {
     await admin('pause-writes')
     const manifest = await takePoint(driver, repository, cold())
-    expect(manifest.warnings).toEqual([expect.stringContaining('somebody else had paused writes')])
+    expect(manifest.warnings).toEqual([expect.stringContaining('writes were paused outside Holdfast')])
     expect(await source.paused()).toBe(true)
   })
 })

@@ -152,7 +152,7 @@ describe('point-in-time recovery', { timeout: 240_000 }, () => {
     const restored = await named.restore(contextFor(), taken, artifacts(), { dir: scratch(), to: { time: wanted.time } })
     expect(restored.stoppedAt?.time).toBe(wanted.time)
     expect(restored.notes).toEqual([
-      expect.stringMatching(/^the log was read from its replica in dr, which ends with entry \d+, archived at /),
+      expect.stringMatching(/^the WAL was read from its replica in dr, which ends with entry \d+, archived at /),
     ])
     await named.destroy({ dir: restored.target.dir })
     const to = { time: new Date(Date.now() + 600_000).toISOString() }
@@ -187,7 +187,7 @@ describe('point-in-time recovery', { timeout: 240_000 }, () => {
     const { named, taken } = await shipped()
     await expect(named.restore(contextFor(), taken, artifacts(), { dir: scratch(), to: between })).rejects.toMatchObject({
       code: 'TARGET_NOT_REACHED',
-      message: expect.stringContaining('written to until'),
+      message: expect.stringContaining('last written at'),
     })
   })
 
@@ -308,7 +308,7 @@ describe('point-in-time recovery', { timeout: 240_000 }, () => {
     // used for point-in-time recovery.
     expect((await takePoint(moved, repository, nextRequest())).inventory?.['wal']).toEqual({ archive: next })
     const mixed = await takePoint(driver, repository, nextRequest())
-    expect(mixed.warnings).toEqual([expect.stringContaining('Set another archive')])
+    expect(mixed.warnings).toEqual([expect.stringContaining('Configure a new archive')])
     await expect(driver.pointInTime?.plan({ latest: true }, [mixed])).rejects.toMatchObject({ code: 'TARGET_OUT_OF_RANGE' })
   })
 })

@@ -148,7 +148,7 @@ describe('RocksDB preflight', () => {
 
   it('names a missing column family and lists the existing ones', async () => {
     const [found] = await checks({ columnFamilies: ['users', 'orders'] })
-    expect(found).toMatchObject({ name: 'column families', required: true, detail: 'there is no orders; there is default, users' })
+    expect(found).toMatchObject({ name: 'column families', required: true, detail: 'missing: orders; found: default, users' })
   })
 
   it('reports a checkpointDir that is on another file system or does not exist', async () => {

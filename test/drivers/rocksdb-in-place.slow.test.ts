@@ -230,7 +230,7 @@ describe('a RocksDB restore in place with service commands', () => {
 
   it('warns and does not roll back if the start command fails after the commit', async () => {
     const { warnings } = await restore({ stop: says('stop'), start: says('start', 1) })
-    expect(warnings?.join()).toContain('starting its program failed')
+    expect(warnings?.join()).toContain('its application failed to start')
     expect(await store.contents()).toBe(before)
   })
 })

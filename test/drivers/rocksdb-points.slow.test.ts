@@ -91,7 +91,7 @@ describe('RocksDB verification', () => {
     expect(await restoreAndVerify(full, {}, 'restore')).toMatchObject([
       { name: 'files', ok: true },
       { name: 'opens read-only', ok: true, actual: 'column families default, users' },
-      { name: 'column family default', ok: true, actual: "about 2001 keys by the engine's count" },
+      { name: 'column family default', ok: true, actual: "about 2001 keys (RocksDB's estimate)" },
       { name: 'all of default', ok: true, actual: '2001 keys read' },
       { name: 'column family users', ok: true },
       { name: 'all of users', ok: true, actual: '1 keys read' },

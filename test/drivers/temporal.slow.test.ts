@@ -128,7 +128,7 @@ async function openHarness(): Promise<DriverHarness> {
       ],
     },
     tamperings: [
-      schedule('a schedule that runs', 'report', /^no schedule runs$/, (altered) => {
+      schedule('a schedule that runs', 'report', /^unpaused schedules$/, (altered) => {
         altered['state'] = { ...(altered['state'] as object), paused: false }
       }),
       schedule('another policy', 'report', /^schedules$/, (altered) => {
@@ -139,7 +139,7 @@ async function openHarness(): Promise<DriverHarness> {
       }),
       {
         name: 'an added schedule',
-        red: /^no other schedules$/,
+        red: /^unexpected schedules$/,
         change: (target) =>
           withConnection(target, async (connection, namespace) => {
             const { workflowService } = connection
@@ -244,7 +244,7 @@ describe('a restore into a live namespace', () => {
     const own = { address: address.replace('127.0.0.1', 'localhost'), namespace: NAMESPACE }
     const live = liveOf(bench.driver({}, own))
     const before = await bench.sample.contents()
-    const refused = { code: 'SOURCE_UNFIT', message: expect.stringContaining('it runs this restore') }
+    const refused = { code: 'SOURCE_UNFIT', message: expect.stringContaining('Holdfast itself runs in it') }
     const confirm = await live.fingerprint()
     await expect(live.check(point, confirm, { mode: 'replace' })).rejects.toMatchObject(refused)
     await expect(live.commit(point, confirm, null, { options: { mode: 'replace' } })).rejects.toMatchObject(refused)
@@ -278,11 +278,13 @@ describe('a restore into a live namespace', () => {
     const found = await describeSampleSchedules(client, namespace)
     const marked = `restored by Holdfast from orders/${point.id}`
     expect(Object.fromEntries(Object.entries(found).map(([id, { paused, notes: note }]) => [id, `${paused} ${note}`]))).toEqual({
-      report: `true ${marked}; running there`,
-      campaign: `true ${marked}; running there`,
-      cleanup: `true ${marked}; paused there, with the note: until the move is done`,
+      report: `true ${marked}; running at backup time`,
+      campaign: `true ${marked}; running at backup time`,
+      cleanup: `true ${marked}; paused at backup time, with the note: until the move is done`,
     })
-    expect(notes).toContainEqual(expect.stringMatching(/^2 schedules are now paused. To start one: temporal schedule toggle .*--unpause/))
+    expect(notes).toContainEqual(
+      expect.stringMatching(/^2 schedules are now paused. To unpause a schedule: temporal schedule toggle .*--unpause/),
+    )
     expect(notes).toContainEqual(expect.stringContaining('closed runs cannot be restored to a namespace'))
     expect(notes).toContainEqual(
       '4 runs were open at the time of the backup, and are not restarted. Their histories are in the recovery point. ' +
@@ -318,7 +320,7 @@ describe('a restore into a live namespace', () => {
     expect(notes).toContainEqual('1 existing schedules were not changed: report')
     await restore({ mode: 'replace' })
     const replaced = (await describeSampleSchedules(client, namespace))['report']
-    expect(replaced).toMatchObject({ paused: true, notes: expect.stringContaining('running there') })
+    expect(replaced).toMatchObject({ paused: true, notes: expect.stringContaining('running at backup time') })
     expect(replaced?.spec).toBe((await describeSampleSchedules(bench.sample.client, NAMESPACE))['report']?.spec)
   })
 

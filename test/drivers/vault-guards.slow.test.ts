@@ -110,7 +110,7 @@ describe('the Vault driver', () => {
     const same = vaultDriver(vaultConfig(source.url, token, { scratch: scratchFor(source, source) }))
     const cancel = new AbortController()
     // Abort during the first request, after the phase has begun.
-    const onProgress = ({ phase }: Progress) => void (phase === 'open scratch' && setImmediate(() => cancel.abort()))
+    const onProgress = ({ phase }: Progress) => void (phase === 'unseal scratch server' && setImmediate(() => cancel.abort()))
     const restoring = same.restore({ signal: cancel.signal, onProgress }, manifest, artifacts(), { dir: join(dir, 'cancelled') })
     await expect(restoring).rejects.toMatchObject({ code: 'CANCELLED' })
     expect(await isSealed(source.url)).toBe(false)

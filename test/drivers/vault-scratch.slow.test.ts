@@ -79,7 +79,7 @@ describe.each(VAULTS.filter((program) => program !== 'stand-in'))('the scratch s
     for (const [restoredToken, why] of [
       [ending, /it expires at/],
       [newer, /created after the backup/],
-      ['s.unknown', /not valid/],
+      ['s.unknown', /is invalid/],
     ] as const)
       await expect(verified(driverWith({ restoredToken }), manifest)).rejects.toThrow(why)
     const down = `http://127.0.0.1:${await freePort()}`

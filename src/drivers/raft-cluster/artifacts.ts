@@ -22,8 +22,8 @@ export const STATE_PART = 'state.tar'
 export const configPart = (node: string): string => `config-${node}.tar`
 
 /**
- * Returns a script that extracts standard input into a directory. Owners are restored only if the user may change them. Without
- * `--ignore-zeros`, tar stops reading at the end marker, before the writer has closed the pipe.
+ * Returns a shell script that extracts a tar archive from standard input into a directory. File owners are restored only if the user may
+ * change them. `--ignore-zeros` makes tar read past the archive's end marker, so that tar does not exit before the writer closes the pipe.
  */
 export const untarScript = (folder: string): string =>
   sh`mkdir -p ${folder}; tar --extract --file=- --ignore-zeros --numeric-owner --same-permissions --directory=${folder}`
@@ -32,7 +32,7 @@ export const untarScript = (folder: string): string =>
 export const unpackPart = ({ manifest, artifacts }: RaftRestoreJob, node: RaftNode, part: string, folder: string) =>
   artifacts.feed(requireManifestPart(manifest, part), buildNodeCommand(node, untarScript(folder)))
 
-/** Extracts the state archive into a new data directory on the node. */
+/** Extracts the backed-up snapshots and store (`state.tar`) into a new data directory on the node. */
 export async function unpackState(job: RaftRestoreJob, node: RaftNode, dataDir: string): Promise<void> {
   await runOnNode(node, sh`mkdir -p ${dataDir}/raft; chmod 700 ${dataDir}`)
   await unpackPart(job, node, STATE_PART, join(dataDir, 'unpacked'))
@@ -41,7 +41,7 @@ export async function unpackState(job: RaftRestoreJob, node: RaftNode, dataDir: 
   await runOnNode(node, sh`cd ${dataDir}; mv -T unpacked/snapshots ${SNAPSHOTS_DIR}`, moveStore, 'rm -rf unpacked')
 }
 
-/** Lists the files of a restored data directory under the paths that they have in the state archive. */
+/** Lists the files of a restored data directory. The paths are the same as in the backup's `state.tar`: `snapshots/…` and `store/…`. */
 export async function listStateFiles(node: RaftNode, dataDir: string): Promise<ListedNodeFile[]> {
   const listPart = async (part: string, folder: string) => {
     const files = (await existsOnNode(node, folder)) ? await listNodeFiles(node, folder) : []
@@ -63,9 +63,12 @@ export interface ListedNodeFile {
   sha256: string
 }
 
-/** Lists the files in a folder on a node, or only those below `only`, sorted by name. It does not follow symbolic links. */
-export async function listNodeFiles(node: RaftNode, folder: string, only = '.'): Promise<ListedNodeFile[]> {
-  const find = sh`find ${only} -type f -printf`
+/**
+ * Lists the files in a directory on a node, sorted by name, without following symbolic links. `subpath` limits the listing to one file or
+ * subdirectory.
+ */
+export async function listNodeFiles(node: RaftNode, folder: string, subpath = '.'): Promise<ListedNodeFile[]> {
+  const find = sh`find ${subpath} -type f -printf`
   const output = await runLongOnNode(node, sh`cd ${folder}`, `${find} '%s %p\\n'`, 'echo', `${find} '%p\\0' | xargs -0 -r sha256sum --`)
   const [sizeLines = [], sumLines = []] = `\n${output}`.split('\n\n').map((text) => text.split('\n').filter(Boolean))
   const toName = (path: string) => path.replace(/^\.\//, '')
@@ -78,7 +81,7 @@ export async function listNodeFiles(node: RaftNode, folder: string, only = '.'):
   if (!invalid && files.length === sizes.size) return files.sort((a, b) => (a.name < b.name ? -1 : 1))
   throw errors.sourceUnfit(`a file changed while ${folder} was listed, or has a line break in its name: ${invalid?.name ?? 'unknown'}`, {
     object: invalid?.name,
-    next: 'start it again',
+    next: 'retry the operation',
     retryable: true,
   })
 }
@@ -106,7 +109,7 @@ export function diffListings(expected: readonly ListedNodeFile[], found: readonl
 
 /** Directory of the restored data within a scratch directory. The data is never modified after the restore. */
 export const restoredDataDir = (dir: string): string => join(dir, 'data')
-/** Directory of the writable copy that a scratch node or a WAL replay uses. */
+/** Returns the directory for a writable copy of the restored data. A temporary node or a WAL replay works on this copy. */
 export const scratchNodeDir = (dir: string): string => join(dir, 'node')
 
 /** Returns the first node's `configDir` relative to its `dataDir`, or undefined if the configuration is outside the data directory. */

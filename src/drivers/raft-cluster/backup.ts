@@ -43,8 +43,8 @@ export async function backup(job: RaftBackupJob): Promise<BackupOutput> {
   const configs = await storeConfigs(job)
   const { archive, warning } = await getArchiveForBackup(node)
   const warnings = warning === undefined ? [] : [warning]
-  if (staged.pause?.byOthers) warnings.unshift('somebody else had paused writes before the backup, and they are still paused')
-  // The digest of the snapshot uses paths relative to the node's snapshot directory, like the pruning of snapshots.
+  if (staged.pause?.byOthers) warnings.unshift('writes were paused outside Holdfast before the backup, and are still paused')
+  // Hash the snapshot with paths relative to the node's snapshot directory, because `pruneSnapshots` must compute the same digest.
   const snapshotFiles = files.flatMap(({ name, ...file }) =>
     name.startsWith('snapshots/') ? { ...file, name: name.slice('snapshots/'.length) } : [],
   )

@@ -68,7 +68,7 @@ export async function readMetrics(node: RaftNode): Promise<RaftMetrics | undefin
   const names = Object.entries(node.config.metrics)
   const missing = names.filter(([, name]) => Number.isNaN(Number(values.get(name))))
   if (!missing[0]) return Object.fromEntries(names.map(([key, name]) => [key, Number(values.get(name))])) as RaftMetrics
-  throw errors.sourceUnfit(`${node.url}/metrics has no ${missing.map(([, name]) => name).join(', ')}`, {
+  throw errors.sourceUnfit(`${node.url}/metrics lacks these metrics: ${missing.map(([, name]) => name).join(', ')}`, {
     object: node.url,
     next: `set metrics.${missing[0][0]} of the source to the name that the node uses`,
   })
@@ -89,12 +89,12 @@ export async function waitForLeader(cluster: Cluster, timeoutMs = ELECTION_MS): 
     return leaders.length === 1 && leaders[0]
   }
   const addresses = nodes.map(({ addr }) => addr).join(', ')
-  const waiting = { timeoutMs, everyMs: 200, what: `one of ${addresses} to lead`, signal: cluster.signal }
+  const waiting = { timeoutMs, everyMs: 200, what: `one of ${addresses} to become leader`, signal: cluster.signal }
   return until(findSingleLeader, waiting).catch((cause: unknown) => {
     if (!hasErrorCode(cause, 'PROCESS_TIMEOUT')) throw cause
     throw errors.sourceUnreachable(`the cluster has no leader: ${cause.message}`, {
       object: addresses,
-      next: 'check that a majority of the nodes runs; if the cluster is lost: holdfast restore <source> --in-place --no-safety-backup',
+      next: 'check that a majority of the nodes are running; if the cluster is lost: holdfast restore <source> --in-place --no-safety-backup',
       cause,
     })
   })
@@ -194,8 +194,11 @@ export async function writeNodeFile(node: RaftNode, path: string, text: string):
 /** Returns the directory next to `dataDir` that holds the source's staged snapshots, with one subdirectory per recovery point. */
 export const stagingRoot = ({ dataDir }: RaftNode, source: string): string => `${dataDir}.holdfast-${source}`
 
-/** Throws SPACE_SHORT unless `bytes` fit next to the node's data directory. `action` completes "Cannot …" in the message. */
-export async function requireNodeSpace(node: RaftNode, bytes: number, action: string, next = 'free space there'): Promise<void> {
+/**
+ * Throws SPACE_SHORT unless the file system that holds the node's data directory has `bytes` free. `action` names the operation in the
+ * error message, such as `restore in place`.
+ */
+export async function requireNodeSpace(node: RaftNode, bytes: number, action: string, next = 'free up disk space'): Promise<void> {
   const { name, dataDir } = node
   const output = await runOnNode(node, sh`df -P -B1 ${dirname(dataDir)}`)
   const free = Number(output.trim().split('\n').at(-1)?.split(/\s+/)[3])

@@ -13,7 +13,7 @@ const node = z.strictObject({
     .describe("URL of the node's admin API"),
   dataDir: folder.describe('folder with raft/ and store/. Temporary copies are kept next to it, on the same file system'),
   configDir: folder.default('/etc/neumann').describe('configuration folder of the node, which is also backed up'),
-  shell: command.default(['sh', '-c']).describe('command that runs a shell line on the node, like [ssh, backup@node1]'),
+  shell: command.default(['sh', '-c']).describe('command that runs a shell script on the node, like [ssh, backup@node1]'),
   service: z
     .strictObject({
       stop: command.describe('stops the node; does nothing if it is not running'),
@@ -26,7 +26,7 @@ export type NodeConfig = z.infer<typeof node>
 
 const wal = z.union([
   z.strictObject({
-    archive: name.describe('entry of archives that the nodes write their WAL to with holdfast wal push'),
+    archive: name.describe('name of the archive (a key of archives) to which the nodes upload WAL with holdfast wal push'),
     earlier: z.array(name).default([]).describe('archives from before the cluster was restored'),
   }),
   z.strictObject({ dir: folder.describe('folder on the worker where the nodes archive their WAL') }),
@@ -38,7 +38,7 @@ const query = z.strictObject({
   equals: z.string().describe('expected output'),
 })
 
-/** Schema of a source with `driver: raft-cluster`. The defaults match Neumann. */
+/** Schema of a source with `driver: raft-cluster`. The default metric and program names are those of the Neumann database. */
 export const raftClusterSource = z.strictObject({
   driver: z.literal('raft-cluster'),
   ...commonSourceFields,
@@ -51,13 +51,13 @@ export const raftClusterSource = z.strictObject({
   verify: buildVerifySchema(query),
   metrics: z
     .strictObject({
-      isLeader: metric('1 on the leader', 'neumann_raft_is_leader'),
-      appliedIndex: metric('the last entry in the store', 'neumann_raft_applied_index'),
-      totalEntries: metric('grows with every entry that has data', 'neumann_total_entries'),
-      snapshotIndex: metric('the last entry in the newest snapshot', 'neumann_snapshot_last_index'),
-      snapshotInProgress: metric('1 while a snapshot is taken', 'neumann_snapshot_in_progress'),
-      snapshotFailures: metric('grows with every snapshot that fails', 'neumann_snapshot_failures_total'),
-      writesPaused: metric('1 while writes are refused', 'neumann_writes_paused'),
+      isLeader: metric('gauge that is 1 on the leader', 'neumann_raft_is_leader'),
+      appliedIndex: metric('index of the last applied entry', 'neumann_raft_applied_index'),
+      totalEntries: metric('counter of entries that contain data', 'neumann_total_entries'),
+      snapshotIndex: metric('index of the last entry in the newest snapshot', 'neumann_snapshot_last_index'),
+      snapshotInProgress: metric('gauge that is 1 while a snapshot is in progress', 'neumann_snapshot_in_progress'),
+      snapshotFailures: metric('counter of failed snapshots', 'neumann_snapshot_failures_total'),
+      writesPaused: metric('gauge that is 1 while writes are paused', 'neumann_writes_paused'),
     })
     .prefault({}),
   programs: z

@@ -1,4 +1,7 @@
-/** Driver for Raft clusters with an admin API, with hot and cold backups, point-in-time recovery and restore from a single node. */
+/**
+ * Driver for Raft clusters that have an admin API. Supports hot backups (a snapshot), cold backups (a snapshot and the store, with writes
+ * paused) and point-in-time recovery. A restore writes to one node, and the other nodes replicate from it.
+ */
 import type { Manifest } from '../../core/records.ts'
 import type { BackupDueResult } from '../capabilities.ts'
 import type { Driver } from '../driver.ts'
@@ -24,8 +27,8 @@ export const driver = ({ wal, keepSnapshots }: RaftClusterConfig): Driver<RaftCl
   startsServers: true,
   programs: () => [
     { program: 'tar', purpose: 'unpacks snapshots' },
-    { program: 'sha256sum', purpose: 'compares snapshots' },
-    { program: 'setsid', purpose: 'starts nodes that a worker may leave running' },
+    { program: 'sha256sum', purpose: 'computes snapshot checksums' },
+    { program: 'setsid', purpose: 'starts nodes that outlive the worker' },
   ],
   async mark(job) {
     const { node, metrics } = await waitForLeader(job)
@@ -35,13 +38,13 @@ export const driver = ({ wal, keepSnapshots }: RaftClusterConfig): Driver<RaftCl
   pointInTime: { plan: selectBaseBackup, window: wal && listRecoveryWindows, planWalPruning },
 })
 
-/** Reports whether at least `every.entries` entries were written since the newest recovery point. */
+/** Reports whether a backup is due: true if the Raft log has grown by the configured `every.entries` since the newest recovery point. */
 async function isDue(job: RaftJob, newest: Manifest | undefined): Promise<BackupDueResult> {
   const every = job.config.every?.entries
-  if (every === undefined) return { due: false, detail: 'the source has no every.entries' }
+  if (every === undefined) return { due: false, detail: 'every.entries is not set' }
   if (!newest) return { due: true, detail: 'there is no recovery point yet' }
   const { metrics } = await waitForLeader(job)
   const newEntries = metrics.totalEntries - Number(getInventoryValue(newest, 'snapshot', 'entries at most') ?? 0)
   // A lower count means that the cluster was restored, so no recovery point covers its new history.
-  return { due: newEntries >= every || newEntries < 0, detail: `${newEntries} entries since ${newest.id}, of ${every}` }
+  return { due: newEntries >= every || newEntries < 0, detail: `${newEntries} entries since ${newest.id} (threshold: ${every})` }
 }

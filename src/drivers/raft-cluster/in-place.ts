@@ -38,7 +38,10 @@ import { localWalDir, planReplay, replayWal, requireNewArchive, toStopTarget } f
 export const inPlace: InPlace<RaftClusterConfig, StagedData> = {
   restoreOptions: ['to'],
 
-  /** Identifies the live data by the inode of the first node's Raft directory, which works even if the cluster is down. */
+  /**
+   * Identifies the live cluster, so that the operator can confirm a restore in place. The fingerprint uses the inode of the first node's
+   * Raft directory, which is readable even if the cluster is down.
+   */
   async identify(job) {
     const [first] = listNodes(job)
     const readInode = sh`if [ -e ${first.dataDir}/raft ]; then stat -c %i ${first.dataDir}/raft; else echo absent; fi`
@@ -56,7 +59,7 @@ export const inPlace: InPlace<RaftClusterConfig, StagedData> = {
     await requireNewArchive(job, manifest)
     for (const node of await listReachableNodes(job)) await requireSameFileSystem(node)
     if (await awaitsProvisioning(nodes[0])) return
-    await requireShell(nodes[0], ', or put another node first in nodes')
+    await requireShell(nodes[0], ', or list another node first under "nodes"')
     await requireNodeSpace(nodes[0], manifest.sizeBytes, 'restore in place')
   },
 
@@ -64,7 +67,7 @@ export const inPlace: InPlace<RaftClusterConfig, StagedData> = {
     const { manifest, options } = job
     const [node] = listNodes(job)
     await provisionNodes(job)
-    // The precondition checks skip machines that did not exist yet.
+    // Repeat this check, because `check` skipped the machines that were not provisioned yet.
     for (const member of listNodes(job)) await requireSameFileSystem(member)
     await removeStagingDirs(node, manifest)
     await requireNodeSpace(node, manifest.sizeBytes, 'restore in place')
@@ -84,7 +87,7 @@ export const inPlace: InPlace<RaftClusterConfig, StagedData> = {
   },
 }
 
-/** True if the node's machine is missing and `provision` will create it. */
+/** Returns true if the node is unreachable and the source has a `provision` command, which will create the missing machine. */
 const awaitsProvisioning = async (node: RaftNode) => node.config.provision !== undefined && (await getShellError(node)) !== undefined
 
 /**
@@ -97,7 +100,7 @@ async function requireSameFileSystem(node: RaftNode): Promise<void> {
   const parent = dirname(dataDir)
   const identifyMount = (path: string) => runOnNode(node, sh`stat -L -c %d ${path}; df --output=target ${path}`)
   if ((await identifyMount(dataDir)) === (await identifyMount(parent))) return
-  throw errors.sourceUnfit(`Cannot restore in place: ${dataDir} on ${name} is on another file system than ${parent}`, {
+  throw errors.sourceUnfit(`Cannot restore in place: ${dataDir} on ${name} is not on the same file system as ${parent}`, {
     object: name,
     next: `move the data into a subdirectory of its file system, and set nodes.${name}.dataDir to the real path of that directory`,
   })

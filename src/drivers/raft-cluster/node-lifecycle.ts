@@ -45,7 +45,7 @@ export async function stopAllNodes(cluster: Cluster): Promise<void> {
   await Promise.all(listNodes(cluster).map((node) => controlService(node, 'stop')))
   for (const node of listNodes(cluster)) {
     const isDown = async () => (await callAdminApi(node, 'GET', '/metrics')) === undefined
-    const what = `${node.name} to be stopped: its service.stop ended, and it still answers on ${node.url}`
+    const what = `${node.name} to stop: its service.stop command finished, but the node still responds at ${node.url}`
     await until(isDown, { timeoutMs: SERVICE_MS, everyMs: 200, what, signal: cluster.signal })
   }
 }
@@ -55,14 +55,17 @@ export async function startCluster(job: RaftRestoreJob, first: RaftNode): Promis
   const { config, signal, onProgress } = job
   const nodes = listNodes(job)
   const timeoutMs = parseDurationSeconds(config.startTimeout) * 1000
-  /** Polls until `findProblem` returns undefined. A timeout reports the last problem. */
+  /**
+   * Waits for a condition of the cluster. `findProblem` returns the reason why the condition is not met yet, or undefined once it is met.
+   * The timeout error includes the last reason.
+   */
   const waitFor = async (what: string, findProblem: () => Promise<string | undefined>) => {
     let problem: string | undefined
-    const isSolved = async () => {
+    const isReady = async () => {
       problem = await findProblem()
       return problem === undefined
     }
-    await until(isSolved, { timeoutMs, everyMs: 200, what, signal }).catch((error: unknown) => {
+    await until(isReady, { timeoutMs, everyMs: 200, what, signal }).catch((error: unknown) => {
       throw hasErrorCode(error, 'PROCESS_TIMEOUT') && problem ? amendError(error, { message: `${error.message}: ${problem}` }) : error
     })
   }
@@ -70,20 +73,20 @@ export async function startCluster(job: RaftRestoreJob, first: RaftNode): Promis
   const compareEntryCounts = async (compared: RaftNode[]) => {
     const counts = await Promise.all(compared.map(async (node) => (await readMetrics(node))?.totalEntries))
     if (counts.every((count) => count !== undefined && count >= minEntries && count === counts[0])) return undefined
-    return compared.map(({ name }, index) => `${name} ${counts[index] ?? 'does not answer'}`).join(', ')
+    return compared.map(({ name }, index) => `${name} ${counts[index] ?? 'does not respond'}`).join(', ')
   }
 
   onProgress({ phase: `start ${first.name}` })
   await controlService(first, 'start')
   await waitFor(`${first.name} to hold at least ${minEntries} entries`, () => compareEntryCounts([first]))
-  // Changed addresses need a new cluster, which an earlier attempt may have bootstrapped already.
+  // If node addresses have changed, bootstrap a new cluster, unless an earlier attempt has already done so.
   if (listAddressChanges(job).length > 0 && (await readClusterInfo(first)).info['initialized'] !== true)
     await runAdminCommand(first, 'init-cluster', '--bootstrap')
   for (const node of nodes.filter(({ name }) => name !== first.name)) {
     onProgress({ phase: `start ${node.name}` })
     await controlService(node, 'start')
   }
-  onProgress({ phase: 'the nodes sync' })
+  onProgress({ phase: 'wait for replication' })
   await waitForLeader(job, timeoutMs)
   await waitFor('all nodes to hold the same entries', () => compareEntryCounts(nodes))
   await waitFor('the cluster to be healthy', () => runAdminCommand(first, 'cluster-status').then(() => undefined, messageOf))
@@ -103,7 +106,7 @@ export async function provisionNodes(job: RaftRestoreJob): Promise<void> {
       const command = toCommand(provision.map((word) => fillPlaceholders(word, { node: name, addr, dataDir })))
       await run(command, { signal: job.signal, timeoutMs: PROVISION_MS })
     }
-    await requireShell(node, '; if the machine is gone, let provision create a new machine')
+    await requireShell(node, '; if the machine is lost, set "provision" to a command that creates a replacement')
     if (!(await existsOnNode(node, node.configDir))) await restoreNodeConfig(job, node)
   }
 }
@@ -112,7 +115,7 @@ async function restoreNodeConfig(job: RaftRestoreJob, node: RaftNode): Promise<v
   const { id, artifacts } = job.manifest
   const part = configPart(node.name)
   if (!artifacts.some((artifact) => artifact.part === part))
-    throw errors.sourceUnfit(`Cannot start ${node.name}: it has no configuration, and ${id} has none for it`, {
+    throw errors.sourceUnfit(`Cannot start ${node.name}: its configuration is missing from both the node and backup ${id}`, {
       object: node.name,
       next: `put its configuration into ${node.configDir}, then start the restore again`,
     })

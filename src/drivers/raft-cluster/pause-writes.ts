@@ -1,8 +1,8 @@
 /**
- * Pauses and resumes writes for a cold backup.
+ * Pauses and resumes the cluster's writes for a cold backup.
  *
- * A marker file is written to the nodes before the pause, so that any later attempt can resume writes. Holdfast never ends a pause without
- * a marker file, because someone else started that pause.
+ * Before pausing, Holdfast writes a marker file to the nodes, so that a later attempt can resume writes after a crash. If writes are paused
+ * and there is no marker file, someone else paused them, and Holdfast leaves them paused.
  */
 import { join } from 'node:path'
 import { errors, messageOf } from '../../core/errors.ts'
@@ -21,7 +21,7 @@ import {
 import type { RaftClusterConfig } from './config.ts'
 
 export interface WritePause {
-  /** The start of the pause, from `performance.now()`. */
+  /** The time at which writes were paused, in milliseconds from `performance.now()`. */
   since: number
   /** True if writes were already paused. Holdfast then leaves them paused. */
   byOthers: boolean
@@ -89,7 +89,7 @@ const MAX_RESUME_ATTEMPTS = 3
 
 /** Resumes writes and confirms the result in the leader's metrics. */
 async function resumeWrites(config: RaftClusterConfig): Promise<void> {
-  let problem = 'they are still paused'
+  let problem = 'the leader still reports the pause'
   for (let attempt = 0; attempt < MAX_RESUME_ATTEMPTS; attempt += 1) {
     const { node, metrics } = await waitForLeader({ config })
     if (metrics.writesPaused !== 1) return

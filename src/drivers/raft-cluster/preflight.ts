@@ -18,7 +18,7 @@ export async function preflight(job: RaftJob): Promise<PreflightResult> {
   job.onProgress({ phase: 'preflight' })
   const nodes = listNodes(job)
   const { node: leader, metrics } = await waitForLeader(job)
-  await requireShell(leader, ': it runs a line of shell on the leader')
+  await requireShell(leader, ': it must run a shell script on the leader')
   const { version = 'unknown', members } = (await readClusterInfo(leader)).info
   // A restore would not stop or clear an unlisted node, which would bring its old data back.
   const unlisted = members.map(({ addr }) => addr).filter((addr) => !nodes.some((node) => node.addr === addr))
@@ -30,13 +30,13 @@ export async function preflight(job: RaftJob): Promise<PreflightResult> {
       unlisted.length === 0,
       unlisted.length === 0
         ? `all ${members.length} members are in the configuration`
-        : `${unlisted.join(', ')}: in the cluster, but not in nodes`,
-      'add every node of the cluster to nodes, with the address that the cluster uses for it',
+        : `${unlisted.join(', ')}: in the cluster, but not listed under "nodes"`,
+      'list every cluster member under "nodes", with the address that the cluster uses for it',
     ),
     requiredCheck(
       'data folder',
       hasRaftDir,
-      hasRaftDir ? raftDir : `there is no ${raftDir} on ${leader.name}`,
+      hasRaftDir ? raftDir : `${raftDir} does not exist on ${leader.name}`,
       `correct nodes.${leader.name}.dataDir`,
     ),
   ]
@@ -46,7 +46,7 @@ export async function preflight(job: RaftJob): Promise<PreflightResult> {
   }
   const isPaused = metrics.writesPaused === 1
   checks.push(
-    warningCheck('writes', !isPaused, `writes are ${isPaused ? 'paused' : 'accepted'}`, 'resume them, unless the pause is intended'),
+    warningCheck('writes', !isPaused, `writes are ${isPaused ? 'paused' : 'accepted'}`, 'resume writes, unless the pause is intended'),
   )
   const sizes = await runOnNode(leader, sh`cd ${leader.dataDir}; du -sb ${SNAPSHOTS_DIR} store 2>/dev/null | cut -f1 || true`)
   const bytes = sizes.split('\n').reduce((sum, size) => sum + Number(size), 0)

@@ -15,7 +15,7 @@ import type { RaftClusterConfig } from './config.ts'
 import { controlService, startCluster, stopAllNodes } from './node-lifecycle.ts'
 import { markRestored } from './wal.ts'
 
-/** The location of the staged data: a node's name and a directory on that node. The commit uses exactly this directory. */
+/** The node and directory that hold the restored data until the commit step moves it into the live data directory. */
 export interface StagedData {
   node: string
   dir: string
@@ -23,7 +23,7 @@ export interface StagedData {
 
 interface CommitJournal {
   stagedDir: string
-  /** Timestamp suffix of the directories that keep the old data. All attempts use the same value. */
+  /** Timestamp in the names of the `.pre_restore_*` directories, which keep the old data. Retries of the restore reuse this value. */
   stamp: string
 }
 
@@ -40,7 +40,7 @@ const CLEARED_MARKER = '.cleared'
 const DONE_MARKER = '.replaced-by'
 
 export async function replaceCluster(job: ConfirmedJob<RaftClusterConfig>, staged: StagedData): Promise<InPlaceCommitResult> {
-  // These nodes have no signal, so that a cancellation does not interrupt the bookkeeping.
+  // Omit the cancellation signal, so that a cancellation does not interrupt updates of the journal and the marker files.
   const nodes = listNodes({ config: job.config })
   const first = nodes.find(({ name }) => name === staged.node) ?? nodes[0]
   const stamp = (await findCompletedCommit(first, staged.dir)) ?? (await commit(job, first, staged))
@@ -50,11 +50,14 @@ export async function replaceCluster(job: ConfirmedJob<RaftClusterConfig>, stage
   return {
     database: job.manifest.source,
     keptAs: oldDataDir(first, stamp),
-    notes: [`the old data of each node is kept next to its folder until you delete it: ${commands.join('; ')}`],
+    notes: [`the old data of each node is kept next to its data directory until you delete it: ${commands.join('; ')}`],
   }
 }
 
-/** Returns the timestamp of a completed commit of the same staging directory, if any. */
+/**
+ * Checks whether an earlier attempt has already moved the staging directory `dir` into place. If so, returns the timestamp in the name of
+ * its `.pre_restore_*` directory.
+ */
 async function findCompletedCommit(first: RaftNode, dir: string): Promise<string | undefined> {
   const prefix = oldDataDir(first, '')
   const script = sh`for mark in ${prefix}*/${DONE_MARKER}; do if [ -e "$mark" ] && [ "$(cat "$mark")" = ${dir} ]; then echo "$mark"; fi; done`
@@ -62,17 +65,20 @@ async function findCompletedCommit(first: RaftNode, dir: string): Promise<string
   return marker ? dirname(marker).slice(prefix.length) : undefined
 }
 
-/** Starts or resumes the commit, and rolls it back on failure. Returns its timestamp. */
+/**
+ * Replaces the cluster's data with the staged data, or resumes an interrupted replacement. Rolls back on failure. Returns the timestamp in
+ * the names of the `.pre_restore_*` directories.
+ */
 async function commit(job: ConfirmedJob<RaftClusterConfig>, first: RaftNode, { dir }: StagedData): Promise<string> {
   const existing = await readJournal(first)
   if (existing && existing.stagedDir !== dir)
     throw errors.storeConflict(`another restore of this cluster, from ${existing.stagedDir}, has not finished`, {
       object: first.name,
-      next: `make sure that it no longer runs. The old data is next to dataDir of each node, as *.pre_restore_${existing.stamp}. When the cluster is as you want it, delete ${journalPath(first)}`,
+      next: `make sure that the other restore has stopped. The old data is next to each node's dataDir, in *.pre_restore_${existing.stamp}. Once the cluster has the correct data, delete ${journalPath(first)}`,
     })
   if (!existing) await job.requireConfirmed()
   if (!existing && !(await existsOnNode(first, dir)))
-    throw errors.notFound(`Cannot put the restored data in place: ${dir} on ${first.name} is missing, or belongs to another attempt`, {
+    throw errors.notFound(`Cannot commit the restored data: ${dir} on ${first.name} is missing, or belongs to another attempt`, {
       object: dir,
       next: 'start the restore again',
     })
@@ -82,8 +88,8 @@ async function commit(job: ConfirmedJob<RaftClusterConfig>, first: RaftNode, { d
     await replaceDataAndRestart(job, { ...first, signal: job.signal }, journal)
   } catch (cause) {
     const outcome = await rollBackCommit(job.config).then(
-      () => 'the old data was put back',
-      (error: unknown) => `putting the old data back failed: ${messageOf(error)}`,
+      () => 'the restore was rolled back',
+      (error: unknown) => `the rollback failed: ${messageOf(error)}`,
     )
     throw errors.verifyFailed(`the cluster did not start with the restored data: ${messageOf(cause)}; ${outcome}`, {
       object: first.name,
@@ -95,7 +101,9 @@ async function commit(job: ConfirmedJob<RaftClusterConfig>, first: RaftNode, { d
   return journal.stamp
 }
 
-/** Returns a script that moves each state directory that exists in `from` to `to`, durably. */
+/**
+ * Returns a shell script that moves `raft/` and `store/`, if they exist, from the directory `from` to `to`, and flushes the change to disk.
+ */
 function moveStateScript(from: string, to: string): string {
   const moves = STATE_DIRS.map((name) => sh`if [ -e ${join(from, name)} ]; then mv -T ${join(from, name)} ${join(to, name)}; fi`)
   return [sh`mkdir -p ${to}`, ...moves, sh`sync -f ${to}`].join('; ')
@@ -132,13 +140,16 @@ async function replaceDataAndRestart(job: RaftRestoreJob, first: RaftNode, { sta
 async function requireCleared(node: RaftNode): Promise<void> {
   for (const path of STATE_DIRS.map((name) => join(node.dataDir, name)))
     if (await existsOnNode(node, path))
-      throw errors.sourceUnfit(`Cannot clear ${node.name}: something created ${path} again`, {
+      throw errors.sourceUnfit(`Cannot clear ${node.name}: another process recreated ${path}`, {
         object: node.name,
         next: `stop the store on ${node.name}, then start the restore again`,
       })
 }
 
-/** Rolls back an unfinished commit and restarts the nodes. Does nothing unless a reachable node has a journal. Ignores cancellation. */
+/**
+ * Rolls back an interrupted restore in place: moves the old data back and restarts the nodes. Does nothing unless a reachable node has the
+ * journal file of such a restore. Runs even after a cancellation.
+ */
 export async function rollBackCommit(config: RaftClusterConfig): Promise<void> {
   for (const first of await listReachableNodes({ config })) {
     const journal = await readJournal(first)

@@ -46,11 +46,11 @@ export async function restore(job: RaftRestoreJob): Promise<RestoreOutput> {
  */
 async function unpackConfigs(job: RaftRestoreJob): Promise<void> {
   const parts = job.manifest.artifacts.filter(({ role }) => role === 'config').map(({ part }) => part)
-  const inside = relativeConfigDir(job.config)
+  const subdir = relativeConfigDir(job.config)
   const first = listNodes(job).find(({ name }) => parts.includes(configPart(name)))
   for (const part of parts) {
     const name = part.slice('config-'.length, -'.tar'.length)
-    const folder = inside !== undefined && name === first?.name ? join(restoredDataDir(job.dir), inside) : join(job.dir, 'config', name)
+    const folder = subdir !== undefined && name === first?.name ? join(restoredDataDir(job.dir), subdir) : join(job.dir, 'config', name)
     await unpackPart(job, describeLocalNode(job), part, folder)
   }
 }

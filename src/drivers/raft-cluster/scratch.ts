@@ -1,4 +1,7 @@
-/** Runs a single-node scratch cluster on a copy of the restored data, on a free loopback port and without WAL archiving. */
+/**
+ * Runs a temporary single-node cluster (the scratch node) on a copy of the restored data. The node listens on a free loopback port and does
+ * not archive WAL.
+ */
 import { cp, mkdir, readFile, rm, writeFile } from 'node:fs/promises'
 import { join } from 'node:path'
 import { allowSilence, LOCAL_IO_MS } from '../../process/watchdog.ts'
@@ -21,8 +24,8 @@ export const addressFilePath = (dir: string): string => join(dir, 'node.json')
  */
 export function describeLocalNode({ config, dir, signal }: RaftScratchJob, addr = '127.0.0.1'): RaftNode {
   const dataDir = scratchNodeDir(dir)
-  const inside = relativeConfigDir(config)
-  const configDir = inside === undefined ? `${dataDir}.config` : join(dataDir, inside)
+  const configSubdir = relativeConfigDir(config)
+  const configDir = configSubdir === undefined ? `${dataDir}.config` : join(dataDir, configSubdir)
   const scratch = { url: `http://${addr}`, dataDir, configDir, shell: ['sh', '-c'] }
   return listNodes({ config: { ...config, nodes: { scratch } }, signal })[0]
 }
@@ -32,7 +35,7 @@ function fillForNode(text: string, { addr, dataDir, configDir }: RaftNode): stri
   return fillPlaceholders(text, { addr, host, port, dataDir, configDir })
 }
 
-/** Creates a writable copy of the restored data, chooses its port, and writes the `scratch.config` files for it. */
+/** Prepares a temporary node: copies the restored data, chooses a free port, and writes the configuration files from `scratch.config`. */
 export async function copyForScratchNode(job: RaftScratchJob): Promise<void> {
   await allowSilence(cp(restoredDataDir(job.dir), scratchNodeDir(job.dir), { recursive: true, preserveTimestamps: true }), LOCAL_IO_MS)
   const [port] = await findFreePorts(1)

@@ -1,8 +1,8 @@
 /**
- * Takes a snapshot on the leader and stages it there under the recovery point's ID until it is uploaded.
+ * Takes a snapshot on the Raft leader, and keeps it in a staging directory on that node until it is uploaded.
  *
- * The snapshot is hard-linked if possible, so that the node's own cleanup cannot remove it. A cold backup also copies the store. Later
- * attempts reuse the staged files.
+ * The staging directory is named after the recovery point's ID, so that a retry can reuse it. The snapshot is hard-linked if possible and
+ * copied otherwise, so that the node's own cleanup cannot remove it. A cold backup also copies the store.
  */
 import { join } from 'node:path'
 import { amendError, errors, hasErrorCode } from '../../core/errors.ts'
@@ -32,7 +32,7 @@ import {
 import { resumeOwnPause, type WritePause, withWritesPaused } from './pause-writes.ts'
 
 interface CompletedSnapshot {
-  /** Name of the file or directory in the node's snapshot directory. */
+  /** Name of the snapshot, which is a file or directory in the node's `raft/snapshots` directory. */
   name: string
   index: number
   /**
@@ -62,7 +62,8 @@ export async function createStagedSnapshot(job: RaftJob, { id, kind }: BackupReq
   let staged = await findStagedSnapshot(job, id)
   if (!staged) {
     await resumeOwnPause(job)
-    // Earlier backups may have left snapshots on unreachable nodes. Removing them is safe, because a source runs one backup at a time.
+    // Remove staged snapshots that earlier backups left on nodes that were unreachable then. This is safe, because a source runs one backup
+    // at a time.
     await removeStagingDirs(job, ['!', '-name', id])
     staged = kind === 'full' ? await stageColdBackup(job, id) : await stageSnapshot(job, id)
   }
@@ -100,11 +101,14 @@ async function removeStagingDirs(job: RaftJob, findTest: string[]): Promise<void
   }
 }
 
-/** Stages a cold backup. Writes are paused only for the snapshot and the local copy, not for the upload. */
+/**
+ * Prepares a cold backup: pauses writes, takes a snapshot, and copies the store to a staging directory on the node. Writes resume before
+ * the upload starts.
+ */
 async function stageColdBackup(job: RaftJob, id: string): Promise<StagedSnapshot> {
   const { node } = await waitForLeader(job)
   const bytes = Number(await runOnNode(node, sh`du -sB1 ${node.dataDir}/store | cut -f1`))
-  await requireNodeSpace(node, bytes, 'copy the store', 'free space there, or back up with --kind snapshot')
+  await requireNodeSpace(node, bytes, 'copy the store', 'free up disk space on the node, or back up with --kind snapshot')
   return withWritesPaused(job, id, (pause) => stageSnapshot(job, id, pause))
 }
 
@@ -113,7 +117,7 @@ async function stageSnapshot(job: RaftJob, id: string, pause?: WritePause): Prom
   const folder = stagedFilesDir(node, job.source, id)
   const from = join(node.dataDir, SNAPSHOTS_DIR, snapshot.name)
   const to = join(folder, 'snapshots')
-  job.onProgress({ phase: `keep ${snapshot.name}` })
+  job.onProgress({ phase: `stage ${snapshot.name}` })
   await runLongOnNode(node, sh`rm -rf -- ${folder}; mkdir -p ${to}; cp -al -- ${from} ${to} 2>/dev/null || cp -a -- ${from} ${to}`)
   if (pause) await copyStore(node, join(folder, 'store'))
   const staged: StagedSnapshot = {
@@ -126,7 +130,7 @@ async function stageSnapshot(job: RaftJob, id: string, pause?: WritePause): Prom
   if (pause && (await readMetrics(node))?.writesPaused !== 1)
     throw errors.sourceLocked('another program resumed the writes that were paused for this backup', {
       object: node.url,
-      next: 'Holdfast tries again; find out who else runs resume-writes',
+      next: 'Holdfast will retry; find out which program runs resume-writes',
     })
   // Write the record last, so that only a complete and consistent staging directory is reused.
   await writeNodeFile(node, recordPath(node, job.source, id), JSON.stringify(staged))
@@ -149,7 +153,7 @@ async function copyStore(node: RaftNode, to: string): Promise<void> {
   }
   throw errors.sourceLocked(`Cannot copy ${from} on ${node.name}: it changes although writes are paused: ${differences[0]}`, {
     object: node.name,
-    next: 'find out what writes there, or back up with --kind snapshot',
+    next: 'find the process that writes to this directory, or back up with --kind snapshot',
   })
 }
 
@@ -178,7 +182,7 @@ async function requestSnapshot(job: RaftJob): Promise<CompletedSnapshot & { node
   const { node, metrics: before } = await waitForLeader(job)
   job.onProgress({ phase: `snapshot on ${node.name}` })
   const response = await callAdminApi(node, 'POST', '/admin/snapshot')
-  if (!response) throw new RetrySnapshotError(`${node.name} did not answer`)
+  if (!response) throw new RetrySnapshotError(`${node.name} did not respond`)
   const { location } = response.headers
   if (location) requireConfiguredLeader(job, new URL(String(location), node.url).host)
   if (location || response.status === 503) throw new RetrySnapshotError(`${node.name} is no longer the leader`)
@@ -188,7 +192,7 @@ async function requestSnapshot(job: RaftJob): Promise<CompletedSnapshot & { node
   if (!response.ok)
     throw errors.sourceUnfit(`Cannot take a snapshot on ${node.name}: HTTP ${response.status}: ${response.text.trim().slice(0, 500)}`, {
       object: node.url,
-      next: `correct what the message names; to try it by hand: curl -X POST ${node.url}/admin/snapshot`,
+      next: `fix the cause in the node's response; to test manually: curl -X POST ${node.url}/admin/snapshot`,
     })
   const { name, index } = parseJsonObject(response.text)
   const after = await waitForSnapshot(job, node, before, Math.max(typeof index === 'number' ? index : 0, before.appliedIndex))
@@ -214,7 +218,7 @@ function requireConfiguredLeader(job: RaftJob, leader: string): void {
   if (addresses.includes(leader)) return
   throw errors.sourceUnfit(`the leader ${leader} is not among the nodes of the source: ${addresses.join(', ')}`, {
     object: leader,
-    next: 'add it to nodes, with the address that the cluster uses for it',
+    next: 'list the leader under "nodes", with the address that the cluster uses for it',
   })
 }
 
@@ -227,14 +231,14 @@ async function waitForSnapshot(job: RaftJob, node: RaftNode, before: RaftMetrics
   return pollSnapshot(job, `the snapshot on ${name}`, async () => {
     job.onProgress({ phase: `snapshot on ${name}` })
     const now = await readMetrics(node)
-    if (!now) throw new RetrySnapshotError(`${name} stopped answering while it took a snapshot`)
+    if (!now) throw new RetrySnapshotError(`${name} stopped responding during the snapshot`)
     if (now.snapshotFailures > before.snapshotFailures)
       throw errors.processFailed(`the snapshot on ${name} failed`, { object: url, next: `read the log of ${name}; its disk may be full` })
     if (now.snapshotInProgress === 1) return undefined
     if (now.snapshotIndex >= minIndex) return now
     if (now.isLeader !== 1) throw new RetrySnapshotError(`${name} is no longer the leader`)
     if (performance.now() - requestedAt > SNAPSHOT_START_MS)
-      throw new RetrySnapshotError(`${name} started no snapshot of entry ${minIndex}`)
+      throw new RetrySnapshotError(`${name} did not start a snapshot that includes entry ${minIndex}`)
     return undefined
   })
 }

@@ -10,8 +10,8 @@ import { buildOfflineCommand, type RaftNode, runAdminCommand, toCommand } from '
 import type { RaftClusterConfig } from './config.ts'
 import { describeLocalNode, startScratchNode } from './scratch.ts'
 
-const FILES_ONLY = 'only the files were checked, because the source has no scratch.start'
-const NODE_STARTS = 'it starts on a copy and leads'
+const FILES_ONLY = 'only the files were checked, because scratch.start is not set'
+const NODE_STARTS = 'starts on the restored data and becomes leader'
 const EXITS_WITH_ZERO = 'exit code 0'
 
 export async function verify(job: VerifyJob<RaftClusterConfig>): Promise<VerificationCheck[]> {
@@ -31,7 +31,7 @@ export async function verify(job: VerifyJob<RaftClusterConfig>): Promise<Verific
     equalCheck('checksum', String(sha256), digestFiles(files)),
     equalCheck('verify-checksums', EXITS_WITH_ZERO, await verifying.then(() => EXITS_WITH_ZERO, describeFailure)),
   ]
-  const failUserChecks = (reason: string) => job.checks.map(({ name }) => equalCheck(name, 'an answer', `not run: ${reason}`))
+  const failUserChecks = (reason: string) => job.checks.map(({ name }) => equalCheck(name, 'a result', `not run: ${reason}`))
   if (!config.scratch) return [...checks, equalCheck('node', FILES_ONLY, FILES_ONLY), ...failUserChecks(FILES_ONLY)]
 
   const node = await startScratchNode(job, config.scratch.start).catch(describeFailure)
@@ -42,7 +42,10 @@ export async function verify(job: VerifyJob<RaftClusterConfig>): Promise<Verific
   return checks
 }
 
-/** Checks that the entry count is between the counts before and after the snapshot. They are equal for a cold backup. */
+/**
+ * Checks that the restored node's entry count lies between the cluster's counts before and after the snapshot. For a cold backup, the two
+ * recorded counts are equal.
+ */
 async function checkEntryCount(job: VerifyJob<RaftClusterConfig>, node: RaftNode): Promise<VerificationCheck> {
   const min = Number(getInventoryValue(job.manifest, 'snapshot', 'entries at least'))
   const max = Number(getInventoryValue(job.manifest, 'snapshot', 'entries at most'))

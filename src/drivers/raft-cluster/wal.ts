@@ -34,8 +34,8 @@ interface SegmentTimes {
   /** The time at which the archiver recorded the segment. The storage backend's timestamp for the file may be later. */
   archivedAt: Date
   /**
-   * The time up to which the WAL is complete: all earlier entries are in this segment or its predecessors. If archiving was delayed, this
-   * time is well before `archivedAt`.
+   * The time up to which this WAL segment and its predecessors contain all of the cluster's writes. If archiving was delayed, this time is
+   * well before `archivedAt`.
    */
   completeUntil: Date
 }
@@ -50,7 +50,7 @@ interface RaftWalArchive {
    */
   replicaRepository?: string
   /** Warnings about segments that were unreadable and were read from another repository. */
-  damaged: string[]
+  warnings: string[]
   times(segment: EntrySegment): Promise<SegmentTimes>
   fetch(segment: EntrySegment, into: string, signal: AbortSignal): Promise<void>
 }
@@ -67,9 +67,9 @@ export const getArchiveName = (wal: NonNullable<RaftClusterConfig['wal']>): stri
  */
 function requireCurrentArchive({ wal }: RaftClusterConfig): string {
   if (wal) return getArchiveName(wal)
-  throw errors.targetOutOfRange('Cannot recover to a point in time: the source has no archive of its log', {
+  throw errors.targetOutOfRange('Cannot recover to a point in time: the source has no WAL archive', {
     object: 'wal',
-    next: 'restore a recovery point by its id; to recover to any moment in the future, set wal of the source',
+    next: 'restore a recovery point by its ID; to enable point-in-time recovery for future backups, set "wal" in the source',
   })
 }
 
@@ -79,13 +79,13 @@ function requireCurrentArchive({ wal }: RaftClusterConfig): string {
  */
 async function openArchive(source: RaftSource, name: string, options?: { together?: boolean }): Promise<RaftWalArchive> {
   if (name.startsWith('/')) return openDirectoryArchive(name)
-  if (!source.archive) throw errors.unexpected('the driver has no access to its log archive', { object: name })
+  if (!source.archive) throw errors.unexpected('the driver has no access to its WAL archive', { object: name })
   const archive = await source.archive(name, options)
   const { files } = await listWalFiles(archive)
-  const damaged: string[] = []
+  const warnings: string[] = []
   return {
     name,
-    damaged,
+    warnings,
     segments: parseSegments(files),
     replicaRepository: archive.replicaRepository,
     async times(segment) {
@@ -97,9 +97,9 @@ async function openArchive(source: RaftSource, name: string, options?: { togethe
     async fetch(segment, into, signal) {
       const path = join(into, segment.name)
       const { found, fallback } = await readWalWithFallback(archive, (replica) => fetchWal(replica, segment.name, path, signal))
-      if (fallback) damaged.push(`${fallback.reason}; it was read from ${fallback.replica.replicaRepository ?? 'its own repository'}`)
+      if (fallback) warnings.push(`${fallback.reason}; it was read from ${fallback.replica.replicaRepository ?? 'the primary repository'}`)
       if (found) return
-      throw errors.targetOutOfRange(`${segment.name} was removed from ${name} meanwhile`, { object: segment.name })
+      throw errors.targetOutOfRange(`${segment.name} was deleted from ${name} during the restore`, { object: segment.name })
     },
   }
 }
@@ -115,7 +115,7 @@ async function openDirectoryArchive(dir: string): Promise<RaftWalArchive> {
   return {
     name: dir,
     segments: parseSegments(files),
-    damaged: [],
+    warnings: [],
     times: async ({ archivedAt }) => ({ archivedAt, completeUntil: archivedAt }),
     fetch: (segment, into) => copyLargeFile(join(dir, segment.name), join(into, segment.name)),
   }
@@ -163,7 +163,7 @@ interface WalReplayPlan extends SegmentChain {
 export async function planReplay(source: RaftSource, to: ReplayStopTarget, manifest: Manifest): Promise<WalReplayPlan> {
   requireTimeOrLatest(to)
   if (to.time !== undefined && Date.parse(to.time) < Date.parse(manifest.consistency.time))
-    throw errors.targetOutOfRange(`Cannot recover to ${to.time} from ${manifest.id}: it is newer, from ${manifest.consistency.time}`, {
+    throw errors.targetOutOfRange(`Cannot recover to ${to.time} from ${manifest.id}: it was taken later, at ${manifest.consistency.time}`, {
       object: manifest.id,
       next: 'choose an older recovery point',
     })
@@ -177,13 +177,16 @@ export async function planReplay(source: RaftSource, to: ReplayStopTarget, manif
   return { ...chain, archive, completeUntil }
 }
 
-/** Finds the segments after a recovery point. On a gap, also searches the replicas, which may retain segments that were pruned. */
+/**
+ * Finds the WAL segments that follow a recovery point. If the primary repository has a gap, also searches the replica repositories, which
+ * may still have the pruned segments.
+ */
 async function findSegmentChain(source: RaftSource, manifest: Manifest): Promise<SegmentChain & { archive: RaftWalArchive }> {
   const name = getRecordedArchive(manifest)
   if (name === undefined)
-    throw errors.targetOutOfRange(`Cannot replay the log after ${manifest.id}: it was taken without a log archive`, {
+    throw errors.targetOutOfRange(`Cannot replay the WAL after ${manifest.id}: it was taken without a WAL archive`, {
       object: manifest.id,
-      next: 'choose a moment after a backup that was taken with wal set',
+      next: 'choose a time after a backup that was taken with "wal" configured',
     })
   const index = Number(getInventoryValue(manifest, 'snapshot', 'index'))
   const primary = await openArchive(source, name)
@@ -196,7 +199,7 @@ const getRecordedArchive = (manifest: Manifest): string | undefined => getInvent
 function walGapError(name: string, { from, to }: EntryGap): HoldfastError {
   return errors.targetOutOfRange(`the archive ${name} has a gap: entries ${from} to ${to} are missing`, {
     object: name,
-    next: 'choose a moment before the gap, or after the next recovery point; back up now, so that later moments can be recovered',
+    next: 'choose a time before the gap, or after the next recovery point; take a backup now, so that later times can be recovered',
   })
 }
 
@@ -219,14 +222,14 @@ export async function selectBaseBackup(source: RaftSource, to: ReplayStopTarget,
   }
   const oldest = manifests.map(({ consistency }) => consistency.time).sort()[0] ?? 'never'
   throw errors.targetOutOfRange(
-    `no recovery point with an archive of its log is as old as ${to.time ?? `the log in ${current}`}; the oldest recovery point is from ${oldest}`,
-    { object: to.time ?? current, next: 'choose a later moment; back up now, so that later moments can be recovered' },
+    `no recovery point with a WAL archive precedes ${to.time ?? `the end of the WAL in ${current}`}; the oldest recovery point is from ${oldest}`,
+    { object: to.time ?? current, next: 'choose a later time; take a backup now, so that later times can be recovered' },
   )
 }
 
 function requireTimeOrLatest(to: ReplayStopTarget): void {
   if (to.time !== undefined || to.latest) return
-  throw errors.inputInvalid('Cannot recover to this target: a Raft log is replayed to a time, or to its end', {
+  throw errors.inputInvalid('Cannot recover to this target: Raft WAL can be replayed only to a time or to its end', {
     object: Object.keys(to)[0] ?? 'target',
     next: 'use --time, like --time 2026-01-15T12:00:00Z, or --end-of-log',
   })
@@ -260,26 +263,30 @@ export async function listRecoveryWindows(source: RaftSource): Promise<RecoveryW
  */
 const restoreMarkerPath = ({ dataDir }: RaftNode): string => `${dataDir}.restored-from-archive`
 
-/** Returns the archive to record in a new recovery point. Returns a warning instead if the archive predates a restore of the cluster. */
+/**
+ * Returns the name of the WAL archive to record in a new recovery point. Returns a warning instead if the cluster was restored and still
+ * uses its old archive, which makes point-in-time recovery unsafe.
+ */
 export async function getArchiveForBackup(node: RaftNode): Promise<{ archive?: string; warning?: string }> {
   if (!node.config.wal) return {}
   const archive = getArchiveName(node.config.wal)
   if ((await readNodeFile(node, restoreMarkerPath(node)))?.trim() !== archive) return { archive }
   return {
-    warning: `Cannot recover to a point in time from this backup: the cluster was restored, and ${archive} still has its old log. Set another archive`,
+    warning: `Cannot recover to a point in time from this backup: the cluster was restored, and ${archive} still holds its old WAL. Configure a new archive`,
   }
 }
 
 /**
- * Checks that neither the source nor any node's configuration still names the recovery point's archive.
- * @throws SOURCE_UNFIT if the restored cluster would write to that archive.
+ * Checks that a restored cluster will use a new WAL archive. Neither the source's `wal` setting nor a node's configuration may name the
+ * archive that the recovery point uses.
+ * @throws SOURCE_UNFIT if the restored cluster would write to the old archive.
  */
 export async function requireNewArchive(cluster: Cluster, manifest: Manifest): Promise<void> {
   const old = getRecordedArchive(manifest)
   if (old === undefined || !cluster.config.wal) return
-  const next = `set wal of the source and archive_command of every node to a new archive, and add ${old} to wal.earlier: older recovery points still need it`
+  const next = `set the source's "wal" and every node's archive_command to a new archive, and add ${old} to wal.earlier: older recovery points still need it`
   if (getArchiveName(cluster.config.wal) === old)
-    throw errors.sourceUnfit(`Cannot restore ${manifest.id}: the restored cluster would mix its log with the old log in ${old}`, {
+    throw errors.sourceUnfit(`Cannot restore ${manifest.id}: the restored cluster would mix its WAL with the old WAL in ${old}`, {
       object: old,
       next,
     })
@@ -288,7 +295,7 @@ export async function requireNewArchive(cluster: Cluster, manifest: Manifest): P
     const output = await runOnNode(node, sh`if [ -d ${node.configDir} ]; then grep -rlE -e ${pattern} -- ${node.configDir} || true; fi`)
     const files = output.trim().replaceAll('\n', ', ')
     if (files)
-      throw errors.sourceUnfit(`Cannot restore: ${node.name} would archive its log into ${old} again: ${files}`, {
+      throw errors.sourceUnfit(`Cannot restore: ${node.name} would write its WAL to the old archive ${old}; see ${files}`, {
         object: node.name,
         next,
       })
@@ -307,7 +314,7 @@ export async function markRestored(job: RaftRestoreJob): Promise<void> {
 /** Converts the restore option `to`, which is a timestamp or `latest`, into the target at which WAL replay stops. */
 export const toStopTarget = (to: string): ReplayStopTarget => (to === 'latest' ? { latest: true } : { time: to })
 
-/** A replay target later than every entry. */
+/** A timestamp later than every WAL entry. It is used as the target to replay all of the WAL. */
 const END_OF_TIME = '9999-12-31T23:59:59Z'
 
 /** Returns the local directory into which WAL segments are downloaded for a replay. */
@@ -345,15 +352,15 @@ export async function replayWal(
   )
   const output = await target.run(command).catch((cause: unknown) => {
     if (!hasErrorCode(cause, 'PROCESS_FAILED')) throw cause
-    const next = 'choose a moment before the damage, or after the next recovery point'
-    throw errors.integrity(`Cannot replay the log in ${archive.name}: ${cause.message}`, { object: archive.name, cause, next })
+    const next = 'choose a time before the damaged segment, or after the next recovery point'
+    throw errors.integrity(`Cannot replay the WAL in ${archive.name}: ${cause.message}`, { object: archive.name, cause, next })
   })
   const { time, stopped_before } = parseJsonObject(output)
   // An entry after the target shows that the WAL reaches the target.
   const hasPassedTarget = stopped_before !== undefined
   if (!hasPassedTarget && to.time !== undefined) requireCompleteUntil(plan, to.time, job.manifest)
   const replicaNotes = describeReplicaWal(plan)
-  const warnings = [...(hasPassedTarget ? [] : replicaNotes), ...archive.damaged]
+  const warnings = [...(hasPassedTarget ? [] : replicaNotes), ...archive.warnings]
   return {
     stoppedAt: { paused: false, time: typeof time === 'string' ? time : undefined },
     notes: hasPassedTarget && replicaNotes.length > 0 ? replicaNotes : undefined,
@@ -364,17 +371,17 @@ export async function replayWal(
 function requireCompleteUntil({ archive, gap, segments, through, completeUntil }: WalReplayPlan, time: string, { id }: Manifest): void {
   if (gap) throw walGapError(archive.name, gap)
   if (segments.length > 0 && completeUntil.getTime() >= Date.parse(time)) return
-  const end = segments.length > 0 ? `, written to until ${completeUntil.toISOString()}` : ''
+  const end = segments.length > 0 ? `, last written at ${completeUntil.toISOString()}` : ''
   throw errors.targetNotReached(`the archive ${archive.name} ends with entry ${through}${end}; later writes up to ${time} may be missing`, {
     object: id,
-    next: 'wait until the log is archived, choose an earlier moment, or use latest for everything that is archived',
+    next: 'wait until the WAL is archived, choose an earlier time, or use "latest" to replay all archived WAL',
   })
 }
 
-/** Returns a note on where the WAL ends if it was read from a replica. */
+/** Returns a note for the operator that names the last available WAL entry, if the WAL was read from a replica repository. */
 function describeReplicaWal({ archive, segments, through }: WalReplayPlan): string[] {
   if (archive.replicaRepository === undefined) return []
   const end = segments.at(-1)
   const until = end ? `, archived at ${end.archivedAt.toISOString()}` : ''
-  return [`the log was read from its replica in ${archive.replicaRepository}, which ends with entry ${through}${until}`]
+  return [`the WAL was read from its replica in ${archive.replicaRepository}, which ends with entry ${through}${until}`]
 }

@@ -42,6 +42,6 @@ const parseUsers = (text: string) => text.trimEnd().split('\n').map(parseUserLin
 /** Parses one line of `ACL LIST` output: `user <name> <rule> …`. A selector (several words in parentheses) counts as one rule. */
 function parseUserLine(line: string): { name: string; rules: string[] } {
   const [, name, rest] = /^user (\S+) (.*)$/.exec(line) ?? []
-  if (name === undefined || rest === undefined) throw errors.integrity('the part acl is not a list of users', { object: ACL_PART })
+  if (name === undefined || rest === undefined) throw errors.integrity('the "acl" part is not a user list', { object: ACL_PART })
   return { name, rules: rest.match(/\([^)]*\)|\S+/g) ?? [] }
 }

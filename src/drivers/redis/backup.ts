@@ -31,8 +31,8 @@ const tempPath = ({ config, source }: RedisJob, purpose: string, suffix: string)
   join(config.scratchDir ?? tmpdir(), `holdfast-${purpose}-${source}-${suffix}`)
 
 /**
- * Creates and removes the snapshot of a Redis backup. The snapshot records the server's change counters. With `fetch: folder`, creating it
- * also saves an RDB file and keeps that file under the recovery point's ID, so that a retried upload needs no new save.
+ * The snapshot step of a Redis backup. `create` records the server's change counters. With `fetch: folder`, it also makes the server save
+ * an RDB file and keeps that file, so that a retried upload needs no new save. `remove` deletes the file.
  */
 export const snapshots: Snapshots<RedisSourceConfig> = {
   async create(job, { id }): Promise<SnapshotHandle> {
@@ -52,10 +52,10 @@ export async function backup(job: RedisBackupJob): Promise<BackupOutput> {
   // Remove the directories of earlier attempts. A stale attempt fails when its directory is gone.
   for (let earlier = 1; earlier < attempt; earlier += 1) await removeServerDir(tempPath(job, 'inspect', `${id}-${earlier}`))
   const dir = tempPath(job, 'inspect', `${id}-${attempt}`)
-  return withServerDir(dir, () => backUpThrough(job, dir))
+  return withServerDir(dir, () => backUpInDirectory(job, dir))
 }
 
-async function backUpThrough(job: RedisBackupJob, dir: string): Promise<BackupOutput> {
+async function backUpInDirectory(job: RedisBackupJob, dir: string): Promise<BackupOutput> {
   const { config, request, sink } = job
   const snapshot = request.snapshot ?? (await snapshots.create(job, request))
   if (snapshot['file'] === undefined) await fetchByReplication(job, rdbPath(dir))
@@ -92,11 +92,11 @@ async function loadAndInspect(job: RedisBackupJob, dir: string, databases: numbe
   job.onProgress({ phase: 'load' })
   await startScratch({ ...job, dir }, { databases, isTied: true }).catch((error: unknown) => {
     if (job.signal.aborted || !hasErrorCode(error, 'PROCESS_FAILED')) throw error
-    throw errors.integrity(`Cannot load the RDB file of ${job.source}, although its checksum is right: ${error.message}`, {
+    throw errors.integrity(`Cannot load the RDB file of ${job.source}, although its checksum is valid: ${error.message}`, {
       object: job.source,
       cause: error,
       retryable: true,
-      next: 'read the log of the server; if it uses modules, set modules of the source to their paths on the worker',
+      next: 'check the server log; if the server uses modules, set "modules" to their paths on the worker',
     })
   })
   return withScratch(dir, (client) => buildInventory(job, client, 'full'))
@@ -172,8 +172,8 @@ export async function requireRdbMatchesServer(
     if (keys !== saved) differences.push(`db ${db} has ${keys} keys, but the RDB file has ${saved}`)
   }
   if (differences.length === 0) return
-  throw errors.integrity(`the RDB file differs from the data of the server: ${differences.join('; ')}`, {
-    next: 'check the log of the server, then back up again: nothing wrote to it meanwhile',
+  throw errors.integrity(`the RDB file differs from the server's data: ${differences.join('; ')}`, {
+    next: 'check the server log, then back up again; no client wrote to the server during the backup',
     retryable: true,
   })
 }

@@ -29,9 +29,9 @@ export interface RedisEndpoint {
 export async function resolveEndpoint({ config, secret }: RedisJob): Promise<RedisEndpoint> {
   const url = URL.parse(await secret(config.url))
   if (!url || !['redis:', 'rediss:'].includes(url.protocol) || url.hostname === '' || !['', '/'].includes(url.pathname))
-    throw errors.configInvalid('url of the source is not an address like redis://host:6379', {
+    throw errors.configInvalid(`the source's "url" is not an address like redis://host:6379`, {
       object: 'url',
-      next: 'write redis://host:port or rediss://host:port, without the number of a database: all of them are backed up',
+      next: 'write redis://host:port or rediss://host:port, without a database number, because all databases are backed up',
     })
   return {
     host: url.hostname.replace(/^\[(.*)\]$/, '$1'),
@@ -126,8 +126,8 @@ export async function getWriteRefusal(client: RedisClient): Promise<string | und
 /** Turns a MISCONF error reply from Redis into a message that says why the server refuses writes and how to fix it. */
 export function describeRefusal(address: string, reply: string): string {
   return /AOF/.test(reply)
-    ? `${address} now refuses all writes, because it cannot write its append-only file. To end that, free space on its disk or repair it`
-    : `${address} now refuses all writes, because it could not save its data to disk. To end that, repair the cause that its log names and run BGSAVE, or at once with: CONFIG SET stop-writes-on-bgsave-error no`
+    ? `${address} now refuses all writes, because it cannot write its append-only file. To fix this, free up space on its disk or repair the disk`
+    : `${address} now refuses all writes, because it could not save its data to disk. Fix the cause shown in its log and run BGSAVE. To allow writes immediately: CONFIG SET stop-writes-on-bgsave-error no`
 }
 
 /** Builds the error for a server that refuses writes because it cannot save to disk. Not retryable: an operator must fix the disk. */
@@ -135,7 +135,7 @@ export function refusalError(address: string, reply: string, cause?: unknown): H
   return errors.sourceUnfit(describeRefusal(address, reply), {
     object: address,
     cause,
-    next: 'read the log of the server: its disk may be full or read-only, or it has too little memory to fork. A backup needs no disk on the server with fetch: replication and repl-diskless-sync yes',
+    next: 'check the server log: the disk may be full or read-only, or there may be too little memory to fork. With "fetch: replication" and "repl-diskless-sync yes", a backup does not use the disk of the server',
   })
 }
 
@@ -157,20 +157,20 @@ function toRedisError(address: string, error: unknown, connectionError: unknown)
       object: address,
       cause,
       retryable: false,
-      next: 'check username and password of the source',
+      next: 'check the "username" and "password" settings of the source',
     })
   if (MISCONF.test(message)) return refusalError(address, message, cause)
   if (/^NOPERM/.test(message))
     return errors.sourceUnfit(`${address}: ${message}`, {
       object: address,
       cause,
-      next: 'allow the command to the user of the source: ACL SETUSER <user> +<command>; src/drivers/redis/README.md lists all that it needs',
+      next: 'grant the command to the ACL user of the source: ACL SETUSER <user> +<command>; src/drivers/redis/README.md lists the required commands',
     })
   if (CONNECTION_ERROR.test(message) || CONNECTION_ERROR.test(String((cause as { code?: string }).code ?? '')))
     return errors.sourceUnreachable(`Cannot connect to ${address}: ${message || String((cause as { code?: string }).code)}`, {
       object: address,
       cause,
-      next: 'check that the server runs, and that this worker can reach it',
+      next: 'check that the server is running, and that this worker can reach it',
     })
   return error
 }
@@ -217,7 +217,7 @@ export async function inDatabase<T>(client: RedisClient, db: number, use: () => 
  */
 export async function identifyServer(client: RedisClient, address: string): Promise<LiveTarget> {
   const fingerprint = `${address}/${(await readInfo(client, 'server'))['run_id']}`
-  return { fingerprint, name: `the live server ${address}`, meaning: 'this is the server to restore over' }
+  return { fingerprint, name: `the live server ${address}`, meaning: 'this is the server to overwrite' }
 }
 
 /** Name of the FalkorDB module in `MODULE LIST`. */

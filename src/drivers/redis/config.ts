@@ -3,7 +3,7 @@ import { z } from 'zod'
 import { checkNameSchema, commonSourceFields, buildSchedulesSchema, buildVerifySchema } from '../../config/schema/source-common.ts'
 import { secret } from '../../config/schema/values.ts'
 
-const db = z.number().int().nonnegative().default(0).describe('number of the database')
+const db = z.number().int().nonnegative().default(0).describe('database number')
 
 const userCheckSchema = z.union([
   z.strictObject({
@@ -27,11 +27,11 @@ const shape = z.strictObject({
   verify: buildVerifySchema(userCheckSchema),
   url: secret.describe('redis://host:port, or rediss:// for TLS'),
   username: secret.optional().describe('ACL user; a secret reference'),
-  password: secret.optional().describe('a secret reference'),
+  password: secret.optional().describe('password of the user; a secret reference'),
   tls: z
     .strictObject({
       caFile: z.string().optional().describe('CA certificate for verifying the server, in PEM format'),
-      certFile: z.string().optional().describe('client certificate, if the server needs one, in PEM format'),
+      certFile: z.string().optional().describe('client certificate, if the server requires it, in PEM format'),
       keyFile: z.string().optional().describe('private key of the client certificate, in PEM format'),
     })
     .prefault({}),

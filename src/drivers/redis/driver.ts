@@ -21,7 +21,7 @@ export const driver: Driver<RedisSourceConfig> = {
   programs: ({ programs }) =>
     Object.values(programs).map((program) => ({
       program,
-      purpose: 'backs up, checks and verifies',
+      purpose: 'fetches, checks and loads RDB files',
       readVersion:
         program === programs.checkRdb ? async (signal) => Object.values(await checkProgramVersion(program, signal))[0] : undefined,
     })),

@@ -24,7 +24,10 @@ import {
 } from './graph-read.ts'
 import { digestLines, graphInventoryKey, type GraphName } from './manifest.ts'
 
-/** Temporary label and property that hold each node's original ID during an import, so that edges can find their endpoints. */
+/**
+ * The temporary label and property that a graph import adds to each node. The property holds the node's original ID, which is needed to
+ * connect the edges.
+ */
 const LABEL = quoteName('_Holdfast')
 const KEY = quoteName('_holdfast')
 
@@ -34,7 +37,10 @@ const KEY = quoteName('_holdfast')
  */
 const BATCH = { entities: 1_000, characters: 100_000 }
 
-/** Number of nodes from which one command removes the temporary import label. The removal time grows quadratically with this number. */
+/**
+ * Batch size, in nodes, for removing the temporary label at the end of a graph import. Batches are small, because the time of one removal
+ * command grows quadratically with its number of nodes.
+ */
 const LABEL_REMOVAL_BATCH = 250
 
 export async function* exportGraph(client: RedisClient, graph: GraphName, signal?: AbortSignal): AsyncGenerator<string> {
@@ -56,10 +62,10 @@ export async function* exportGraph(client: RedisClient, graph: GraphName, signal
 
 function* batchByGroup<T extends GraphNode | GraphEdge>(
   entities: T[],
-  groupOf: (entity: T) => string,
+  getGroup: (entity: T) => string,
   create: (group: string, rows: string[]) => string,
 ): Generator<string> {
-  for (const [group, members] of Map.groupBy(entities, groupOf)) {
+  for (const [group, members] of Map.groupBy(entities, getGroup)) {
     let rows: string[] = []
     let characters = 0
     for (const row of members.map(formatRow)) {
@@ -157,7 +163,7 @@ export async function importGraph(client: RedisClient, into: GraphName, stream: 
       await runLine(client, into, line)
     }
   }).finally(() => stream.destroy())
-  await awaitDefinitions(client, into, signal)
+  await waitForIndexesAndConstraints(client, into, signal)
 }
 
 async function runLine(client: RedisClient, into: GraphName, line: string): Promise<void> {
@@ -173,7 +179,7 @@ async function runLine(client: RedisClient, into: GraphName, line: string): Prom
 }
 
 /** Waits until all indexes and constraints are operational. The server builds them asynchronously. */
-async function awaitDefinitions(client: RedisClient, graph: GraphName, signal: AbortSignal | undefined): Promise<void> {
+async function waitForIndexesAndConstraints(client: RedisClient, graph: GraphName, signal: AbortSignal | undefined): Promise<void> {
   const name = graphInventoryKey(graph)
   const readStates = (procedure: string) => queryColumn(client, graph, `CALL db.${procedure}() YIELD status RETURN status`)
   const isOperational = async () => {

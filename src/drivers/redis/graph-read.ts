@@ -137,9 +137,9 @@ const MAP = '10'
 function toCypherLiteral([type, value]: GraphReplyCell): string {
   const write = WRITERS[type]
   if (write) return write(value)
-  throw errors.sourceUnfit(`Cannot export a graph: Cypher cannot write its values of type ${type}`, {
+  throw errors.sourceUnfit(`Cannot export a graph: values of type ${type} have no Cypher literal`, {
     object: type,
-    next: 'set graphs.export to false: the RDB file has the graph anyway',
+    next: 'set graphs.export to false; the RDB file still contains the graph',
   })
 }
 
@@ -191,9 +191,9 @@ export const quoteString = (text: string): string =>
  */
 export function quoteName(name: string): string {
   if (!name.includes('`')) return `\`${name}\``
-  throw errors.sourceUnfit(`Cannot export a graph: Cypher cannot write the name ${name}`, {
+  throw errors.sourceUnfit(`Cannot export a graph: the name ${name} contains a backtick`, {
     object: name,
-    next: 'rename it, or set graphs.export to false: the RDB file has the graph anyway',
+    next: 'rename it, or set graphs.export to false; the RDB file still contains the graph',
   })
 }
 

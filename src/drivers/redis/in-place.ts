@@ -14,8 +14,8 @@ import { checkServer, commitServer, rollBackServer, stageServer } from './replac
 import type { RedisRestoreJob } from './restore.ts'
 
 /**
- * The steps of a Redis restore in place. Staging passes the replication ID of the scratch server to the commit, or null if only selected
- * graphs or users are restored.
+ * The steps of a Redis restore in place. The `stage` step returns the replication ID of the temporary server that holds the restored data,
+ * and `commit` receives it. The value is null if only selected graphs or users are restored.
  */
 export const inPlace: InPlace<RedisSourceConfig, string | null> = {
   restoreOptions: ['parts', 'into', 'mode'],
@@ -44,7 +44,7 @@ async function checkGraphs(client: RedisClient, graphs: SelectedGraph[], canRepl
   for (const { into } of graphs) if (!canReplace && (await graphExists(client, into))) throw graphExistsError(into)
 }
 
-/** Imports each graph under its staging name and verifies it. */
+/** Imports each selected graph into the live server under a temporary name, and verifies it against the manifest. */
 async function stageParts(job: RedisRestoreJob) {
   const graphs = selectGraphs(job.manifest, job.options)
   // Users are applied only in the commit. Read the artifact now to detect damage early.
@@ -63,19 +63,19 @@ async function stageParts(job: RedisRestoreJob) {
 const commitParts = (job: ConfirmedJob<RedisSourceConfig>): Promise<InPlaceCommitResult> =>
   withLiveServer(job, async (client, address) => {
     await job.requireConfirmed(await identifyServer(client, address))
-    const kept: string[] = []
+    const oldGraphNames: string[] = []
     for (const graph of selectGraphs(job.manifest, job.options)) {
       job.onProgress({ phase: graphInventoryKey(graph.into) })
-      const keptName = await commitGraph(job, client, graph)
-      if (keptName) kept.push(keptName)
+      const oldGraphName = await commitGraph(job, client, graph)
+      if (oldGraphName) oldGraphNames.push(oldGraphName)
     }
-    const notes = kept.map((name) => `when nobody needs the old graph: GRAPH.DELETE ${name}`)
+    const notes = oldGraphNames.map((name) => `to delete the old graph when it is no longer needed: GRAPH.DELETE ${name}`)
     const users = await readSelectedUsers(job)
     if (users !== undefined) {
       const names = await setUsers(client, users)
-      notes.unshift(`set the users ${names.join(', ')}, until the server starts again: ACL SAVE or CONFIG REWRITE keeps them`)
+      notes.unshift(`restored the users ${names.join(', ')}. To keep them after a restart, run ACL SAVE or CONFIG REWRITE`)
     }
-    return { database: address, keptAs: kept.join(', ') || undefined, notes }
+    return { database: address, keptAs: oldGraphNames.join(', ') || undefined, notes }
   })
 
 const rollBackParts = (job: RedisRestoreJob): Promise<void> =>
@@ -107,11 +107,11 @@ async function verifyStagedGraph({ manifest }: RedisRestoreJob, client: RedisCli
 async function commitGraph(job: RedisRestoreJob, client: RedisClient, graph: SelectedGraph): Promise<string | undefined> {
   const { staging, into } = graph
   // The name is the same for all attempts of a run, and differs between runs.
-  const keptName = `${into.name}_pre_restore_${basename(job.dir).replace(/^restore-/, '')}`
+  const oldGraphName = `${into.name}_pre_restore_${basename(job.dir).replace(/^restore-/, '')}`
   if (!(await graphExists(client, staging))) {
     // An earlier attempt may already have renamed it.
-    if (await graphExists(client, into)) return (await graphExists(client, { db: into.db, name: keptName })) ? keptName : undefined
-    throw errors.notFound(`Cannot put the restored graph in place: ${staging.name} is missing`, {
+    if (await graphExists(client, into)) return (await graphExists(client, { db: into.db, name: oldGraphName })) ? oldGraphName : undefined
+    throw errors.notFound(`Cannot commit the restored graph: ${staging.name} is missing`, {
       object: staging.name,
       next: 'start the restore again',
     })
@@ -122,18 +122,18 @@ async function commitGraph(job: RedisRestoreJob, client: RedisClient, graph: Sel
   if (isReplacing && job.options.mode !== 'replace') throw graphExistsError(into)
   await inDatabase(client, into.db, async () => {
     const transaction = client.multi()
-    if (isReplacing) transaction.rename(into.name, keptName)
+    if (isReplacing) transaction.rename(into.name, oldGraphName)
     transaction.renamenx(staging.name, into.name).del(`telemetry{${staging.name}}`)
     const replies = (await transaction.exec()) ?? []
     const failure = replies.find(([error]) => error)?.[0]
     if (failure) throw failure
     if (Number(replies[isReplacing ? 1 : 0]?.[1]) !== 1) throw graphExistsError(into)
   })
-  return isReplacing ? keptName : undefined
+  return isReplacing ? oldGraphName : undefined
 }
 
 const graphExistsError = ({ name }: GraphName) =>
-  errors.sourceUnfit(`Cannot restore the graph ${name}: the live server already has it`, {
+  errors.sourceUnfit(`Cannot restore the graph ${name}: it already exists on the live server`, {
     object: name,
     next: 'use --mode replace, which keeps the old graph under another name, or choose a new name with --into',
   })

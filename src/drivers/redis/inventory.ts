@@ -1,4 +1,7 @@
-/** Builds the inventory of a scratch server: counts and digests that every later restore of the same RDB file must reproduce. */
+/**
+ * Builds the inventory of a temporary server that has loaded an RDB file. The inventory holds counts and digests, which every later restore
+ * of the same file must reproduce.
+ */
 import type { DriverContext } from '../../core/progress.ts'
 import type { Inventory } from '../../core/records.ts'
 import { inDatabase, parseEngine, readInfo, readKeyspace, type RedisClient } from './client.ts'

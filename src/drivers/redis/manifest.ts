@@ -10,7 +10,7 @@ export interface SelectedGraph {
   graph: GraphName
   /** Name and database of the restored graph. */
   into: GraphName
-  /** The name under which a restore in place imports the graph. */
+  /** The temporary name under which a restore in place imports the graph, before renaming it to `into`. */
   staging: GraphName
 }
 
@@ -27,7 +27,7 @@ export function selectGraphs(manifest: Manifest, { parts = [], into }: DriverRes
     const artifact = exports.find((candidate) => part === candidate.part || part === shortName(candidate))
     if (!artifact) {
       const known = [...exports.map(shortName), ...(hasUsers(manifest) ? [ACL_PART] : [])]
-      const next = known.length > 0 ? `choose from ${known.join(', ')}` : 'leave --part out: the RDB file is restored as a whole'
+      const next = known.length > 0 ? `choose from ${known.join(', ')}` : 'omit --part: the RDB file is restored as a whole'
       throw errors.inputInvalid(`${manifest.id} has no part ${part}`, { object: part, next })
     }
     const graph = parseGraphPart(artifact)
@@ -35,7 +35,7 @@ export function selectGraphs(manifest: Manifest, { parts = [], into }: DriverRes
     selected.push({ artifact, graph, into: { ...graph, name }, staging: { ...graph, name: `holdfast_restore_${manifest.id}_${name}` } })
   }
   if (into !== undefined && selected.length !== 1)
-    throw errors.inputInvalid('--into needs exactly one graph', { object: into, next: 'choose one with --part, or leave --into out' })
+    throw errors.inputInvalid('--into needs exactly one graph', { object: into, next: 'select a graph with --part, or omit --into' })
   return selected
 }
 
@@ -46,7 +46,7 @@ function parseGraphPart({ part }: Artifact): GraphName {
   return { db: Number(db), name: decodeURIComponent(name ?? '') }
 }
 
-/** Returns the part name of a graph's export, encoded so that it is safe in a shell. */
+/** Returns the name of the artifact that holds a graph's export, `graphs/<db>/<name>`. The name is URL-encoded to be safe in a shell. */
 export const graphPart = ({ db, name }: GraphName): string =>
   `graphs/${db}/${encodeURIComponent(name).replace(/[!'()*]/g, (character) => `%${character.charCodeAt(0).toString(16)}`)}`
 

@@ -59,21 +59,21 @@ function requireVersions(address: string, { name, version }: RedisEngine, progra
       `Cannot back up ${address}: it is ${title} ${version}, and the oldest supported version is ${MIN_SERVER_VERSION}`,
       { object: address, next: `upgrade the server to ${MIN_SERVER_VERSION} or later` },
     )
-  for (const [program, own] of Object.entries(programs))
-    if (compareVersions(own, version) < 0)
-      throw errors.versionUnfit(`Cannot back up ${address}: it is version ${version}, and ${program} on this worker is older: ${own}`, {
+  for (const [program, local] of Object.entries(programs))
+    if (compareVersions(local, version) < 0)
+      throw errors.versionUnfit(`Cannot back up ${address}: it is version ${version}, and ${program} on this worker is older: ${local}`, {
         object: program,
-        next: `install the programs of ${title} ${version} and set programs of the source to their paths`,
+        next: `install the ${title} ${version} executables, and set "programs" to their paths`,
       })
 }
 
 function checkTopology(info: RedisInfo): SourcePreflightCheck[] {
   const isNode = info['cluster_enabled'] === '1'
-  const data = isNode ? 'the server is a node of a cluster, and has only a part of the data' : 'the server has all of the data'
+  const data = isNode ? 'the server is a cluster node, and has only part of the data' : 'the server has all of the data'
   const cluster = requiredCheck('cluster', !isNode, data, 'use a server that is not in a cluster: clusters cannot be backed up')
   if (info['role'] !== 'slave') return [cluster]
   const isLinked = info['master_link_status'] === 'up'
-  const link = isLinked ? 'the server is a replica, and is connected to its master' : 'the server is a replica that has lost its master'
+  const link = isLinked ? 'the server is a replica, and is connected to its master' : 'the server is a replica disconnected from its master'
   return [cluster, requiredCheck('replica', isLinked, link, 'back up the master, or repair the replication')]
 }
 
@@ -81,19 +81,19 @@ function checkModules({ config }: RedisJob, names: string[]): SourcePreflightChe
   const ok = config.modules.length > 0
   const detail = ok ? names.join(', ') : `a temporary server needs ${names.join(', ')} to load this data`
   const graphs = names.includes(GRAPH_MODULE) ? ', which is needed to restore FalkorDB' : ''
-  const next = `set modules of the source to the paths of these modules on the worker${graphs}`
+  const next = `set "modules" to the paths of these modules on the worker${graphs}`
   return { name: 'modules', ok, required: config.load, detail, next }
 }
 
 function checkWorkerMemory(needed: number): SourcePreflightCheck {
   const free = freemem()
   const detail = `testing the backup needs about ${needed} bytes of memory, and the worker has ${free}`
-  const next = 'use a worker with more memory, or set load: false, which tests only when you verify'
+  const next = 'use a worker with more memory, or set load: false, which defers the load test to verification'
   return requiredCheck('memory', free > needed, detail, next)
 }
 
 function checkLastSave(address: string, info: RedisInfo, refusal: string | undefined): SourcePreflightCheck {
-  const next = 'read the log of the server; its disk may be full, or it has too little memory to fork'
+  const next = 'check the server log; the disk may be full, or there may be too little memory to fork'
   if (refusal !== undefined) return warningCheck('last save', false, describeRefusal(address, refusal), next)
   const ok = info['rdb_last_bgsave_status'] === 'ok'
   return warningCheck('last save', ok, ok ? 'succeeded' : 'the last save of the server failed', next)
@@ -125,5 +125,5 @@ async function checkDataDir(dataDir = ''): Promise<SourcePreflightCheck> {
 async function checkAclAccess(client: RedisClient): Promise<SourcePreflightCheck> {
   const ok = await succeeds(client.call('ACL', 'LIST'))
   const next = 'allow it: ACL SETUSER <user> +acl|list; or set acl to false and back up the users separately'
-  return requiredCheck('users', ok, ok ? 'may be read' : 'the user of the source may not read the ACL users', next)
+  return requiredCheck('users', ok, ok ? 'readable' : 'the user of the source may not read the ACL users', next)
 }

@@ -42,9 +42,9 @@ export async function fetchByReplication(job: RedisJob, file: string): Promise<v
     const { stderr } = await watchRequest({ isWorking: () => withServer(server, isSaving, { commandTimeout: 15_000 }) }, transfer)
     if (/Transfer finished with success/.test(stderr)) return
     const address = formatAddress(server)
-    throw errors.processFailed(`Cannot read the data of ${address}: the RDB stream broke off: ${stderr.trim().slice(-500)}`, {
+    throw errors.processFailed(`Cannot read the data of ${address}: the RDB transfer was interrupted: ${stderr.trim().slice(-500)}`, {
       object: address,
-      next: 'read the log of the server; if it is Valkey 9 with hashes whose fields expire, set fetch: folder',
+      next: 'check the server log; for Valkey 9 with expiring hash fields, set fetch: folder',
     })
   } catch (error) {
     // With repl-diskless-sync no, the server answers SYNC by saving to its disk.
@@ -89,13 +89,13 @@ export async function saveToFile(job: RedisJob, into: string): Promise<void> {
   const wrongFileError = (reason: string) =>
     errors.sourceUnfit(`${saved} is not the file that the server saved: ${reason}`, {
       object: saved,
-      next: 'correct dataDir and dbfilename of the source; the server shows its own with CONFIG GET dir and CONFIG GET dbfilename',
+      next: 'set "dataDir" and "dbfilename" to the values from CONFIG GET dir and CONFIG GET dbfilename',
     })
   const { mtime } = await stat(saved).catch((error: unknown) => {
     throw wrongFileError(messageOf(error))
   })
   // The modification time comes from this host's clock. Allow one second for coarse timestamps.
-  if (mtime.getTime() < startedAt - 1_000) throw wrongFileError(`it was not written by the save, but at ${mtime.toISOString()}`)
+  if (mtime.getTime() < startedAt - 1_000) throw wrongFileError(`it was last modified before the save, at ${mtime.toISOString()}`)
   const partial = `${into}.partial`
   await rm(partial, { force: true })
   await linkOrCopy(saved, partial)
@@ -123,7 +123,7 @@ async function saveAndWait({ signal, onProgress }: RedisJob, client: RedisClient
     if (now['rdb_last_bgsave_status'] === 'ok' && Number(now['rdb_last_save_time']) >= requestedAt) return true
     throw errors.processFailed(`${address} could not save its data`, {
       object: address,
-      next: 'read the log of the server; its disk may be full, or it has too little memory to fork',
+      next: 'check the server log; the disk may be full, or there may be too little memory to fork',
     })
   })
 }
@@ -149,15 +149,15 @@ export async function checkRdb(program: string, file: string, signal?: AbortSign
   const { stdout, exitCode } = await run({ program, args: [file] }, { accept: [0, 1], signal })
   const tooNew = /Can't handle RDB format version (\d+)/.exec(stdout)
   if (tooNew)
-    throw errors.versionUnfit(`${program} is older than the server: it does not know RDB format ${tooNew[1]}`, {
+    throw errors.versionUnfit(`${program} is older than the server: it does not support RDB format ${tooNew[1]}`, {
       object: program,
-      next: 'set programs.checkRdb to the redis-check-rdb of the version that the server has',
+      next: 'set programs.checkRdb to a redis-check-rdb of the same version as the server',
     })
   const errorLines = stdout.split('\n').filter((line) => /ERROR|offset|additional/.test(line))
   if (exitCode !== 0 || !/RDB looks OK/.test(stdout)) throw damagedRdbError(file, errorLines.slice(-4).join(' '))
   const { size } = await stat(file)
   const end = Number(/\[offset (\d+)\] (?:Checksum OK|\\o\/ RDB looks OK)/.exec(stdout)?.[1])
-  if (end !== size) throw damagedRdbError(file, `the data ends at ${end} and the file at ${size}`)
+  if (end !== size) throw damagedRdbError(file, `the data ends at byte ${end}, but the file has ${size} bytes`)
   return {
     savedAt: new Date(Number(readAuxField(stdout, 'ctime')) * 1000),
     bytes: size,
@@ -175,6 +175,6 @@ const readAuxField = (text: string, name: string): string => new RegExp(`AUX FIE
 const damagedRdbError = (file: string, reason: string) =>
   errors.integrity(`the RDB file ${file} is damaged: ${reason}`, {
     object: file,
-    next: 'check the disk and the log of the server, then back up again',
+    next: 'check the disk and the server log, then back up again',
     retryable: true,
   })

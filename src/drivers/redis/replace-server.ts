@@ -1,8 +1,8 @@
 /**
  * Replaces all data of a live Redis server without a restart.
  *
- * The server becomes a replica of a verified scratch server, is verified while it refuses writes, and is then promoted again. Clients stay
- * connected and can read.
+ * The backup is loaded into a temporary (scratch) server and verified. The live server then replicates from the scratch server, is verified
+ * while it is a read-only replica, and is promoted to master again. Clients stay connected and can read.
  */
 import { randomBytes } from 'node:crypto'
 import { tmpdir } from 'node:os'
@@ -56,9 +56,9 @@ export async function checkServer(job: CheckJob): Promise<void> {
     const info = await readInfo(client, 'server', 'replication', 'cluster', 'memory')
     const keys = Object.entries(await readKeyspace(client)).map(([db, counts]) => `${counts.keys} keys in db ${db}`)
     if (job.options.mode === 'empty' && keys.length > 0)
-      refuse(`Cannot restore with --mode empty: the live server has ${keys.join(', ')}`, 'use --mode replace, or leave --mode out')
+      refuse(`Cannot restore with --mode empty: the live server has ${keys.join(', ')}`, 'use --mode replace, or omit --mode')
     if (info['cluster_enabled'] === '1')
-      refuse('the live server is a node of a cluster', 'restore to a new instance, and copy back what you need')
+      refuse('the live server is a cluster node', 'restore to a new instance, and copy back what you need')
     // An abandoned restore may have left the server as a replica of an unreachable master. Allow that.
     if (info['role'] === 'slave' && info['master_port'] !== '0' && !(await hasRestorePassword(client)))
       refuse('the live server is a replica', 'restore its master in place')
@@ -93,7 +93,7 @@ async function requireSettings({ manifest }: CheckJob, client: RedisClient): Pro
     refuse('the live server replicates only with TLS, which the temporary server lacks', 'for the restore: CONFIG SET tls-replication no')
   const [databases, needed] = [Number(await readSetting(client, 'databases')), getDatabaseCount(manifest)]
   if (databases < needed)
-    refuse(`the live server has ${databases} databases; the source had ${needed}`, 'raise databases in its configuration')
+    refuse(`the live server has ${databases} databases; the source had ${needed}`, 'raise "databases" in its configuration')
 }
 
 /** Returns the release series, such as `7.0` for `7.0.15`. Versions in one series use the same file format. */
@@ -122,13 +122,13 @@ async function requireVersions({ config, manifest }: CheckJob, client: RedisClie
   if (needed && (loaded === undefined || Number(loaded) < Number(needed)))
     throw errors.versionUnfit(`Cannot restore the graphs: they need module version ${needed}, and the server has ${loaded ?? 'none'}`, {
       object: GRAPH_MODULE,
-      next: 'load that version of the module, or a later one, into the live server',
+      next: 'load that module version or later into the live server',
     })
 }
 
 /**
- * Loads the recovery point into a scratch server, verifies it, and makes it a master for the live server to replicate from. The result
- * includes the replication ID, which distinguishes this server from the server of a stale attempt.
+ * Loads the recovery point into a scratch server, verifies the data, and makes that server a master for the live server to replicate from.
+ * The result includes the replication ID, so that the commit can detect if a stale attempt has replaced the scratch server.
  */
 export async function stageServer(job: RedisRestoreJob): Promise<StageResult<string>> {
   const { manifest, dir } = job
@@ -152,7 +152,7 @@ export async function stageServer(job: RedisRestoreJob): Promise<StageResult<str
 /** Chooses the scratch server's port and credentials. Reuses the live server's `masterauth` and `masteruser` if they are configured. */
 async function chooseLink(live: RedisClient, address: string): Promise<ReplicationLink> {
   const [port = 0] = await findFreePorts(1, address).catch((cause: unknown) => {
-    const next = 'set address of the source to an address of this worker that the server can reach'
+    const next = 'set "address" to an address of this worker that the server can reach'
     throw errors.configInvalid(`Cannot listen on ${address}: ${messageOf(cause)}`, { object: 'address', cause, next })
   })
   const password = await readSetting(live, 'masterauth')
@@ -186,7 +186,7 @@ export function commitServer(job: ConfirmedJob<RedisSourceConfig>, replicationId
     }
     const next = 'start the restore again'
     const master = await readScratchMaster(dir).catch((cause: unknown) => {
-      throw errors.notFound(`the restored server in ${dir} does not run`, { object: dir, cause, next })
+      throw errors.notFound(`the restored server in ${dir} is not running`, { object: dir, cause, next })
     })
     if (master.info['role'] !== 'master' || master.info['master_replid'] !== replicationId)
       throw errors.storeConflict(`Cannot continue with ${dir}: another attempt of this restore replaced it`, { object: dir, next })
@@ -241,7 +241,7 @@ async function awaitSynced({ dir, signal, onProgress }: RedisRestoreJob, live: R
     if (Number(master.info['sync_full']) - earlierSyncs > MAX_FULL_SYNCS)
       refuse(
         `Cannot restore in place: the live server failed ${MAX_FULL_SYNCS} times to load the restored data`,
-        'read the log of the server: it needs a writable data folder with space for the RDB file. Check its keys, because a failed load may have discarded them, and start the restore again',
+        'check the server log: the server needs a writable data directory with space for the RDB file. Check its keys, because a failed load may have discarded them. Then start the restore again',
       )
     const isLinked = info['master_link_status'] === 'up' && info['master_replid'] === master.info['master_replid']
     return isLinked && Number(info['slave_repl_offset']) >= Number(master.info['master_repl_offset'])
@@ -257,7 +257,7 @@ async function verifyAndPromote(job: RedisRestoreJob, live: RedisClient, address
   if ((await readInfo(live, 'replication'))['role'] !== 'master')
     throw errors.storeConflict(`${address} has the restored data, but is still a replica and refuses writes`, {
       object: address,
-      next: 'find out what changes its replication, like Sentinel, then run REPLICAOF NO ONE on it',
+      next: 'find the client that changes its replication, such as Sentinel, then run REPLICAOF NO ONE on it',
     })
   const refusal = await getWriteRefusal(live)
   const warnings = refusal === undefined ? [] : [describeRefusal(address, refusal)]
@@ -278,7 +278,7 @@ async function verifyLiveServer(job: RedisRestoreJob, live: RedisClient): Promis
       await fetchByReplication(job, file)
       job.onProgress({ phase: 'compare' })
     })
-    const next = 'restore the safety backup: the live server has the wrong data, and accepts no writes as a replica of 127.0.0.1:0'
+    const next = 'restore the safety backup: the live server has the wrong data, and was made read-only as a replica of 127.0.0.1:0'
     requireChecksPassed(job.manifest, await compareWithManifest(verifyJob, actual), next)
     return undefined
   } catch (error) {

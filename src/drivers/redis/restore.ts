@@ -23,7 +23,7 @@ export async function restore(job: RedisRestoreJob): Promise<RestoreOutput> {
   else {
     await downloadRdb(job)
     await startScratch(job, { databases: getDatabaseCount(manifest) }).catch((error: unknown) => {
-      // Verification reports a server that cannot load the file.
+      // Ignore a failure to load the file here, because verification reports it.
       if (job.promote || job.signal.aborted || !hasErrorCode(error, 'PROCESS_FAILED')) throw error
     })
   }
@@ -62,7 +62,7 @@ export interface ReplicationLink {
 }
 
 interface ScratchOptions {
-  /** Number of databases on the source. */
+  /** Number of logical databases (the Redis setting `databases`) on the backed-up server. */
   databases: number
   /** If true, the server stops when the worker exits. */
   isTied?: boolean
@@ -108,7 +108,10 @@ export async function withScratch<T>(dir: string, use: (client: RedisClient) => 
   return withClient({ path: socketPath(dir), password: password && String(JSON.parse(password)) }, socketPath(dir), use)
 }
 
-/** Builds the server configuration. The source's settings are not reused, because they name production files, modules and addresses. */
+/**
+ * Builds redis.conf for a scratch server. The live server's settings are not reused, because they name production files, modules and
+ * addresses.
+ */
 function buildServerConfig({ config, dir }: RedisServerJob, { databases, listen, isWritable }: ScratchOptions): string[] {
   const user = listen?.username ? [`user ${listen.username} on ${JSON.stringify(`>${listen.password}`)} ~* &* +@all`] : []
   const network = listen

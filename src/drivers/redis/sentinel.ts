@@ -14,7 +14,10 @@ interface Sentinel {
   port: string
   /** The Sentinel's name for the monitored server. */
   master: string
-  /** How long the server may be down before a failover. Undefined if the Sentinel does not respond to this worker. */
+  /**
+   * The time in milliseconds that the monitored server may be down before this Sentinel starts a failover. Undefined if the Sentinel does
+   * not respond to this worker.
+   */
   downAfterMs?: number
 }
 
@@ -25,7 +28,7 @@ async function discoverSentinels(job: RedisJob, client: RedisClient): Promise<Se
   if (Number(subscribers) === 0) return []
   const found = await collectHelloMessages(job, Number(subscribers))
   if (found.length === 0)
-    throw errors.sourceUnfit('Cannot restore in place: a Sentinel watches the live server, and does not announce its address', {
+    throw errors.sourceUnfit('Cannot restore in place: a Sentinel monitors the live server, but does not announce its address', {
       next: 'stop the Sentinel, start the restore again, and start the Sentinel afterwards',
     })
   return Promise.all(found.map(async (sentinel) => ({ ...sentinel, downAfterMs: await readDownAfterMs(job, sentinel) })))
@@ -40,25 +43,25 @@ export async function requireNoFailover(job: RedisJob, client: RedisClient): Pro
   const active = (await discoverSentinels(job, client)).filter(({ downAfterMs = 0 }) => downAfterMs < HOUR_MS)
   const master = active[0]?.master
   if (master === undefined) return
-  const silent = active.filter(({ downAfterMs }) => downAfterMs === undefined).map(({ host, port }) => `${host}:${port}`)
+  const unreachable = active.filter(({ downAfterMs }) => downAfterMs === undefined).map(({ host, port }) => `${host}:${port}`)
   const reachable = active.filter(({ downAfterMs }) => downAfterMs !== undefined)
   const commands = reachable.map((sentinel) => buildDownAfterCommand(sentinel, 24 * HOUR_MS)).join(' && ')
   const current = [...new Set(reachable.map(({ downAfterMs }) => downAfterMs))].join(', ')
   const steps: string[] = []
-  if (silent.length > 0)
+  if (unreachable.length > 0)
     steps.push(
-      `the Sentinel at ${silent.join(', ')} does not answer this worker: stop it, or set sentinel.addresses and sentinel.password of the source`,
+      `the Sentinel at ${unreachable.join(', ')} does not respond to this worker: stop it, or set sentinel.addresses and sentinel.password of the source`,
     )
   if (commands && job.config.sentinel) steps.push("export Sentinel's password as REDISCLI_AUTH")
   if (commands) steps.push(`pause Sentinel, then start the restore again (set ${DOWN_AFTER} back to ${current} afterwards): ${commands}`)
-  const message = `Cannot restore in place: Sentinel watches the live server as ${master}, and would promote a replica during the restore`
+  const message = `Cannot restore in place: Sentinel monitors the live server as ${master}, and would promote a replica during the restore`
   throw errors.sourceUnfit(message, { object: master, next: steps.join('; ') })
 }
 
 /** Returns notes that remind the operator to re-enable Sentinel failover after the restore. */
 export async function buildSentinelReminders(job: RedisJob, client: RedisClient): Promise<string[]> {
   const commands = (await discoverSentinels(job, client)).map((sentinel) => buildDownAfterCommand(sentinel, 30_000))
-  return commands.map((command) => `Sentinel is still paused. Set your own value again, for example: ${command}`)
+  return commands.map((command) => `Sentinel is still paused. Restore your previous setting, for example: ${command}`)
 }
 
 const buildDownAfterCommand = ({ host, port, master }: Sentinel, ms: number): string =>

@@ -84,6 +84,6 @@ async function inspectColumnFamilies(job: RocksdbBackupJob, folder: string, mayB
     return { families }
   } catch (error) {
     if (!mayBeCorrupt || !hasErrorCode(error, 'INTEGRITY')) throw error
-    return { warnings: [`Cannot open the store, so its files were backed up as they are: ${error.message}`] }
+    return { warnings: [`Cannot open the store, so its files were copied without a checkpoint: ${error.message}`] }
   }
 }

@@ -22,7 +22,10 @@ export type Checkpoint = {
   walDir?: string
   /** True if no checkpoint could be created, and the files of the closed store were copied instead. */
   isRawCopy?: true
-  /** True if the unflushed writes of the checkpoint could not be compared with the source. */
+  /**
+   * True if the checkpoint was not checked for completeness, because its number of unflushed writes could not be compared with the live
+   * store.
+   */
   isUncompared?: true
 }
 
@@ -42,7 +45,8 @@ export const snapshots: Snapshots<RocksdbSourceConfig> = {
     job.onProgress({ phase: 'checkpoint' })
     const folder = getCheckpointDir(job, id)
     const checkpoint = join(folder, 'complete')
-    // The handle is stored under the inode of its directory, so it always matches the checkpoint whose rename succeeded.
+    // The metadata file is named after the inode of the checkpoint directory. If attempts race, the metadata of the winning attempt is
+    // read.
     const findHandleFile = async (dir: string) => join(folder, `${(await stat(dir)).ino}.json`)
     if (!(await pathExists(checkpoint))) {
       const attemptDir = join(folder, `making-${attempt}`)
@@ -96,9 +100,9 @@ async function checkpointWithCommand(job: RocksdbJob, command: readonly string[]
 }
 
 /**
- * Reads the MANIFEST state and the number of unflushed writes of the live store, for comparison with a checkpoint taken afterwards. The
- * counts are valid only while the MANIFEST is unchanged. Returns undefined if `ldb` cannot read the store, for example because of a custom
- * comparator or a concurrent compaction.
+ * Reads the name and size of the live store's MANIFEST file, and counts its unflushed writes. A checkpoint taken afterwards is compared
+ * with these counts, which are valid only while the MANIFEST is unchanged. Returns undefined if `ldb` cannot read the store, for example
+ * because of a custom comparator or a concurrent compaction.
  */
 async function readBaseline(job: RocksdbJob) {
   const { path, openCheck } = job.config
@@ -142,7 +146,7 @@ async function checkpointWithLdb(job: RocksdbJob, into: string): Promise<Pick<Ch
     }
     if (before === undefined || before !== (await readManifestState(path))) return false
     if (result.exitCode !== 0)
-      throw errors.sourceUnfit(`Cannot back up ${path}: ldb made no checkpoint: ${summarizeOutput(result)}`, {
+      throw errors.sourceUnfit(`Cannot back up ${path}: ldb checkpoint failed: ${summarizeOutput(result)}`, {
         object: path,
         next: 'run holdfast doctor, which checks the version of ldb. For a custom comparator or merge operator, set checkpoint.command',
       })
@@ -151,7 +155,7 @@ async function checkpointWithLdb(job: RocksdbJob, into: string): Promise<Pick<Ch
     isCompared = true
     return true
   }
-  const waiting = { timeoutMs, everyMs: 200, what: `a moment in which ${path} neither flushes nor compacts`, signal: job.signal }
+  const waiting = { timeoutMs, everyMs: 200, what: `a checkpoint of ${path} without a flush or compaction`, signal: job.signal }
   if (await becomesTrue(attemptCheckpoint, waiting).finally(() => rm(secondary, { recursive: true, force: true })))
     return isCompared ? {} : { isUncompared: true }
   throw errors.sourceLocked(`Cannot back up ${path}: it was flushed or compacted during every checkpoint for ${timeoutMs / 1000} s`, {
@@ -160,11 +164,11 @@ async function checkpointWithLdb(job: RocksdbJob, into: string): Promise<Pick<Ch
   })
 }
 
-/** Returns the name and size of the current MANIFEST, or undefined if it was just replaced. */
+/** Returns the name and size of RocksDB's current MANIFEST file. Returns undefined if RocksDB replaced the file during the read. */
 async function readManifestState(path: string): Promise<string | undefined> {
   const name = (await readFile(join(path, 'CURRENT'), 'utf8').catch(() => '')).trim()
   // RocksDB replaces CURRENT atomically, so it always exists in a valid store.
-  if (name === '') throw errors.sourceUnfit(`${path} is not a RocksDB database: it has no file CURRENT`, { object: path })
+  if (name === '') throw errors.sourceUnfit(`${path} is not a RocksDB database: it has no CURRENT file`, { object: path })
   const size = (await statIfExists(join(path, name)))?.size
   return size === undefined ? undefined : `${name} ${size}`
 }

@@ -1,4 +1,7 @@
-/** Imports backups from an application's own backup manager, laid out as `<id>/data` and `<id>/metadata.json`, as recovery points. */
+/**
+ * Imports RocksDB backups that an application has made itself, and stores them as recovery points. Each backup is a directory with `data/`
+ * and `metadata.json`.
+ */
 import { readdir, readFile } from 'node:fs/promises'
 import { basename, join } from 'node:path'
 import { Blake3Hasher } from '@napi-rs/blake-hash'
@@ -56,8 +59,8 @@ async function listBackupDirs(paths: readonly string[]): Promise<string[]> {
   const found = new Set<string>()
   for (const path of requireAbsolutePaths(paths)) {
     await statImportPath(path)
-    const inside = (await pathExists(join(path, METADATA_FILE))) ? [path] : (await readdir(path)).sort().map((name) => join(path, name))
-    for (const folder of inside) found.add(folder)
+    const candidates = (await pathExists(join(path, METADATA_FILE))) ? [path] : (await readdir(path)).sort().map((name) => join(path, name))
+    for (const folder of candidates) found.add(folder)
   }
   return [...found]
 }
@@ -144,11 +147,11 @@ function compareWithMetadata(
   const warnings: string[] = []
   if ((size_bytes ?? bytes) !== bytes || (file_count ?? files.length) !== files.length) {
     const recorded = `${file_count ?? 'an unknown number of'} files and ${size_bytes ?? 'an unknown number of'} bytes`
-    warnings.push(`its ${METADATA_FILE} says ${recorded}, and there are ${files.length} of ${bytes} bytes`)
+    warnings.push(`its ${METADATA_FILE} records ${recorded}, but the backup has ${files.length} files and ${bytes} bytes`)
   }
-  if (checksum == null) warnings.push(`its ${METADATA_FILE} has no checksum, so changes to its files cannot be noticed`)
+  if (checksum == null) warnings.push(`its ${METADATA_FILE} has no checksum, so changes to its files cannot be detected`)
   else if (![concatenated, computeDirectoryDigest(files)].includes(checksum.replace(/^blake3:/, '').toLowerCase()))
-    warnings.push(`its checksum ${checksum} could not be checked: it is neither the BLAKE3 of its files in order nor that of their list`)
+    warnings.push(`its checksum ${checksum} could not be checked: it is not the BLAKE3 of the concatenated files or b3sum output`)
   return warnings
 }
 

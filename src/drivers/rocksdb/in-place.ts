@@ -66,7 +66,7 @@ export const inPlace: InPlace<RocksdbSourceConfig, StagedDirectory> = {
       ...(keptAs ? [`the old store is kept at ${keptAs}. To delete it: rm -r ${quoteShellArg(keptAs)}`] : []),
       ...(service ? [] : [`you can now start the program that uses ${path}`]),
     ]
-    const warnings = problem === undefined ? undefined : [`${path} was restored, but starting its program failed: ${problem}`]
+    const warnings = problem === undefined ? undefined : [`${path} was restored, but its application failed to start: ${problem}`]
     return { database: path, keptAs, notes, warnings }
   },
 

@@ -1,5 +1,6 @@
 /**
- * Runs `ldb`, the RocksDB command-line tool, and parses its output. The output is checked too, because the exit code alone is unreliable.
+ * Runs `ldb`, the RocksDB command-line tool, and parses its output. Failures are detected from both the output and the exit code, because
+ * the exit code alone is unreliable.
  */
 import { errors, type HoldfastError } from '../../core/errors.ts'
 import { startChain } from '../../process/pipeline.ts'
@@ -43,8 +44,8 @@ export async function readNumericProperty(job: RocksdbJob, db: string, columnFam
 }
 
 /**
- * Scans all keys, which reads every block and blob. This is the only `ldb` command whose exit code reveals a flipped bit. Standard error is
- * also checked for reports of corruption.
+ * Reads all keys of a column family with `ldb scan`, which reads every block and blob file. No other `ldb` command fails on a corrupt
+ * block. Returns the number of keys, and a `problem` if the exit code or stderr reports corruption.
  */
 export async function scanAllKeys(job: RocksdbJob, db: string, columnFamily: string): Promise<{ keys: number; problem?: string }> {
   // Print keys in hexadecimal, because lines are counted and a key may contain newlines.

@@ -50,13 +50,13 @@ async function checkColumnFamilies(job: RocksdbJob): Promise<SourcePreflightChec
   try {
     const found = await listColumnFamilies(job, job.config.path)
     const missing = job.config.columnFamilies.filter((family) => !found.includes(family))
-    const detail = missing.length === 0 ? found.join(', ') : `there is no ${missing.join(', ')}; there is ${found.join(', ')}`
+    const detail = missing.length === 0 ? found.join(', ') : `missing: ${missing.join(', ')}; found: ${found.join(', ')}`
     return requiredCheck(name, missing.length === 0, detail, 'correct columnFamilies or path of the source')
   } catch (error) {
     if (job.signal.aborted) throw error
     const output = error instanceof HoldfastError ? error.details['output'] : undefined
     // The check is optional here, because the safety backup of a corrupt store copies its files without opening it.
-    return warningCheck(name, false, `ldb cannot read them: ${output ?? messageOf(error)}`, CUSTOM_COMPARATOR_HINT)
+    return warningCheck(name, false, `ldb cannot list them: ${output ?? messageOf(error)}`, CUSTOM_COMPARATOR_HINT)
   }
 }
 
@@ -64,14 +64,14 @@ async function checkCheckpointDir({ path, checkpointDir, checkpoint }: RocksdbSo
   const name = 'checkpoint folder'
   const dir = checkpointDir ?? dirname(path)
   const [storeStat, dirStat] = await Promise.all([statIfExists(path), statIfExists(dir)])
-  if (!dirStat?.isDirectory()) return [requiredCheck(name, false, `there is no folder ${dir}`, `create it: mkdir -m 700 ${dir}`)]
+  if (!dirStat?.isDirectory()) return [requiredCheck(name, false, `${dir} does not exist`, `create it: mkdir -m 700 ${dir}`)]
   const probe = await mkdtemp(join(dir, '.holdfast-may-write-')).catch(() => undefined)
   if (probe) await rmdir(probe)
-  const access = `${dir} ${probe ? 'can' : 'cannot'} be written`
+  const access = `${dir} ${probe ? 'is' : 'is not'} writable`
   const canHardLink = storeStat?.dev === dirStat.dev
   const location = canHardLink
     ? `${dir} is on the file system of the store`
-    : `${dir} is on another file system, with ${formatBytes(await readFreeBytes(dir))} free: a checkpoint copies everything`
+    : `${dir} is on another file system, with ${formatBytes(await readFreeBytes(dir))} free: a checkpoint must copy all files`
   return [
     requiredCheck(name, probe !== undefined, access, "let the worker's user write to it, or choose another checkpointDir"),
     adviceCheck(
@@ -101,7 +101,7 @@ async function readStoreVersion({ config, signal }: RocksdbJob): Promise<Partial
     return { versions: { [name]: version.slice(0, MAX_VERSION_LENGTH) } }
   } catch (error) {
     if (signal.aborted) throw error
-    const next = 'correct storeVersion.command of the source: it must print the version, and end with exit code 0'
+    const next = 'correct storeVersion.command of the source: it must print the version, and exit with code 0'
     return { checks: [warningCheck(`version of ${name}`, false, `unknown: ${messageOf(error)}`, next)] }
   }
 }

@@ -36,7 +36,7 @@ export async function restore(job: RestoreJob<RocksdbSourceConfig>): Promise<Res
 async function restoreInto(job: RestoreJob<RocksdbSourceConfig>, into: string): Promise<void> {
   const existing = await statIfExists(into)
   if (existing && (!existing.isDirectory() || (await readdir(into)).length > 0))
-    throw errors.inputInvalid(`Cannot restore into ${into}: it is not empty`, { object: into, next: 'choose a new or an empty folder' })
+    throw errors.inputInvalid(`Cannot restore into ${into}: it is not empty`, { object: into, next: 'choose a new or empty folder' })
   const stagingDir = `${into}.${basename(job.dir)}`
   await writeFile(join(job.dir, STAGING_PATH_FILE), stagingDir)
   await mkdir(dirname(into), { recursive: true })
@@ -64,7 +64,7 @@ export async function downloadStore(job: RestoreJob<RocksdbSourceConfig>, folder
     job.signal.throwIfAborted()
     const name = normalize(artifact.part)
     if (name.startsWith('/') || name.startsWith('..'))
-      throw errors.integrity(`the part ${artifact.part} is outside the folder`, { object: artifact.part })
+      throw errors.integrity(`the part ${artifact.part} has a path outside the restore directory`, { object: artifact.part })
     await mkdir(dirname(join(folder, name)), { recursive: true, mode: 0o700 })
     await job.artifacts.toFile(artifact, join(folder, name))
     bytes += artifact.plainBytes ?? 0

@@ -9,10 +9,10 @@ import { copyLargeFile } from '../../process/watchdog.ts'
 import { ifMissing } from '../../repository/stores/missing-files.ts'
 
 export interface RocksdbFile {
-  /** Path relative to the directory. */
+  /** Path of the file, relative to the RocksDB directory. */
   name: string
   bytes: number
-  /** Set once the file has been hashed. */
+  /** The BLAKE3 hash of the file in hexadecimal. Undefined until the file has been hashed. */
   blake3?: string
 }
 
@@ -31,7 +31,7 @@ export async function listStoreFiles(folder: string): Promise<RocksdbFile[]> {
     if (!entry.isFile())
       throw errors.sourceUnfit(`Cannot back up ${path}: it is neither a file nor a folder`, {
         object: path,
-        next: 'keep links and sockets out of the folder of the database',
+        next: 'remove symbolic links and special files from the database directory',
       })
     found.push({ name: relative(folder, path), bytes: (await stat(path)).size })
   }
@@ -39,7 +39,7 @@ export async function listStoreFiles(folder: string): Promise<RocksdbFile[]> {
 }
 
 export function missingDirectoryError(folder: string): HoldfastError {
-  return errors.notFound(`Backup directory not found: ${folder}`, { object: folder, next: 'start it again' })
+  return errors.notFound(`Backup directory not found: ${folder}`, { object: folder, next: 'retry the operation' })
 }
 
 const compareByName = (a: RocksdbFile, b: RocksdbFile) => Buffer.compare(Buffer.from(a.name), Buffer.from(b.name))
@@ -62,11 +62,11 @@ export async function findLockHolders(path: string): Promise<{ pid: number; name
   const inode = (await statIfExists(lock))?.ino
   if (inode === undefined) return []
   const lockPath = await realpath(lock)
-  const locking = await listLockingPids(inode)
+  const lockingPids = await listLockingPids(inode)
   const found: { pid: number; name: string }[] = []
   // The list of locks also names processes that /proc hides.
-  for (const pid of new Set([...(await listPids()), ...locking])) {
-    if (await isLockHolder(pid, lockPath, locking)) found.push({ pid, name: await getProcessName(pid) })
+  for (const pid of new Set([...(await listPids()), ...lockingPids])) {
+    if (await isLockHolder(pid, lockPath, lockingPids)) found.push({ pid, name: await getProcessName(pid) })
   }
   return found
 }
@@ -84,15 +84,15 @@ async function listLockingPids(inode: number): Promise<Set<number>> {
 
 /**
  * Returns true if a process has the store's lock file open. The check reads the process's file descriptors, because the inode numbers in
- * `/proc/locks` may belong to another device. If the descriptors are unreadable, falls back to `locking`, the process IDs from
+ * `/proc/locks` may belong to another device. If the descriptors are unreadable, falls back to `lockingPids`, the process IDs from
  * `/proc/locks`.
  */
-async function isLockHolder(pid: number, lockPath: string, locking: Set<number>): Promise<boolean> {
+async function isLockHolder(pid: number, lockPath: string, lockingPids: Set<number>): Promise<boolean> {
   const handles = await readProc(readdir(`/proc/${pid}/fd`))
-  if (!Array.isArray(handles)) return locking.has(pid)
+  if (!Array.isArray(handles)) return lockingPids.has(pid)
   for (const handle of handles) {
     const target = await readProc(readlink(`/proc/${pid}/fd/${handle}`))
-    if (target === DENIED) return locking.has(pid)
+    if (target === DENIED) return lockingPids.has(pid)
     if (target === lockPath) return true
   }
   return false

@@ -88,7 +88,7 @@ async function checkOpens(job: StoreCheckJob, folder: string): Promise<Verificat
 async function checkColumnFamily(job: StoreCheckJob, folder: string, family: string): Promise<VerificationCheck[]> {
   job.onProgress({ phase: `read ${family}` })
   const name = `column family ${family}`
-  const describe = (count: unknown) => `about ${count ?? 'an unknown number of'} keys by the engine's count`
+  const describe = (count: unknown) => `about ${count ?? 'an unknown number of'} keys (RocksDB's estimate)`
   const { keys, problem } = await scanAllKeys(job, folder, family)
   const estimate = await estimateKeyCount(job, folder, family).then(describe, describeCorruption)
   const actual = problem ?? `${keys} keys read`
@@ -120,11 +120,11 @@ const formatValue = (hex: string, expected: string): string =>
 async function runCheckCommand({ signal }: RocksdbJob, folder: string, name: string, command: string[]): Promise<VerificationCheck> {
   const cloneDir = `${folder}-check`
   const [program = '', ...args] = command.map((word) => word.replaceAll('{path}', cloneDir))
-  const expected = 'ends with 0'
+  const expected = 'exit code 0'
   try {
     await cloneStoreFiles(folder, cloneDir)
     const { durationMs } = await run({ program, args }, { signal, timeoutMs: CHECK_TIMEOUT_MS })
-    return { name, ok: true, expected, actual: `ended with 0 after ${(durationMs / 1000).toFixed(1)} s` }
+    return { name, ok: true, expected, actual: `exit code 0 after ${(durationMs / 1000).toFixed(1)} s` }
   } catch (error) {
     if (signal.aborted) throw error
     return { name, ok: false, expected, actual: `${describeCommand({ program, args })}: ${messageOf(error)}` }

@@ -49,7 +49,7 @@ export async function separateWalDir(path: string): Promise<string | undefined> 
 export async function requireWalDir(path: string): Promise<void> {
   const walDir = await separateWalDir(path)
   if (walDir === undefined || (isAbsolute(walDir) && (await statIfExists(walDir)))) return
-  throw errors.sourceUnfit(`Cannot back up ${path}: this worker cannot find its wal_dir ${walDir}, which has the newest writes`, {
+  throw errors.sourceUnfit(`Cannot back up ${path}: this worker cannot find its wal_dir ${walDir}, which holds the newest writes`, {
     object: path,
     next: "make wal_dir available to the worker under the same absolute path, or set checkpoint.command to the store's own command",
   })
@@ -75,7 +75,7 @@ export async function copyOptions(path: string, checkpoint: string): Promise<voi
   const options = await readOptions(path)
   if (!options) return
   const file = join(checkpoint, options.name)
-  // Removed first because it may be a hard link to the source's file.
+  // Remove the file first, because it may be a hard link to the live database's file.
   await rm(file, { force: true })
   await writeFile(file, options.text.replace(/^([ \t]*(?:wal_dir|db_log_dir)=).*$/gm, '$1'), 'latin1')
 }

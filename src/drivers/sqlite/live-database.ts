@@ -24,7 +24,7 @@ export async function statDatabase(path: string): Promise<Stats | undefined> {
   return file
 }
 
-/** Returns the live database's file status, journal mode and sizes in bytes. Throws SOURCE_UNFIT if it is missing, or a sqlite3 error. */
+/** Returns the live database's file status, journal mode, page size and size in bytes. Throws SOURCE_UNFIT if the file is missing. */
 export async function inspectDatabase(job: SqliteJob) {
   const { path } = job.config
   const file = await statDatabase(path)

@@ -6,7 +6,7 @@ import { run } from '../../process/run.ts'
 import type { Job } from '../job.ts'
 import type { SqliteConfig } from './config.ts'
 
-/** An operation on a SQLite source. */
+/** The context of a driver call for a SQLite source, including its configuration and cancellation signal. */
 export type SqliteJob = Job<SqliteConfig>
 
 /** Returns a URI that makes SQLite open an existing file read-only, without locks or auxiliary files. Use it only for private copies. */
@@ -15,7 +15,7 @@ export const immutableUri = (path: string): string => `${pathToFileURL(path).hre
 /**
  * Runs SQL statements and dot-commands on one connection, and returns their output. It never creates the database.
  *
- * @param options - `isLive` opens the file with locking and write access. A read-only connection cannot remove its -wal and -shm files.
+ * @param options - `isLive` opens the file read-write and with locks, because a read-only connection leaves -wal and -shm files behind.
  * @throws SOURCE_LOCKED after `busyTimeout`, INTEGRITY if the file is corrupt or not a database, or an error of `run`.
  */
 export async function runSqlite(

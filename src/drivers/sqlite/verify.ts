@@ -27,7 +27,7 @@ export async function readInventory(job: SqliteJob, path: string): Promise<Inven
   return inventory
 }
 
-/** Checks the integrity, schema and row counts of a restored copy, and at depth `full` its digest. Failed checks are returned. */
+/** Checks a restored copy's integrity, schema, row counts and, at depth `full`, its digest. A mismatch is a failed check, not an error. */
 export async function verifyCopy(job: SqliteJob & { manifest: Manifest }, path: string, depth: string): Promise<VerificationCheck[]> {
   const checks = [await runCheck(job, 'integrity_check', 'ok', () => runSqlite(job, path, ['PRAGMA integrity_check(10)']))]
   const { file: _ownership, ...schemaObjects } = job.manifest.inventory ?? {}

@@ -43,7 +43,7 @@ export function backup(job: TemporalBackupJob): Promise<BackupOutput> {
     const { reused, stored, vanished, ...coverage } = await exportRuns(job, session)
     const inventory: Inventory = settings.inventory
     const omissions = createOmissions()
-    omissions.add({ cause: 'vanished', reason: 'runs that the retention of the namespace deleted during the backup' }, [], vanished)
+    omissions.add({ cause: 'vanished', reason: 'runs that the namespace retention policy deleted during the backup' }, [], vanished)
     for (const { state, name, groups } of RUN_CATEGORIES) {
       if (job.config.histories[state]) inventory[name] = sumBundles(coverage.bundles, groups)
       else omissions.add(excludedBy('histories'), [name])
@@ -86,9 +86,10 @@ async function exportSettings({ sink }: TemporalBackupJob, session: NamespaceSes
 }
 
 /**
- * Exports the histories of the namespace's workflow runs. Open runs come first, so that a run that closes during the export is stored twice
- * instead of missed. `CloseTime` filters always come with a status filter, because on SQLite they also match runs without a close time. In
- * the result, `vanished` counts the runs that were deleted before their history could be fetched.
+ * Exports the histories of the namespace's workflow runs. Open runs are exported first, so that a run that closes during the export is
+ * stored twice instead of missed. In the result, `vanished` counts the runs that were deleted before their history could be fetched.
+ *
+ * Every `CloseTime` filter is combined with a status filter, because on a Temporal server with SQLite it also matches open runs.
  */
 async function exportRuns(job: TemporalBackupJob, session: NamespaceSession) {
   const { config, request } = job
@@ -122,8 +123,8 @@ async function exportRuns(job: TemporalBackupJob, session: NamespaceSession) {
 }
 
 /**
- * Returns a cutoff time: all runs that closed earlier are assumed to appear in Temporal's eventually consistent list of runs. The cutoff is
- * the newest listed close time minus the `settle` setting. The worker's clock is not used, because it may differ from the server's.
+ * Returns the time up to which Temporal's list of closed runs is assumed to be complete. The list is eventually consistent, so the result
+ * is the newest listed close time minus the configured delay. The worker's clock is not used, because it may differ from the server's.
  */
 async function findSettledTime({ config }: TemporalBackupJob, session: NamespaceSession, since?: string): Promise<string | undefined> {
   const { executions } = await listPage(session, IS_CLOSED)

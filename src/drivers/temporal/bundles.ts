@@ -122,16 +122,18 @@ export async function* readBundle(file: string): AsyncGenerator<Buffer> {
     pendingBytes = buffer.length
     neededBytes = message?.end ?? 0
   }
-  if (pendingBytes > 0) throw errors.integrity(`${file} is cut off within a history`, { object: file })
+  if (pendingBytes > 0) throw errors.integrity(`${file} is truncated in the middle of a history`, { object: file })
 }
 
-/** Returns the offsets of the first message, from its varint length prefix. Returns undefined if the prefix is incomplete. */
+/**
+ * Returns the start and end offsets of the first length-prefixed protobuf message in the buffer, or undefined if its prefix is incomplete.
+ */
 function locateMessage(buffer: Buffer): { start: number; end: number } | undefined {
   let length = 0
   for (const [index, byte] of buffer.entries()) {
     length += (byte & 0x7f) * 2 ** (7 * index)
     if (length > MAX_HISTORY_BYTES)
-      throw errors.integrity(`Cannot read the bundle: it claims to have a history of ${length} bytes`, { object: 'bundle' })
+      throw errors.integrity(`Cannot read the bundle: a history has an invalid length of ${length} bytes`, { object: 'bundle' })
     if (byte < 0x80) return { start: index + 1, end: index + 1 + length }
   }
   return undefined
@@ -187,7 +189,7 @@ interface BundleRecord {
   group: RunGroup
   histories: number
   events: number
-  /** Number of runs by status. */
+  /** Number of workflow runs in the bundle, by status such as `Completed`. */
   statuses: Record<string, number>
   /** BLAKE3 digest of the bundle's index, which contains the digest of each history. */
   index: string
@@ -217,7 +219,7 @@ export interface BundleIndexLine {
 
 export const indexPart = (bundle: string): string => bundle.replace(/\.histories$/, '.index.ndjson')
 
-/** Returns the artifacts of these bundles and of their indexes. */
+/** Returns the manifest's artifacts for the given history bundles: each bundle file and its index. */
 export const getBundleArtifacts = (manifest: Manifest, bundles: BundleRecords): Artifact[] =>
   Object.keys(bundles).flatMap((part) => [requireManifestPart(manifest, part), requireManifestPart(manifest, indexPart(part))])
 

@@ -34,7 +34,7 @@ export const temporalSource = z.strictObject({
   tls: z
     .strictObject({
       ca: secret.optional().describe('CA certificate for verifying the server, in PEM format'),
-      certificate: secret.optional().describe('client certificate, if the server needs one'),
+      certificate: secret.optional().describe('client certificate, if the server requires it'),
       key: secret.optional(),
       serverName: z.string().optional().describe('name in the certificate, if it is not the host of the address'),
     })

@@ -17,5 +17,5 @@ export const driver: Driver<TemporalSourceConfig> = {
   isIncremental: true,
   sharesObjects: true,
   startsServers: true,
-  programs: ({ programs }) => [{ program: programs.temporal, purpose: 'starts a server to verify exports on' }],
+  programs: ({ programs }) => [{ program: programs.temporal, purpose: 'starts a temporary server for verification' }],
 }

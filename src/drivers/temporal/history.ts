@@ -46,7 +46,7 @@ export async function fetchHistory(session: NamespaceSession, info: ExecutionInf
   if (problem !== undefined)
     throw errors.integrity(`${session.address} returned a damaged history of ${object}: ${problem}`, {
       object,
-      next: 'start the backup again; if it happens again, look at the run: temporal workflow show',
+      next: 'start the backup again; if it happens again, inspect the run: temporal workflow show',
     })
   return { info, bytes, events: events.length, status: getRunStatus(events.at(-1)) }
 }
@@ -82,7 +82,7 @@ function checkEvents(events: HistoryEvent[]): { problem?: string } {
   if (events.length === 0) return { problem: 'it has no events' }
   const gap = events.findIndex(({ eventId }, index) => String(eventId) !== String(index + 1))
   if (gap >= 0) return { problem: `event ${gap + 1} has the ID ${events[gap]?.eventId}` }
-  return events[0]?.eventType === EventType.EVENT_TYPE_WORKFLOW_EXECUTION_STARTED ? {} : { problem: 'it does not begin with its start' }
+  return events[0]?.eventType === EventType.EVENT_TYPE_WORKFLOW_EXECUTION_STARTED ? {} : { problem: 'it has no start event' }
 }
 
 /** Maps each closing event type to its status name in Temporal's visibility queries. */

@@ -79,10 +79,10 @@ async function commit(job: CommitJob, session: NamespaceSession): Promise<InPlac
   const notes: string[] = []
   const paused = contents.unpause ? 0 : schedules.filter((record) => !isPaused(record)).length
   const toggle = `temporal schedule toggle --address ${session.address} --namespace ${session.namespace} --unpause --schedule-id <id>`
-  if (paused > 0) notes.push(`${paused} schedules are now paused. To start one: ${toggle}`)
+  if (paused > 0) notes.push(`${paused} schedules are now paused. To unpause a schedule: ${toggle}`)
   if (unchanged.length > 0) notes.push(`${unchanged.length} existing schedules were not changed: ${unchanged.slice(0, 10).join(', ')}`)
   const archival = describeArchival(contents.namespace)
-  if (archival) notes.push(`archival was on, and must be set up again: ${archival}`)
+  if (archival) notes.push(`archival was enabled, and must be set up again: ${archival}`)
   notes.push(...describeOpenRuns(job.manifest))
   notes.push('closed runs cannot be restored to a namespace. Their histories are in the recovery point, where you can read and replay them')
   return { database: session.namespace, notes }
@@ -96,15 +96,17 @@ async function rejectOwnNamespace({ orchestrator, signal }: TemporalJob, session
   const endpoint = { ...orchestrator, options: async () => connectionSettings(orchestrator.address) }
   const [own, live] = [await withNamespaceSession(endpoint, signal, findNamespace), await findNamespace(session)]
   if (!live || own?.namespaceInfo.id !== live.namespaceInfo.id) return
-  throw errors.sourceUnfit(`Cannot restore ${session.namespace} at ${session.address} in place: it runs this restore`, {
+  throw errors.sourceUnfit(`Cannot restore ${session.namespace} at ${session.address} in place: Holdfast itself runs in it`, {
     object: session.namespace,
-    next: 'restore to a new namespace, and copy what you need by hand; or run Holdfast in another namespace. For the database of Temporal itself see src/drivers/temporal/README.md',
+    next: 'restore to a new namespace, and copy what you need manually; or run Holdfast in another namespace. To restore the Temporal database, see src/drivers/temporal/README.md',
   })
 }
 
 /**
- * Throws SOURCE_UNFIT if a search attribute has a different type, or if the mode is `empty` (the default) and a backed-up schedule already
- * exists. Schedules that were restored from the same recovery point do not count.
+ * Checks that a restore does not conflict with the live namespace.
+ *
+ * @throws SOURCE_UNFIT if a search attribute exists with a different type. In mode `empty` (the default), also throws if a backed-up
+ * schedule already exists, unless it was restored from the same recovery point.
  */
 async function requireNoConflicts(
   { manifest }: Pick<CommitJob, 'manifest'>,
@@ -121,6 +123,6 @@ async function requireNoConflicts(
   const shown = `${ids.slice(0, 5).join(', ')}${ids.length > 5 ? `, and ${ids.length - 5} more` : ''}`
   throw errors.sourceUnfit(`Cannot restore into ${session.namespace}: it already has these schedules: ${shown}`, {
     object: ids[0],
-    next: 'use --mode upsert to add only missing schedules, or --mode replace to replace the existing ones',
+    next: 'use --mode upsert to add only missing schedules, or --mode replace to overwrite existing schedules',
   })
 }

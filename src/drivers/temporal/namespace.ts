@@ -46,7 +46,7 @@ export async function readNamespace(session: NamespaceSession): Promise<Namespac
   if (found) return found
   throw errors.sourceUnfit(`Temporal at ${session.address} has no namespace ${session.namespace}`, {
     object: session.namespace,
-    next: 'correct namespace of the source',
+    next: 'correct the "namespace" setting of the source',
   })
 }
 

@@ -37,7 +37,7 @@ export async function restore(job: TemporalRestoreJob): Promise<RestoreOutput> {
   const contents = await readSelectedContents(job)
   await writeFile(contentsPath(dir), JSON.stringify(contents))
   const bytes = contents.hasHistories ? await downloadBundles(job) : 0
-  job.onProgress({ phase: 'instance' })
+  job.onProgress({ phase: 'start server' })
   await ensureScratch(job)
   return withScratch(job, async (session) => {
     const { address, namespace } = session

@@ -77,11 +77,11 @@ export const isRestoredFrom = ({ schedule }: ScheduleRecord, manifest: Manifest)
   schedule.state?.notes?.startsWith(formatRestoreMarker(manifest)) === true
 
 /**
- * Creates the schedules, paused and with a note that records their original state. Returns the IDs of existing schedules that were left
- * unchanged and do not come from this recovery point.
+ * Recreates backed-up schedules in a namespace. Each schedule is created paused, with a note that records its original state.
  *
  * @param unpause - If true, schedules that were active at backup time are not paused.
  * @param replace - If true, existing schedules are overwritten.
+ * @returns The IDs of the schedules that were skipped because they already existed, except those restored from this recovery point.
  */
 export async function restoreSchedules(
   job: RestoreJob<unknown>,
@@ -93,7 +93,7 @@ export async function restoreSchedules(
   for (const [index, original] of records.entries()) {
     job.onProgress({ phase: `schedule ${original.id}`, parts: index })
     const { paused = false, notes, ...rest } = original.schedule.state ?? {}
-    const description = `${paused ? 'paused' : 'running'} there${notes ? `, with the note: ${notes}` : ''}`
+    const description = `${paused ? 'paused' : 'running'} at backup time${notes ? `, with the note: ${notes}` : ''}`
     const state = { ...rest, paused: paused || !unpause, notes: `${formatRestoreMarker(job.manifest)} ${description}` }
     const record = { ...original, schedule: { ...original.schedule, state } }
     if (await createScheduleIfMissing(session, record, job.dir)) continue

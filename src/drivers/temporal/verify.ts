@@ -35,7 +35,7 @@ const REPLAY_NOT_CONFIGURED: VerificationCheck = {
 }
 
 export async function verify(job: TemporalVerifyJob): Promise<VerificationCheck[]> {
-  const engine = await runCheck(job, 'engine', 'answers', () => ensureScratch(job).then(() => 'answers'))
+  const engine = await runCheck(job, 'engine', 'responds', () => ensureScratch(job).then(() => 'responds'))
   if (!engine.ok) return [engine]
   const { inventory = {} } = job.manifest
   const contents = JSON.parse(await readFile(contentsPath(job.dir), 'utf8')) as NamespaceContents
@@ -69,8 +69,8 @@ async function checkSchedules({ manifest }: TemporalVerifyJob, session: Namespac
   return [
     compareFacts('stored schedules', manifest.inventory?.['schedules'], summary),
     equalCheck('schedules', unchanged, differing.length === 0 ? unchanged : `missing or changed: ${formatIds(differing)}`),
-    equalCheck('no schedule runs', 'none', formatIds(running)),
-    equalCheck('no other schedules', 'none', formatIds(extra)),
+    equalCheck('unpaused schedules', 'none', formatIds(running)),
+    equalCheck('unexpected schedules', 'none', formatIds(extra)),
   ]
 }
 
@@ -93,11 +93,11 @@ async function runUserCheck(job: TemporalVerifyJob, session: NamespaceSession, g
     let count = 0
     for await (const { line } of readIndexLines(job.manifest, job.dir))
       if (line.type === runs && (status === undefined || line.status === status)) count += 1
-    const expected = `${atLeast} runs or more of ${runs}${status ? `, ${status}` : ''}`
+    const expected = `at least ${atLeast} runs of ${runs}${status ? `, ${status}` : ''}`
     return { name, ok: count >= atLeast, expected, actual: `${count} runs` }
   } catch (error) {
     if (job.signal.aborted) throw error
-    return { name, ok: false, expected: 'an answer', actual: messageOf(error) }
+    return { name, ok: false, expected: 'a result', actual: messageOf(error) }
   }
 }
 
@@ -124,7 +124,7 @@ async function checkBundles(job: TemporalVerifyJob): Promise<VerificationCheck[]
         problems.push(`${part}: ${messageOf(error)}`)
       }
     }
-    const intact = depth === 'full' ? 'every history decodes, lacks no event and has its digest' : 'every bundle exists'
+    const intact = depth === 'full' ? 'every history decodes, is complete and matches its digest' : 'every bundle exists'
     checks.push(compareFacts(name, expected, sumBundles(actual, groups)))
     checks.push(equalCheck(`histories of ${name}`, intact, problems.slice(0, 5).join('; ') || intact))
   }
@@ -138,18 +138,18 @@ async function findBundleProblem(job: TemporalVerifyJob, file: string, lines: re
     job.signal.throwIfAborted()
     if (count % 200 === 0) job.onProgress({ phase: 'compare histories', parts: count })
     const line = lines[count++]
-    if (!line) return 'more histories than its index has'
+    if (!line) return 'more histories than its index lists'
     const problem = findHistoryProblem(bytes, line)
     if (problem !== undefined) return `${line.workflowId}/${line.runId}: ${problem}`
   }
-  return count === lines.length ? undefined : `${count} histories, its index has ${lines.length}`
+  return count === lines.length ? undefined : `${count} histories, but its index lists ${lines.length}`
 }
 
 function findHistoryProblem(bytes: Buffer, line: BundleIndexLine): string | undefined {
   if (blake3Hex(bytes) !== line.blake3) return 'its digest differs from the index'
   const { events, problem } = inspectHistory(bytes)
   if (problem !== undefined) return problem
-  if (events.length !== line.events) return `${events.length} events, ${line.events} in the index`
+  if (events.length !== line.events) return `${events.length} events, but the index lists ${line.events}`
   const status = getRunStatus(events.at(-1))
-  return status === line.status ? undefined : `it is ${status}, ${line.status} in the index`
+  return status === line.status ? undefined : `its status is ${status}, but the index lists ${line.status}`
 }

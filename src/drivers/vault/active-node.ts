@@ -18,7 +18,7 @@ export async function findActiveNode(job: VaultJob): Promise<VaultClient> {
   if ((await readClusterId(active)) === cluster) return active
   throw errors.sourceUnfit(`Cannot restore to ${url}: ${configured.url} names it as its active node, but it belongs to another cluster`, {
     object: url,
-    next: 'set url to the address of the active node, as this worker reaches it',
+    next: 'set url to the address of the active node, as seen from this worker',
   })
 }
 
@@ -32,7 +32,7 @@ export async function readClusterId(vault: VaultClient): Promise<string> {
   if (cluster_id !== undefined) return cluster_id
   throw errors.sourceUnfit(`Cannot identify the cluster of ${vault.url}: it is ${sealed && initialized ? 'sealed' : 'not initialised'}`, {
     object: vault.url,
-    next: initialized ? 'unseal it' : 'initialise and unseal it',
+    next: initialized ? 'unseal the server' : 'initialise and unseal the server',
   })
 }
 

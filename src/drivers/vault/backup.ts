@@ -1,4 +1,4 @@
-/** Streams and validates a Raft snapshot, and records the server's inventory before and after it. */
+/** Backs up Vault: streams and validates a Raft snapshot. Also lists the mounts and key counts before and after, for later verification. */
 import { Readable } from 'node:stream'
 import { isDeepStrictEqual } from 'node:util'
 import { amendError, errors, hasErrorCode } from '../../core/errors.ts'
@@ -29,7 +29,7 @@ export async function backup(job: BackupJob<VaultSourceConfig>): Promise<BackupO
   const warnings: string[] = []
   if (hidden.length > 0) warnings.push(`the token may not list ${hidden.join(', ')}, so a verification does not compare them`)
   if (snapshot.index < indexBefore) warnings.push(`the snapshot has index ${snapshot.index}, but the server was already at ${indexBefore}`)
-  if (changed.length > 0) warnings.push(`these changed during the backup, so a verification does not compare them: ${changed.join(', ')}`)
+  if (changed.length > 0) warnings.push(`verification skips these entries, which changed during the backup: ${changed.join(', ')}`)
   return {
     artifacts: [artifact],
     inventory: { snapshot, ...(await readSealAndCluster(vault, job.config)), ...token, ...unchanged },
@@ -57,7 +57,7 @@ async function storeSnapshot({ sink, onProgress }: BackupJob<VaultSourceConfig>,
     } catch (error) {
       if (!hasErrorCode(error, 'INTEGRITY')) throw error
       // The snapshot may have been damaged in transit.
-      const next = 'Holdfast tries again; if it happens again, check the network and the log of the server'
+      const next = 'Holdfast will retry; if the error persists, check the network and the server log'
       throw amendError(error, { message: `${url}: ${error.message}`, object: url, retryable: true, next })
     }
   }

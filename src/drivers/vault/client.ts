@@ -13,7 +13,7 @@ export const FORCE_SNAPSHOT_PATH = `${SNAPSHOT_PATH}-force`
 
 export type VaultJob = Job<VaultSourceConfig>
 export type VaultClient = Awaited<ReturnType<typeof openVault>>
-/** A server, and the secret reference of a token for it. */
+/** The connection settings for a Vault server. `token` is a reference to a secret, not the token itself. */
 export type VaultEndpoint = Pick<VaultSourceConfig, 'url' | 'token' | 'tls' | 'namespace'>
 
 /** The response of `sys/seal-status`. `t` is the threshold of key shares, and `n` is the total number of shares. */
@@ -99,12 +99,12 @@ function responseError(url: string, path: string, status: number, text: string):
   const options = { object: url, details: { status } }
   const message = `${url}: ${path}: ${reason}`
   if (status === 403)
-    return errors.sourceUnfit(message, { ...options, next: 'give the token a policy that allows it: src/drivers/vault/README.md has one' })
-  if (status === 503 && /sealed/i.test(reason)) return errors.sourceUnfit(message, { ...options, next: 'unseal it' })
+    return errors.sourceUnfit(message, { ...options, next: 'give the token a policy that allows this; see src/drivers/vault/README.md' })
+  if (status === 503 && /sealed/i.test(reason)) return errors.sourceUnfit(message, { ...options, next: 'unseal the server' })
   if (status >= 300 && status < 400)
     return errors.sourceUnfit(`${url} is a standby: ${path}`, { ...options, next: 'set url to the address of the active node' })
   if (DAMAGED_SNAPSHOT_MESSAGE.test(reason)) return errors.integrity(`${url} reports that the snapshot is damaged: ${reason}`, options)
   if (status === 404) return errors.notFound(message, options)
   if (status === 429 || status >= 500) return errors.sourceUnreachable(message, options)
-  return errors.sourceUnfit(message, { ...options, next: 'read the answer of the server in the message; its log has more' })
+  return errors.sourceUnfit(message, { ...options, next: 'check the server log for details' })
 }

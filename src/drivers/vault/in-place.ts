@@ -17,8 +17,8 @@ import { validateSnapshotFile } from './snapshot-archive.ts'
 type CommitJob = ConfirmedJob<VaultSourceConfig>
 
 /**
- * The steps of a Vault restore in place. Staging passes the digest of the snapshot's SHA256SUMS file to the commit, which uses it to detect
- * a changed snapshot.
+ * The steps of a Vault restore in place. The `stage` step returns the digest of the snapshot's SHA256SUMS file, which `commit` uses to
+ * detect a changed snapshot.
  */
 export const inPlace: InPlace<VaultSourceConfig, string> = {
   restoreOptions: ['mode'],
@@ -77,11 +77,11 @@ function requireValidMode({ manifest, options: { mode } }: Pick<CommitJob, 'mani
   if (mode === 'empty' || mode === 'upsert')
     throw errors.inputInvalid(`Cannot use --mode ${mode}: a Vault is always restored as a whole`, {
       object: 'mode',
-      next: 'leave --mode out',
+      next: 'omit --mode',
     })
   if (cluster === recordedClusterId(manifest) || mode === 'replace') return
   throw errors.sourceUnfit(
-    `${manifest.id} is from another Vault cluster, ${recordedClusterId(manifest)}; this is ${cluster}. It would be sealed after the restore, and only ${describeUnsealKeys(manifest)} would unseal it`,
+    `${manifest.id} is from another Vault cluster, ${recordedClusterId(manifest)}. This cluster, ${cluster}, would be sealed after the restore, and only ${describeUnsealKeys(manifest)} would unseal it`,
     { object: cluster, next: REPLACE_ADVICE },
   )
 }
@@ -104,7 +104,7 @@ async function isSealedByEarlierAttempt(job: CommitJob): Promise<boolean> {
   const vault = await openVault(job, { ...job.config, url: journal.url })
   if (!(await vault.readSealStatus()).sealed) return false
   if (journal.accepted) return true
-  throw unconfirmedRestoreError(vault, 'it is sealed, and an earlier attempt did not see it accept the snapshot')
+  throw unconfirmedRestoreError(vault, 'it is sealed, and an earlier attempt got no response to the snapshot upload')
 }
 
 const forcedRestoreResult = (manifest: Manifest): InPlaceCommitResult => ({
@@ -151,9 +151,9 @@ async function restoreSameCluster(job: CommitJob, vault: VaultClient): Promise<I
 }
 
 /**
- * Sends the snapshot and confirms that the server applied it. The HTTP status is sent before the restore, and any write advances the Raft
- * index, so neither confirms it. Instead, a marker is written to the token's cubbyhole first. No snapshot contains the marker, so a restore
- * removes it.
+ * Sends the snapshot and confirms that the server applied it. Vault responds before it restores, and any write advances the Raft index, so
+ * neither is proof. Instead, this function first writes a marker secret to the cubbyhole (the token's private storage). No snapshot
+ * contains the marker, so a successful restore removes it.
  *
  * @returns True once the marker is gone. False if the token has no cubbyhole (a batch token, or a token without the `default` policy).
  * @throws VERIFY_FAILED if the marker remains or cannot be read.
@@ -169,8 +169,8 @@ async function restoreWithMarker(vault: VaultClient, path: string, file: string)
     await sendSnapshot(vault, path, file)
     // The server may refuse requests while it restores.
     const isGone = async () => !(await hasMarker().catch(() => true))
-    const isOver = async () => (await isGone()) || (await vault.readSealStatus().catch(() => undefined))?.sealed === true
-    await becomesTrue(isOver, { timeoutMs: timeouts.snapshot, everyMs: 200, what: `${url} to restore the snapshot`, signal })
+    const hasFinished = async () => (await isGone()) || (await vault.readSealStatus().catch(() => undefined))?.sealed === true
+    await becomesTrue(hasFinished, { timeoutMs: timeouts.snapshot, everyMs: 200, what: `${url} to restore the snapshot`, signal })
     if (await isGone()) return true
     throw unconfirmedRestoreError(vault, `${marker}, which was written before the restore, still exists or cannot be read`)
   } catch (error) {
@@ -195,5 +195,5 @@ async function listDifferences(job: CommitJob, vault: VaultClient): Promise<stri
 const unconfirmedRestoreError = ({ url }: VaultClient, reason: string): HoldfastError =>
   errors.verifyFailed(`Cannot confirm that ${url} restored the snapshot: ${reason}`, {
     object: url,
-    next: 'read the log of the server, unseal it if it is sealed, and check its contents before you start the restore again',
+    next: 'check the server log, unseal the server if it is sealed, and check its contents before you start the restore again',
   })

@@ -14,8 +14,8 @@ export async function preflight(job: VaultJob): Promise<PreflightResult> {
   const { sealed, initialized, type, version, storage_type: storage } = await vault.readSealStatus()
   const checks = [
     initialized
-      ? requiredCheck('seal', !sealed, `${sealed ? 'sealed' : 'unsealed'}, by ${type}`, 'unseal it')
-      : requiredCheck('seal', false, 'not initialised', 'initialise and unseal it'),
+      ? requiredCheck('seal', !sealed, `${sealed ? 'sealed' : 'unsealed'} (${type} seal)`, 'unseal the server')
+      : requiredCheck('seal', false, 'not initialised', 'initialise and unseal the server'),
     requiredCheck(
       'storage',
       storage === undefined || storage === 'raft',
@@ -27,7 +27,7 @@ export async function preflight(job: VaultJob): Promise<PreflightResult> {
       'scratch',
       scratch !== undefined,
       scratch?.url ?? 'none: only the checksums of a snapshot can be verified, not a restore',
-      'set scratch of the source to another Vault server, with the unseal keys of the source',
+      'set "scratch" to another Vault server, with the unseal keys of the source',
     ),
   ]
   const unencrypted = [url, scratch?.url].filter(isUnencryptedRemoteUrl).join(', ')
@@ -41,7 +41,7 @@ const POLICIES = [
   { path: SNAPSHOT_PATH, anyOf: ['create', 'update'], check: adviceCheck, purpose: 'a restore in place' },
   { path: FORCE_SNAPSHOT_PATH, anyOf: ['create', 'update'], check: adviceCheck, purpose: 'a restore from another cluster' },
   { path: 'sys/mounts', anyOf: ['read'], check: adviceCheck, purpose: 'verifying the secret engines' },
-  { path: 'sys/auth', anyOf: ['read'], check: adviceCheck, purpose: 'verifying the login methods' },
+  { path: 'sys/auth', anyOf: ['read'], check: adviceCheck, purpose: 'verifying the auth methods' },
 ]
 
 async function checkPolicies(vault: VaultClient): Promise<SourcePreflightCheck[]> {

@@ -22,7 +22,7 @@ export async function restore(job: RestoreJob<VaultSourceConfig>): Promise<Resto
     return {
       target: { kind: 'scratch', dir, connection: file, database: file, connect: `tar tzf ${quoteShellArg(file)}` },
       bytes: manifest.sizeBytes,
-      notes: [`${file} is the snapshot. Its checksums are right, but it was not restored to a server`],
+      notes: [`${file} is the snapshot. Its checksums are valid, but it was not restored to a server`],
     }
   await prepareScratchServer(job, config.scratch)
   await restoreToScratchServer(job, config.scratch)
@@ -59,7 +59,7 @@ async function prepareScratchServer(job: RestoreJob<VaultSourceConfig>, scratch:
   const journal = openScratchJournal(job.dir)
   await requireSealingToken(job, scratch)
   const vault = await openVault(job, scratch)
-  beginPhase(job, 'open scratch')
+  beginPhase(job, 'unseal scratch server')
   // The journal makes `cleanup` seal the server. An unsealed server may be the source, so it is recorded only after that was ruled out.
   if ((await vault.readSealStatus()).sealed) await journal.write({ url: vault.url })
   await ensureUnsealed(job, vault)
@@ -86,6 +86,6 @@ async function restoreToScratchServer(job: RestoreJob<VaultSourceConfig>, scratc
   }
   throw errors.sourceUnfit(`Cannot restore to the scratch server ${scratch.url}: no token has the permission`, {
     object: scratch.url,
-    next: `give it a policy with path "${FORCE_SNAPSHOT_PATH}" { capabilities = ["create", "update"] }: scratch.token on the scratch, scratch.restoredToken on the source`,
+    next: `add a policy with path "${FORCE_SNAPSHOT_PATH}" { capabilities = ["create", "update"] } to scratch.token on the scratch server, and to scratch.restoredToken on the source`,
   })
 }

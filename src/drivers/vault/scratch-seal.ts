@@ -69,7 +69,7 @@ export async function sealAfterRestore(job: VaultJob, scratch: ScratchServerConf
       () => false,
     )
   const timeoutMs = parseDurationSeconds(job.config.timeouts.request) * 1000
-  if (!(await becomesTrue(trySeal, { timeoutMs, what: 'the scratch to be sealed', signal: job.signal }))) await sealScratch(job, scratch)
+  if (!(await becomesTrue(trySeal, { timeoutMs, what: 'the server to be sealed', signal: job.signal }))) await sealScratch(job, scratch)
 }
 
 /** Unseals the scratch server with `scratch.unsealKeys` if it is sealed, and waits until it is active. */
@@ -83,7 +83,7 @@ export async function ensureUnsealed(job: VaultJob, vault: VaultClient): Promise
     })
   if (sealed) await unseal(job, vault, threshold)
   const isActive = async () => (await vault.request('GET', 'sys/health', { accept: [429, 472, 473, 503] })).status === 200
-  await until(isActive, { timeoutMs: timeouts.request, what: `the scratch ${url} to be active`, signal })
+  await until(isActive, { timeoutMs: timeouts.request, what: `the scratch server ${url} to become active`, signal })
 }
 
 /**
@@ -104,6 +104,6 @@ async function unseal({ config, secret }: VaultJob, vault: VaultClient, threshol
   }
   throw errors.sourceUnfit(`Cannot unseal the scratch server ${vault.url} with scratch.unsealKeys: ${reason}`, {
     object: vault.url,
-    next: `add the ${threshold} keys that the source had at the time of the backup to scratch.unsealKeys; if the scratch server has its own keys, unseal it once by hand`,
+    next: `add the ${threshold} keys that the source had at the time of the backup to scratch.unsealKeys; if the scratch server has its own keys, unseal it once manually`,
   })
 }

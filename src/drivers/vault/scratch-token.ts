@@ -1,4 +1,4 @@
-/** Checks that a token will be able to seal the scratch server again after a restore. */
+/** Checks that a token will be able to seal the scratch server (the second Vault, used to verify backups) after a restore. */
 import { hash } from 'node:crypto'
 import { errors, messageOf } from '../../core/errors.ts'
 import type { Inventory } from '../../core/records.ts'
@@ -40,24 +40,24 @@ export async function requireSealingToken(job: RestoreJob<VaultSourceConfig>, { 
     const { digest, ends } = job.manifest.inventory?.[TOKEN_INVENTORY_KEY] ?? {}
     if (digest === (await digestToken(job))) return { expire_time: ends?.toString() }
     throw errors.sourceUnfit(
-      `Cannot restore to the scratch server ${url}: its token might not seal it again. The backup has no record of this token, and the lookup on the source failed: ${messageOf(error)}`,
+      `Cannot restore to the scratch server ${url}: the token may be unable to seal it afterwards. The backup has no record of this token, and the lookup on the source failed: ${messageOf(error)}`,
       {
         object: url,
         cause: error,
-        next: 'try again when the source answers, or set scratch.restoredToken as it was at the backup; without scratch, a restore gives you the snapshot as a file',
+        next: 'retry when the source is reachable, or set scratch.restoredToken to its value at backup time; without "scratch", a restore writes the snapshot to a file',
       },
     )
   })
   const problem = findTokenProblem(token, Date.parse(job.manifest.consistency.time))
   if (!problem) return
   throw errors.sourceUnfit(
-    `Cannot restore to the scratch server ${url}: no token could seal it again. The token for it was looked up on the source: ${problem}`,
-    { object: url, next: 'set scratch.restoredToken to a long-lived token of the source, then take a backup and verify that' },
+    `Cannot restore to the scratch server ${url}: it could not be sealed afterwards. The source reports a problem with the token: ${problem}`,
+    { object: url, next: 'set scratch.restoredToken to a long-lived token of the source, then take and verify a new backup' },
   )
 }
 
 function findTokenProblem(token: TokenInfo | undefined, backupTime: number): string | undefined {
-  if (!token) return 'it is not valid there, or lacks the policy "default"'
+  if (!token) return 'it is invalid, or lacks the policy "default"'
   const { creation_time = 0, issue_time = '', last_renewal = '', expire_time } = token
   if ((Date.parse(issue_time) || creation_time * 1000) > backupTime) return 'it was created after the backup'
   if (!expire_time) return undefined

@@ -87,7 +87,7 @@ async function validateMembers(tar: AsyncIterable<Buffer>): Promise<RaftSnapshot
   const listed = new Map(Array.from(text.matchAll(/^([0-9a-f]{64}) [ *](.+)$/gm), ([, sha256, name = '']) => [name, sha256]))
   const requireMember = (name: string) => {
     const member = members.get(name)
-    if (!member?.size) throw damagedSnapshotError(`there is no ${name} in it`)
+    if (!member?.size) throw damagedSnapshotError(`${name} is missing or empty`)
     if (!listed.has(name)) throw damagedSnapshotError(`its SHA256SUMS does not list ${name}`)
     return member
   }

@@ -32,13 +32,13 @@ export async function verify(job: VerifyJob<VaultSourceConfig>): Promise<Verific
 }
 
 function serverCheck(ok: boolean, actual: string): VerificationCheck {
-  return { name: 'restored on a server', ok, expected: 'opens with the keys of the source', actual }
+  return { name: 'restored on a server', ok, expected: 'unseals with the keys of the source', actual }
 }
 
 async function checkRestoredServer(job: VerifyJob<VaultSourceConfig>, vault: VaultClient): Promise<VerificationCheck[]> {
-  job.onProgress({ phase: 'open scratch' })
+  job.onProgress({ phase: 'unseal scratch server' })
   await ensureUnsealed(job, vault)
-  const checks = [serverCheck(true, `opened ${vault.url}`), ...(await compareInventory(job, vault))]
+  const checks = [serverCheck(true, `unsealed ${vault.url}`), ...(await compareInventory(job, vault))]
   const describe = (exists: boolean) => (exists ? 'exists' : 'missing')
   for (const { name, read, exists } of job.checks) {
     // Only the existence of the path is checked. The secret's value is never recorded.

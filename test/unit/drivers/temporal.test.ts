@@ -125,7 +125,7 @@ describe('a workflow history', () => {
     expect(problemOf([1, started], [2, timer], [3, timer])).toBeUndefined()
     expect(problemOf([1, started], [3, timer])).toBe('event 2 has the ID 3')
     expect(problemOf([2, started], [3, timer])).toBe('event 1 has the ID 2')
-    expect(problemOf([1, timer])).toBe('it does not begin with its start')
+    expect(problemOf([1, timer])).toBe('it has no start event')
     expect(problemOf()).toBe('it has no events')
     expect(inspectHistory(Buffer.from([0x0a, 0x7f, 1])).problem).toMatch(/cannot be decoded/)
   })

@@ -149,7 +149,7 @@ describe('stopping a process chain', () => {
     for await (const _ of chain.stdout) break
     await expect(chain.done).rejects.toMatchObject({
       code: 'PROCESS_FAILED',
-      message: expect.stringContaining('could not be read to its end'),
+      message: expect.stringContaining('Cannot read the output of'),
     })
     expect(processesWith(sleep)).toEqual([])
   })
