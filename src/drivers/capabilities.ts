@@ -1,4 +1,4 @@
-/** The optional capabilities of a driver, other than the restore in place. */
+/** Interfaces for the optional capabilities of a driver: snapshots, point-in-time recovery, external repositories and import. */
 import type { ArchiveExpiry, SnapshotExpiry } from '../contract/results.ts'
 import type { PointKind } from '../core/ids.ts'
 import type { RecoveryWindows } from '../core/pitr-plan.ts'
@@ -17,7 +17,7 @@ export interface Snapshots<C> {
   create(job: Job<C>, request: BackupRequest): Promise<SnapshotHandle>
   /** Removes the snapshot with this ID, including the leftovers of a killed attempt. */
   remove(job: Job<C>, id: string): Promise<void>
-  /** Decides whether enough was written since the newest recovery point to take another. */
+  /** Decides whether the source has changed enough since the newest recovery point to need a new backup. */
   isDue?(job: Job<C>, newest: Manifest | undefined): Promise<BackupDueResult>
   /** Prunes the engine's snapshots on the source host. A snapshot is deleted only if a verified recovery point contains its data. */
   prune?(job: Job<C>, retention: SnapshotRetentionRequest): Promise<SnapshotExpiry>
@@ -35,9 +35,9 @@ export interface PointInTime<C> {
   window?(source: SourceContext<C>): Promise<RecoveryWindows>
   /** Ends the current WAL segment, waits until the segment is archived, and returns its name. */
   switchWal?(source: SourceContext<C>): Promise<string>
-  /** Returns the labels of the base backups that the recovery window needs. */
+  /** Returns the labels of the base backups that must be kept, so that every moment in the configured recovery window stays recoverable. */
   findBases?(source: SourceContext<C>, retention: Pick<WalRetentionRequest, 'window' | 'points'>): Promise<string[]>
-  /** Selects the segments of a Holdfast WAL archive that no recovery point needs. It deletes nothing. */
+  /** Selects the segments of a Holdfast WAL archive that no recovery point needs, without deleting them. */
   planWalPruning?(source: SourceContext<C>, retention: WalPruneRequest): WalPrunePlan
   /**
    * Deletes WAL that is older than the recovery window from the engine's own archive. WAL that a recovery point needs to become consistent
@@ -51,7 +51,10 @@ export interface PointInTime<C> {
  * engine's label.
  */
 export interface ExternalRepository<C> {
-  /** Checks that the referenced backup exists, without reading its data. This is the verification depth `list`. */
+  /**
+   * Checks that the engine's repository has the backup that a manifest references, without reading its data. Used for a verification at
+   * depth `list`.
+   */
   check(job: Job<C>, manifest: Manifest): Promise<VerificationCheck[]>
   /**
    * Reads the engine's whole repository and reports damage, for the verification depth `read`. If `manifest` is given, only damage to that
@@ -62,7 +65,10 @@ export interface ExternalRepository<C> {
   delete(job: Job<C>, label: string): Promise<void>
   /** Returns the labels of the backups that depend on the backup `label`. */
   dependents(job: Job<C>, label: string): Promise<string[]>
-  /** Deletes the data of a backup that will never be published. Backups whose labels are in `published` are kept. */
+  /**
+   * Deletes the data of an abandoned backup, which will never get a manifest. Backups whose labels are in `published` have a manifest, and
+   * are kept.
+   */
   discard(job: Job<C>, id: string, published: readonly string[]): Promise<void>
 }
 
@@ -84,7 +90,7 @@ export interface Importer<C> {
   ): Promise<BackupOutput & { versions: Record<string, string> }>
 }
 
-/** Whether enough was written to take another backup. */
+/** The decision whether the source has changed enough since its last backup to need a new backup. */
 export interface BackupDueResult {
   due: boolean
   /** Explains why a backup is or is not due, for operators who inspect a run that took no backup. */
@@ -109,7 +115,7 @@ export interface WalRetentionRequest {
    * replay may start from that recovery point.
    */
   points: readonly { manifest: Manifest; usable: boolean }[]
-  /** In a dry run: the recovery points that a real run would already have deleted. */
+  /** Set only in a dry run. Lists the recovery points that a real run would have deleted before pruning WAL. */
   pruned?: readonly Manifest[]
   dryRun: boolean
 }
@@ -149,6 +155,9 @@ export interface ImportScanResult {
   backups: ImportableBackup[]
   /** Number of backups that were imported earlier. */
   already: number
-  /** Skipped items with the reason. `broken` is true for a damaged backup, and false for an item that is not a backup of this source. */
+  /**
+   * The files or backups that the scan skipped, each with the reason. `broken` is true for a damaged backup, and false for an item that is
+   * not a backup of this source.
+   */
   left: { from: string; why: string; broken: boolean }[]
 }

@@ -34,7 +34,9 @@ export interface Driver<C> {
 
   /** The options that the driver supports for a restore to a new instance. Holdfast rejects any other option. */
   restoreOptions?: readonly RestoreOption[]
-  /** A hint for the restore form that names the items that the option `parts` can select, such as `collections`. */
+  /**
+   * Describes what the restore option `parts` selects for this driver, such as `collections`. Shown in the restore form of the web page.
+   */
   partsHint?: string
   /** True if the driver takes backups of the kinds `incremental` and `differential`. */
   isIncremental?: boolean
@@ -47,7 +49,10 @@ export interface Driver<C> {
   startsServers?: boolean
   /** Lists the external programs that the source needs, for `holdfast doctor`. */
   programs?(config: C): RequiredProgram[]
-  /** Removes the parts of a new instance that are outside `job.dir`. The directory may be missing or incomplete. */
+  /**
+   * Removes resources that a restore created outside its scratch directory `job.dir`, such as temporary collections on a server. Must work
+   * even if that directory is missing or incomplete.
+   */
   cleanup?(job: ScratchJob<C>): Promise<void>
   /**
    * Returns the source's current write position, such as a WAL location, in a driver-specific format. Every later backup contains the data
@@ -93,7 +98,10 @@ export interface RequiredProgram {
 export interface InPlace<C, Staged> {
   /** The options that the driver supports for a restore in place. Holdfast rejects any other option. */
   restoreOptions?: readonly RestoreOption[]
-  /** Identifies the live target, which the operator must confirm. `options` may select another target. */
+  /**
+   * Identifies the live system that the restore would overwrite, so that the operator can confirm it. `options` may select another
+   * destination.
+   */
   identify(job: Job<C>, options: DriverRestoreOptions): Promise<LiveTarget>
   /**
    * Checks the preconditions of the restore, such as free space, without changing anything. Runs before Holdfast checks the operator's
@@ -127,13 +135,13 @@ export interface InPlace<C, Staged> {
   restoresProjections?(options: DriverRestoreOptions): boolean
 }
 
-/** The identity of a live target, and the phrases that ask for its confirmation. */
+/** Identifies the live system that a restore in place would overwrite, and provides the text for the confirmation prompt. */
 export interface LiveTarget {
   /**
    * An identifier of the live target, which the operator repeats to confirm the restore. It changes if another system replaces the target.
    */
   fingerprint: string
-  /** The name of the live target in messages, such as `the live server redis:6379`. */
+  /** The name of the live system in messages, such as `the live server redis:6379`. */
   name: string
   /** The statement that the operator confirms, such as `this is the server to restore over`. */
   meaning: string
@@ -163,11 +171,11 @@ export interface StageResult<Staged> {
 /** The result of committing a restore in place. */
 export interface InPlaceCommitResult {
   database: string
-  /** The name under which the replaced data is kept. */
+  /** The name of the database, collection or directory that keeps the old data after the restore has replaced that data. */
   keptAs?: string
   /** Information and follow-up actions for the operator. */
   notes?: string[]
-  /** Warnings about data that is missing although the commit succeeded. */
+  /** Warnings about data that the restore could not bring back, even though it completed. */
   warnings?: string[]
   /** True if the scratch directory `job.dir` must be kept, because a retry of the commit needs the journal in that directory. */
   keepsDir?: boolean
@@ -175,9 +183,9 @@ export interface InPlaceCommitResult {
 
 /** The changes that a restore in place would make to the live target. */
 export interface RestoreDiff {
-  /** The display name of the live target. */
+  /** The display name of the live system that the restore would change. */
   target: string
-  /** Number of items that only the recovery point has. `removed` counts the items that only the live target has. */
+  /** Number of items that the restore would add, because they exist only in the recovery point. */
   added: number
   changed: number
   removed: number

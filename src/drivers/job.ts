@@ -24,7 +24,7 @@ export interface SourceContext<C> {
 /** The context of one operation on a source. If the operation fails after `signal` was aborted, Holdfast reports CANCELLED. */
 export interface Job<C> extends SourceContext<C>, DriverContext {}
 
-/** One backup attempt. */
+/** The arguments of `Driver.backup`: the parameters of one backup attempt, and the sink that stores its artifacts. */
 export interface BackupJob<C> extends Job<C> {
   request: BackupRequest
   sink: ArtifactSink
@@ -35,20 +35,20 @@ export interface ScratchJob<C> extends Job<C> {
   dir: string
 }
 
-/** A restore to a new instance, or one step of a restore in place. */
+/** The arguments of a restore to a new instance, or of one step of a restore in place. */
 export interface RestoreJob<C> extends ScratchJob<C> {
   manifest: Manifest
   /** Reads the artifacts of the recovery point. `toFile` throws SPACE_SHORT before it downloads an artifact that does not fit. */
   artifacts: ArtifactSource
   /** The requested restore options. Contains only options that the driver lists in `restoreOptions`. */
   options: DriverRestoreOptions
-  /** The position at which log replay stops. Only a driver with the `pointInTime` capability receives a target other than `latest`. */
+  /** The position at which WAL replay stops. Only a driver with the `pointInTime` capability receives a target other than `latest`. */
   stopAt?: ReplayStopTarget
   /** True if an operator will use the restored instance, and false if the instance exists only for a verification. */
   promote?: boolean
 }
 
-/** The verification of a restored instance. */
+/** The arguments of `Driver.verify`: the restored instance, and the manifest to compare it with. */
 export interface VerifyJob<C> extends ScratchJob<C> {
   manifest: Manifest
   instance: RestoredInstance
@@ -66,7 +66,7 @@ export interface HealthCheckResult {
   next?: string
 }
 
-/** The state of a source before a backup. A failed check with `required: true` refuses the backup. */
+/** The result of the checks before a backup. If a check with `required: true` fails, the backup does not start. */
 export interface PreflightResult {
   versions: Record<string, string>
   /** The current size of the source, for progress and size checks. */
@@ -93,8 +93,8 @@ export interface BackupRequest {
    */
   attempt: number
   /**
-   * Labels of the backups in the engine's own repository that belong to a recovery point. An incremental backup must use one of these
-   * backups as its base, because retention protects only these. If absent, any backup may be the base.
+   * For engines with their own repository, such as pgBackRest: the labels of the backups that Holdfast has recorded as recovery points. An
+   * incremental backup must be based on one of them, because retention may delete any other backup. If absent, any backup may be the base.
    */
   known?: readonly string[]
   /**
@@ -151,9 +151,12 @@ export interface DriverRestoreOptions {
   tables?: readonly string[]
   /** A destination other than the configured location of the source, such as a directory or another name. */
   into?: string
-  /** How to treat existing data in the destination. */
+  /**
+   * How to treat existing data in the destination: `empty` fails if data exists, `replace` deletes data that is not in the recovery point,
+   * and `upsert` keeps such data.
+   */
   mode?: 'empty' | 'replace' | 'upsert'
-  /** Replay the log up to this time, which includes a UTC offset, or to its end with `latest`. */
+  /** The target of a point-in-time recovery: a time with a UTC offset, or `latest` to replay all archived WAL. */
   to?: string
   /** The sequence number of the last event to restore. */
   toSequence?: number
@@ -165,13 +168,16 @@ export interface ReplayStopTarget {
   lsn?: string
   xid?: string
   name?: string
-  /** The sequence number of an event. */
+  /** The sequence number of the last event to replay, for a source that is an event store. */
   sequence?: number
   latest?: boolean
   timeline?: number
 }
 
-/** A restored, isolated instance, or the destination of a restore. It is JSON-serializable, because activities exchange it. */
+/**
+ * Describes where a recovery point was restored to: an isolated scratch instance or a destination that the operator chose.
+ * JSON-serializable, because activities exchange this value.
+ */
 export interface RestoredInstance {
   kind: 'scratch' | 'new-instance'
   /** The directory that contains all files of the instance. */
@@ -190,7 +196,7 @@ export interface RestoredInstance {
 /** The result of a restore to a new instance. */
 export interface RestoreOutput {
   target: RestoredInstance
-  /** The position at which log replay stopped. Set only by engines that replay a log. */
+  /** The position at which WAL replay stopped. Set only by engines that replay WAL. */
   stoppedAt?: { lsn?: string; time?: string; xid?: string; sequence?: string; timeline?: number; paused: boolean }
   bytes: number
   /** Information for the operator. */
@@ -202,5 +208,5 @@ export interface RestoreOutput {
 /** A user-defined check of restored data (`verify.checks`). All fields except `name` are driver-specific. */
 export interface UserDefinedCheck {
   name: string
-  [question: string]: unknown
+  [field: string]: unknown
 }

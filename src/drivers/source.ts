@@ -26,7 +26,7 @@ export interface InPlaceRequest {
   context: DriverContext
   manifest: Manifest
   artifacts: ArtifactSource
-  /** The scratch directory. */
+  /** The scratch directory of the restore. Its contents are kept between steps and attempts. */
   dir: string
   options?: DriverRestoreOptions
 }
@@ -74,13 +74,13 @@ export function openSource<C extends { driver: string }>(driver: Driver<C>, sour
       return runJob(context, (job) => driver.restore({ ...job, ...restore })).catch(async (error: unknown) => {
         await destroy({ dir }).catch((cleanupError: unknown) => {
           if (!(error instanceof HoldfastError)) throw cleanupError
-          throw amendError(error, { message: `${error.message}; and ${dir} could not be removed: ${messageOf(cleanupError)}` })
+          throw amendError(error, { message: `${error.message}; removing ${dir} also failed: ${messageOf(cleanupError)}` })
         })
         throw error
       })
     },
-    verify: (context: DriverContext, manifest: Manifest, instance: RestoredInstance, how: Pick<VerifyJob<C>, 'depth' | 'checks'>) =>
-      runJob(context, (job) => driver.verify({ ...job, ...how, manifest, instance, dir: instance.dir })),
+    verify: (context: DriverContext, manifest: Manifest, instance: RestoredInstance, scope: Pick<VerifyJob<C>, 'depth' | 'checks'>) =>
+      runJob(context, (job) => driver.verify({ ...job, ...scope, manifest, instance, dir: instance.dir })),
     /** Stops a restored instance and removes its directory. Idempotent, and also works after a partial restore. */
     destroy,
     inPlace: driver.inPlace && openInPlace(source, driver, driver.inPlace),
@@ -112,7 +112,10 @@ function openInPlace<C extends { driver: string }>(source: SourceContext<C>, dri
   const postChecks = inPlace.postChecks?.(source.config) ?? []
   const { diff } = inPlace
   return {
-    /** Returns the identifier of the live target, which the operator must confirm. */
+    /**
+     * Returns the fingerprint of the live system that the restore would overwrite. The operator must repeat this value to confirm the
+     * restore.
+     */
     fingerprint: async (context: DriverContext, options: DriverRestoreOptions = {}) =>
       (await runJob(context, (job) => inPlace.identify(job, options))).fingerprint,
     /** Checks the options, the preconditions and the confirmation, without changing anything. */
@@ -162,7 +165,10 @@ type Method = (...args: unknown[]) => Promise<unknown>
 type BoundMethod<M, First> = M extends (first: never, ...rest: infer Rest) => infer Result
   ? (...args: [First] extends [never] ? Rest : [First, ...Rest]) => Result
   : undefined
-/** A driver capability in which the first parameter of each method is replaced by `First`, or is removed if `First` is `never`. */
+/**
+ * The type of a driver capability after binding it to a source. Each method takes `First` instead of its original first parameter, or loses
+ * that parameter if `First` is `never`.
+ */
 type Bound<T, First> = { [K in keyof T]: BoundMethod<T[K], First> }
 
 function bind<T extends object, First>(capability: T | undefined, call: (method: Method, ...args: never[]) => unknown) {
@@ -183,7 +189,7 @@ const withSpaceCheck = (artifacts: ArtifactSource): ArtifactSource => ({
 })
 
 const noReplayError = ({ source, id, driver }: Manifest) =>
-  errors.targetOutOfRange(`Cannot replay to a point in time: a backup of the driver ${driver} holds a single moment`, {
+  errors.targetOutOfRange(`Cannot replay to a point in time: the ${driver} driver does not support point-in-time recovery`, {
     object: `${source}/${id}`,
     next: 'choose the recovery point by its id',
   })
@@ -204,12 +210,15 @@ function refuseUnsupportedOptions<C extends { driver: string }>(
   const option = given.find((name) => name !== 'tables' && options[name] !== undefined && !supported.includes(name))
   if (option === undefined) return
   if (other.includes(option))
-    throw errors.inputInvalid(`Cannot restore ${source} with "${option}": this option ${isInPlace ? 'excludes' : 'needs'} --in-place`, {
-      object: option,
-      next: `leave it out, or ${isInPlace ? 'leave out' : 'add'} --in-place`,
-    })
-  throw errors.inputInvalid(`Cannot restore ${source} with "${option}": its driver ${config.driver} does not have this option`, {
+    throw errors.inputInvalid(
+      `Cannot restore ${source} with "${option}": this option ${isInPlace ? 'conflicts with' : 'needs'} --in-place`,
+      {
+        object: option,
+        next: `remove the option, or ${isInPlace ? 'remove' : 'add'} --in-place`,
+      },
+    )
+  throw errors.inputInvalid(`Cannot restore ${source} with "${option}": the ${config.driver} driver does not support this option`, {
     object: option,
-    next: `leave it out${supported.length > 0 ? `; the driver has ${supported.join(', ')}` : ': the whole recovery point is restored'}`,
+    next: `remove the option${supported.length > 0 ? `; supported options: ${supported.join(', ')}` : ' to restore the whole recovery point'}`,
   })
 }

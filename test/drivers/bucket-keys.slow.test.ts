@@ -120,7 +120,7 @@ describe('replication', () => {
   }
 
   it('preflight reports whether replication is configured and whether the destination is up to date', async () => {
-    expect(await replication()).toEqual({ replication: false, 'replication keeps up': false })
+    expect(await replication()).toEqual({ replication: false, 'replication lag': false })
     const Rules = [
       { ID: 'all', Status: 'Enabled' as const, Priority: 1, Filter: { Prefix: '' }, Destination: { Bucket: 'arn:aws:s3:::far-away' } },
     ]
@@ -132,8 +132,8 @@ describe('replication', () => {
     )
     await client.send(new PutObjectCommand({ Bucket: 'far-away', Key: 'one', Body: 'one' }))
     await client.send(new PutObjectCommand({ Bucket: 'far-away', Key: 'two', Body: 'an older two' }))
-    expect(await replication()).toEqual({ replication: true, 'replication keeps up': false })
+    expect(await replication()).toEqual({ replication: true, 'replication lag': false })
     await client.send(new PutObjectCommand({ Bucket: 'far-away', Key: 'two', Body: 'two' }))
-    expect(await replication()).toEqual({ replication: true, 'replication keeps up': true })
+    expect(await replication()).toEqual({ replication: true, 'replication lag': true })
   })
 })

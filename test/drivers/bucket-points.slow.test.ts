@@ -199,7 +199,7 @@ describe('a restore to another bucket or prefix', () => {
     for (const into of ['other', 'other/backups/', 'other/backups/holdfast/v1/'])
       await expect(restoreInPlace({ into, mode: 'replace' })).rejects.toMatchObject({
         code: 'INPUT_INVALID',
-        message: expect.stringContaining('repository of Holdfast'),
+        message: expect.stringContaining('is a Holdfast repository'),
       })
     expect(await shop.contents('other')).toBe(before)
     const copying = shop.driver({ copyTo: { bucket: 'other' } })
@@ -271,7 +271,7 @@ describe('a diff', () => {
     const before = await shop.contents()
     const { found, lines } = await runDiff()
     expect(lines).toEqual([
-      '~ photos/1/0001.jpg  (another ETag)',
+      '~ photos/1/0001.jpg  (different ETag)',
       '- photos/added.jpg',
       '+ photos/large.bin',
       expect.stringMatching(/^~ readme\.txt {2}\(22 bytes instead of \d+\)$/),
@@ -295,7 +295,7 @@ describe('a diff', () => {
 
   it('reports no removals for selected keys or upsert, and refuses a key that is not in the recovery point', async () => {
     await modifyBucket()
-    expect((await runDiff({ parts: ['photos/'] })).lines).toEqual(['~ photos/1/0001.jpg  (another ETag)', '+ photos/large.bin'])
+    expect((await runDiff({ parts: ['photos/'] })).lines).toEqual(['~ photos/1/0001.jpg  (different ETag)', '+ photos/large.bin'])
     expect((await runDiff({ mode: 'upsert' })).found).toMatchObject({ removed: 0, added: 1, changed: 2 })
     expect((await runDiff({ parts: ['photos/'], mode: 'replace' })).found).toMatchObject({ removed: 1 })
     for (const part of ['nowhere/', 'photos/added.jpg'])
@@ -320,7 +320,7 @@ describe('a diff', () => {
       code: 'SOURCE_UNFIT',
       object: SHOP_BUCKET,
       message: expect.stringContaining(`the bucket ${SHOP_BUCKET} at `),
-      next: expect.stringContaining('permissions in src/drivers/bucket/README.md'),
+      next: expect.stringContaining('permissions listed in src/drivers/bucket/README.md'),
     })
     expect(await failed({ caFile: undefined })).toMatchObject({
       code: 'SOURCE_UNREACHABLE',

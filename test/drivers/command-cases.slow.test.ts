@@ -174,7 +174,7 @@ describe('counts', () => {
     const counts = (value: string) =>
       driverOf({ counts: sh(value), backup: sh(`echo 9 > ${counter}; echo data`), restore: sh('cat >/dev/null'), verify: ['true'] })
     const manifest = await take(counts(`echo rows $(cat ${counter}); echo fixed 1`))
-    expect(manifest.warnings).toEqual(['these numbers changed during the backup, and are compared as a range: rows'])
+    expect(manifest.warnings).toEqual(['these counts changed during the backup, and are compared as a range: rows'])
     for (const [rows, ok] of [
       [4, false],
       [5, true],
@@ -222,7 +222,7 @@ describe('a restore', () => {
 
   it('reports both errors if the restore command and the cleanup command fail', async () => {
     const driver = driverOf({ restore: sh('cat >/dev/null; echo no room >&2; exit 1'), cleanup: sh('echo busy >&2; exit 1') })
-    await expect(restore(driver, point)).rejects.toThrow(/no room.*could not be removed.*busy/s)
+    await expect(restore(driver, point)).rejects.toThrow(/no room.*removing .* also failed.*busy/s)
   })
 
   it('fails if the restore command reads only part of its input', async () => {
@@ -309,7 +309,7 @@ describe('a restore in place', () => {
 
   it('reports both errors if the test restore and the cleanup command fail', async () => {
     const driver = driverOf({ restore: sh('cat >/dev/null; echo no room >&2; exit 1'), cleanup: sh('echo busy >&2; exit 1') })
-    await expect(live(driver).stage(request())).rejects.toThrow(/no room.*could not be removed.*busy/s)
+    await expect(live(driver).stage(request())).rejects.toThrow(/no room.*removing .* also failed.*busy/s)
   })
 
   it('fails if the live store fails verification after the commit', async () => {

@@ -111,7 +111,7 @@ describe('file selection', () => {
   })
 
   it('warns about an include pattern that matches nothing', async () => {
-    expect((await take({ include: ['app.yml', 'apq.yml'] })).warnings).toEqual(['nothing matches apq.yml of include'])
+    expect((await take({ include: ['app.yml', 'apq.yml'] })).warnings).toEqual(['no file matches these include patterns: apq.yml'])
   })
 
   it('selects files by maxAge and minAge, with only their parent folders', async () => {
@@ -212,7 +212,7 @@ describe('a tree that changes while it is read', () => {
   ])('warns about a file that became %s, and indexes the stored size', async (_, act, size) => {
     await large('lar\nge', 40 * MB)
     const manifest = await take({}, meanwhile(5 * MB, act))
-    expect(manifest.warnings).toEqual(['changed while it was read, and may be inconsistent: "lar\\nge"'])
+    expect(manifest.warnings).toEqual(['these files changed while they were read, and may be inconsistent: "lar\\nge"'])
     const [, stored] = await indexOf(manifest)
     expect(stored?.size).toBe(size)
   })

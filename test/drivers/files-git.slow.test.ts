@@ -112,7 +112,7 @@ describe('with git.commit', () => {
     await put('notes.txt', '-----BEGIN RSA PRIVATE KEY-----')
     await put('fine')
     const manifest = await take({ exclude: ['cache'], git: { commit: true } })
-    expect(manifest.warnings).toContain('not committed, because it has a secret: notes.txt')
+    expect(manifest.warnings).toContain('not committed to git because of a possible secret: notes.txt')
     expect(await git('ls-files')).toBe(['config/.gitignore', 'config/app.yml', 'config/fine'].join('\n'))
   })
 

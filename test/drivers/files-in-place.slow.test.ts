@@ -177,7 +177,7 @@ describe('a restore in place', () => {
       // Simulate a crash: the old folder has been renamed, and the staging directory has not.
       const stagingDir = `${root}_restore_${manifest.id}`
       const kept = `${root}_pre_restore_20260101_000000`
-      await writeFile(join(stagingDir, 'swapping.json'), JSON.stringify({ how: 'rename', kept, confirmed: confirm }))
+      await writeFile(join(stagingDir, 'swapping.json'), JSON.stringify({ method: 'rename', keptDir: kept, confirmed: confirm }))
       await rename(root, kept)
       expect(staged).toBeDefined()
       if (end === 'finished') await swap()
@@ -241,7 +241,7 @@ describe('a diff', () => {
       removed: 2,
       same: 2,
       changes: [
-        { change: 'changed', name: 'flipped', why: 'other contents' },
+        { change: 'changed', name: 'flipped', why: 'different contents' },
         { change: 'added', name: 'gone' },
         { change: 'changed', name: 'kind', why: 'a link instead of a file' },
         { change: 'changed', name: 'longer', why: '18 bytes instead of 6' },

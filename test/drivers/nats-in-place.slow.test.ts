@@ -120,7 +120,7 @@ describe('a restore in place of streams', () => {
     expect(message?.string()).toBe('3')
     await send('a.x', 'new')
     expect((await info('A')).state.last_seq).toBe(4)
-    expect(notes.join('\n')).toMatch(/message ids from before the restore are forgotten.*\(A, B\)/)
+    expect(notes.join('\n')).toMatch(/the restore resets duplicate detection.*\(A, B\)/)
     expect(await names()).toEqual(['A', 'B'])
   })
 

@@ -87,17 +87,22 @@ describe('a snapshot', () => {
         return bytes
       })
     expect(await read({})).toBeGreaterThan(40 * 4096)
-    await expect(read({ bridgeBytes: 0 })).rejects.toMatchObject({
+    await expect(read({ maxBufferedBytes: 0 })).rejects.toMatchObject({
       code: 'SOURCE_UNREACHABLE',
       message: expect.stringContaining('408 No Flow Response'),
       retryable: true,
     })
   })
 
-  it('buffers at most bridgeBytes during a pause, and then times out', async () => {
+  it('buffers at most maxBufferedBytes during a pause, and then times out', async () => {
     await fill('BOUND', 100, 4096)
     const pause = nats.ask(async (js) => {
-      const { stream } = await open(js, 'BOUND', { chunkBytes: 1024, windowBytes: 2048, bridgeEveryMs: 20, bridgeBytes: 16 * 1024 })
+      const { stream } = await open(js, 'BOUND', {
+        chunkBytes: 1024,
+        windowBytes: 2048,
+        earlyAckIntervalMs: 20,
+        maxBufferedBytes: 16 * 1024,
+      })
       let chunks = 0
       for await (const _ of stream) if (++chunks === 1) await delay(7_000)
     })

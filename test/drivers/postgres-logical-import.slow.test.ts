@@ -87,7 +87,7 @@ describe('importing a PostgreSQL dump', () => {
     expect(manifest).toMatchObject({ kind: 'imported', createdAt: '2025-01-18T21:45:30.000Z', imported: { from: file } })
     expect(manifest?.artifacts.map(({ part }) => part)).toEqual(['database'])
     expect(manifest?.versions).toMatchObject({ encoding: 'UTF8', pg_dump: expect.stringMatching(/^\d+/) })
-    expect(manifest?.warnings.join('\n')).toMatch(/nobody measured the contents.*\n.*no roles.*\n.*without a time zone/)
+    expect(manifest?.warnings.join('\n')).toMatch(/nobody measured the contents.*\n.*no roles.*\n.*has no time zone/)
     await withRestoredInstance(manifest as Manifest, async (ask, red, names) => {
       expect(red).toEqual([])
       expect(names).toEqual(['engine', 'content (not compared: not recorded when it was taken)', 'amcheck'])

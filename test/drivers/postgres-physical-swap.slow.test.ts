@@ -70,7 +70,7 @@ describe('between the two renames', () => {
       await expect(swap(place)).rejects.toMatchObject({
         code: 'SOURCE_LOCKED',
         retryable: false,
-        message: expect.stringContaining(`${dataDir}: sleep (pid ${server.pid}) was started on it`),
+        message: expect.stringContaining(`${dataDir}: sleep (pid ${server.pid}) opened it after the server was stopped`),
         next: expect.stringContaining('Restart='),
       })
       expect(await nameIn(dataDir)).toBe('old')

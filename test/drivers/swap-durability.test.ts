@@ -38,7 +38,7 @@ it('syncs the journal of a RocksDB swap before the first rename, and each rename
 })
 
 it('syncs the journals of the files and Vault drivers', async () => {
-  await openSwapJournal(dir).write({ how: 'rename', kept: 'kept', confirmed: '' })
+  await openSwapJournal(dir).write({ method: 'rename', keptDir: 'kept', confirmed: '' })
   await openScratchJournal(dir).write({ url: '' })
   expect(syncs).toEqual(['swapping.json.new []', '. []', 'vault.json.new []', '. []'])
 })

@@ -101,8 +101,8 @@ describe('request validation', () => {
       const options = { to: '2026-12-22T10:00:00Z' }
       expect(await refusalOf(() => inActivity(() => checkRestore({ source: 'photos', id: 'x', target, options })))).toMatchObject({
         code: 'INPUT_INVALID',
-        message: 'Cannot restore photos with "to": its driver bucket does not have this option',
-        next: `leave it out; the driver has ${target === 'in-place' ? 'parts, into, mode' : 'parts'}`,
+        message: 'Cannot restore photos with "to": the bucket driver does not support this option',
+        next: `remove the option; supported options: ${target === 'in-place' ? 'parts, into, mode' : 'parts'}`,
       })
     },
   )

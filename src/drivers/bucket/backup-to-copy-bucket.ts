@@ -55,7 +55,7 @@ async function syncBuckets(job: BackupJob<BucketSourceConfig>, sync: BucketSync)
 
   const warnings = [...base.warnings, ...warnAboutUnlistedObjects(from)]
   if (sync.foreignObjects > 0)
-    warnings.push(`${to.title} has ${sync.foreignObjects} objects that do not come from this source: they were not touched`)
+    warnings.push(`${to.title} has ${sync.foreignObjects} objects that do not come from this source: they were left unchanged`)
   const storedBytes = (output.artifacts[0]?.storedBytes ?? 0) + sync.copiedBytes
   return { ...output, inventory: { ...output.inventory, copies: describeCopyBucket(to) }, storedBytes, warnings }
 }
@@ -113,8 +113,8 @@ async function copyThroughWorker({ from, to }: BucketSync, key: string): Promise
 
 function toVersionedEntry(to: BucketClient, info: BucketObjectInfo, { version, etag }: WrittenObject): VersionedEntry {
   if (version !== undefined) return { ...info, at: { version, etag } }
-  throw errors.sourceUnfit(`${to.title} gave no version to ${JSON.stringify(info.key)}`, {
+  throw errors.sourceUnfit(`${to.title} returned no version ID for ${JSON.stringify(info.key)}`, {
     object: info.key,
-    next: 'switch on versioning for this bucket',
+    next: 'enable versioning for this bucket',
   })
 }

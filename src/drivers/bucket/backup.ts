@@ -32,7 +32,7 @@ type BucketBackupJob = BackupJob<BucketSourceConfig>
 /** The state of one object key in the source bucket (`listed`), in the base recovery point (`base`) and in earlier attempts (`resumed`). */
 type KeyState = { listed: ListedObject; base: PackedEntry; resumed: PackedEntry }
 
-/** Backs up a bucket into the repository, where its objects are concatenated into pack artifacts. */
+/** Backs up a bucket into the repository. Objects are concatenated into large artifacts, called packs. */
 export function backUpToPacks(job: BucketBackupJob): Promise<BackupOutput> {
   const { config, request } = job
   return withBucket(job, { config }, async (bucket) => {
@@ -69,7 +69,7 @@ export function backUpToPacks(job: BucketBackupJob): Promise<BackupOutput> {
     const isUsed = ({ role, part }: Artifact) => role === 'pack' && usedPacks.has(part)
     const newArtifacts = [...output.artifacts, ...packs.artifacts, ...resumed.packs.filter(isUsed)]
     const warnings = [...base.warnings, ...warnAboutUnlistedObjects(bucket)]
-    if (changedCount > 0) warnings.push(`${changedCount} objects changed during the backup: each is stored as it was when it was read`)
+    if (changedCount > 0) warnings.push(`${changedCount} objects changed during the backup: the newer version of each was stored`)
     return {
       ...output,
       artifacts: [...newArtifacts, ...base.artifacts.filter(isUsed)],
@@ -100,8 +100,8 @@ async function prefetch(bucket: BucketClient, row: JoinedRow<KeyState>) {
 }
 
 /**
- * Uploads the index of a bucket backup, and returns the backup's result. Iterating over `entries` stores the objects. Undefined entries are
- * skipped.
+ * Uploads the index of a bucket backup, and returns the backup's result. `entries` is lazy: it stores each object as its entry is read, and
+ * yields undefined for a deleted object.
  */
 export async function storeIndex(
   job: BucketBackupJob,

@@ -21,7 +21,7 @@ import type { BucketSourceConfig } from './config.ts'
 
 export type BucketJob = Job<BucketSourceConfig>
 
-/** A bucket and the settings for accessing it. A `BucketJob` also satisfies this type, and then denotes the source bucket. */
+/** A bucket and the settings for accessing it. Pass a `BucketJob` as the location to access the source bucket of that job. */
 export interface BucketLocation {
   config: BucketSourceConfig
   /** A prefix for every key in this bucket. The functions of this driver take and return keys without the prefix. */
@@ -55,8 +55,8 @@ export interface BucketClient extends Required<BucketLocation>, DriverContext {
   /** Calls `request`, with retries while the store is unreachable. Use this for requests that cannot go through `send`. */
   retry<T>(action: string, key: string, request: () => Promise<T>): Promise<T>
   /**
-   * Creates the retry state for reading a stream. Its method `failed` waits until the next attempt is due, or throws if no retry is
-   * possible.
+   * Creates the backoff state for retrying an interrupted download. Call `failed` after an error: it waits until the next attempt is due,
+   * or throws if no retry is possible.
    */
   startBackoff(action: string, key: string): { failed(error: unknown): Promise<void>; progressed(): void }
 }
@@ -113,9 +113,9 @@ function createBucketClient({ signal, onProgress }: BucketJob, { config, keyPref
   }
   client.middlewareStack.add(
     (next) => async (args) => {
-      const answer = await next(args)
-      bucket.server = (answer.response as { headers?: Record<string, string> }).headers?.['server'] ?? bucket.server
-      return answer
+      const result = await next(args)
+      bucket.server = (result.response as { headers?: Record<string, string> }).headers?.['server'] ?? bucket.server
+      return result
     },
     { step: 'deserialize', name: 'serverHeader' },
   )
@@ -138,8 +138,8 @@ export const getS3ErrorName = (error: unknown): string | undefined =>
   error instanceof HoldfastError ? (error.cause as Error | undefined)?.name : undefined
 
 /** Resolves to undefined if the requested object is missing. A missing bucket or multipart upload still throws. */
-export function ignoreMissingObject<T>(answer: Promise<T>): Promise<T | undefined> {
-  return answer.catch((error: unknown) => {
+export function ignoreMissingObject<T>(result: Promise<T>): Promise<T | undefined> {
+  return result.catch((error: unknown) => {
     const name = getS3ErrorName(error)
     if (!hasErrorCode(error, 'NOT_FOUND') || name === undefined || name === 'NoSuchBucket' || name === 'NoSuchUpload') throw error
     return undefined
@@ -160,7 +160,7 @@ function toSourceError(error: unknown, bucket: string): unknown {
     return amendError(error, { object: bucket, cause, next: 'create the bucket, or correct its name' })
   const sourceCode = SOURCE_ERROR_CODES[code]
   if (!sourceCode) return error
-  const generic = sourceCode === 'SOURCE_UNFIT' ? 'give its keys the permissions in src/drivers/bucket/README.md' : ERRORS[sourceCode].next
+  const generic = sourceCode === 'SOURCE_UNFIT' ? 'grant the permissions listed in src/drivers/bucket/README.md' : ERRORS[sourceCode].next
   const next = error.next === ERRORS[code].next ? generic : error.next
   return new HoldfastError(sourceCode, message, { object: bucket, cause: error, retryable, next })
 }

@@ -19,7 +19,7 @@ const prefixCheck = z.strictObject({
 const replication = z.strictObject({
   within: duration.default('15m').describe('maximum replication lag'),
   bucket: z.string().min(3).describe('bucket that the store replicates to'),
-  region: z.string().optional().describe('region of that bucket. By default this and the next four keys are those of the source'),
+  region: z.string().optional().describe('region of that bucket. Region, endpoint, caFile and credentials default to the source'),
   endpoint: z.url().optional(),
   caFile: z.string().optional(),
   accessKeyId: secret.optional(),
@@ -29,7 +29,7 @@ const replication = z.strictObject({
 const copyTo = z.strictObject({
   bucket: z.string().min(3).describe('target bucket, which must have versioning enabled'),
   prefix: z.string().default('').describe('key prefix in the target bucket, like shop/'),
-  region: z.string().optional().describe('region of that bucket. By default this and the next four keys are those of the source'),
+  region: z.string().optional().describe('region of that bucket. Region, endpoint, caFile and credentials default to the source'),
   endpoint: z.url().optional().describe('URL of the target endpoint. If it is the endpoint of the source, objects are copied server-side'),
   caFile: z.string().optional(),
   accessKeyId: secret.optional(),

@@ -44,7 +44,7 @@ export function describeCopyBucket({ config: { bucket, region, endpoint }, keyPr
 
 async function* requireVersionedEntries(manifest: Manifest, entries: AsyncIterable<ObjectIndexEntry>): AsyncGenerator<VersionedEntry> {
   for await (const entry of entries) {
-    if (!('at' in entry)) throw corruptPointError(manifest, `names no version of ${entry.key}`)
+    if (!('at' in entry)) throw corruptPointError(manifest, `has no version ID for ${entry.key}`)
     yield entry
   }
 }
@@ -65,7 +65,7 @@ export async function* matchStoredVersions(bucket: BucketClient, manifest: Manif
   }
 }
 
-/** Throws INTEGRITY unless the bucket has the recorded version of every entry. */
+/** Checks that the `copyTo` bucket still has the object version that each index entry records. Throws INTEGRITY otherwise. */
 export async function requireStoredVersions(
   bucket: BucketClient,
   manifest: Manifest,
@@ -73,9 +73,9 @@ export async function requireStoredVersions(
 ): Promise<void> {
   for await (const { entry, isIntact } of matchStoredVersions(bucket, manifest, entries)) {
     if (isIntact) continue
-    throw errors.integrity(`${JSON.stringify(entry.key)} in ${bucket.title} is not what ${manifest.id} recorded`, {
+    throw errors.integrity(`${JSON.stringify(entry.key)} in ${bucket.title} does not match the index of ${manifest.id}`, {
       object: entry.key,
-      next: `choose another recovery point; check this one: holdfast verify ${manifest.source} ${manifest.id}`,
+      next: `choose another recovery point; to list the damage: holdfast verify ${manifest.source} ${manifest.id}`,
     })
   }
 }
@@ -86,7 +86,7 @@ export async function readVersion(bucket: BucketClient, { key, at }: VersionedEn
   if (object) return object.body
   throw errors.integrity(`${bucket.title} no longer has the version ${at.version} of ${JSON.stringify(bucket.keyPrefix + key)}`, {
     object: key,
-    next: 'find out what removes versions from the bucket: usually a lifecycle rule',
+    next: 'check whether a lifecycle rule or another program deletes versions from the bucket',
   })
 }
 

@@ -44,8 +44,8 @@ export const inPlace: InPlace<BucketSourceConfig, undefined> = {
   isDiffExpensive: true,
 
   /**
-   * Checks the requested objects in the backup, to detect corruption before the first write. Nothing is staged, because a bucket cannot be
-   * renamed into place.
+   * Verifies the backed-up objects before the restore writes anything, to detect corruption early. No staging copy is made, because S3
+   * cannot rename a bucket to swap it in.
    */
   async stage(job) {
     const { config, manifest, options } = job
@@ -74,7 +74,7 @@ export const inPlace: InPlace<BucketSourceConfig, undefined> = {
       return await withBucket(job, resolveDestination(job.config, job.options), (bucket) => applyRestore(job, bucket))
     } catch (cause) {
       if (!job.signal.aborted) throw cause
-      const next = 'start it again: it continues with the objects that still differ'
+      const next = 'start the restore again: it continues with the objects that still differ'
       throw errors.cancelled(`the restore into ${job.config.bucket} was cancelled`, { object: job.config.bucket, cause, next })
     }
   },
@@ -99,7 +99,7 @@ async function compareWithListing(job: BucketRestoreJob, bucket: BucketClient): 
     if (!entry) recordChange(diff, 'removed', name)
     else if (!listed) recordChange(diff, 'added', name)
     else if (entry.size !== listed.size) recordChange(diff, 'changed', name, `${listed.size} bytes instead of ${entry.size}`)
-    else if (entry.etag !== listed.etag) recordChange(diff, 'changed', name, 'another ETag')
+    else if (entry.etag !== listed.etag) recordChange(diff, 'changed', name, 'different ETag')
     else recordChange(diff, 'same', name)
   }
   inIndex.requireAll()
@@ -140,13 +140,13 @@ async function applyRestore(job: InPlaceJob, bucket: BucketClient) {
   await requireRestored(job, bucket, mode === 'replace')
 
   const withoutVersions = job.options.into === undefined ? 'are only in the safety backup' : 'are lost'
-  const fate = (await getVersioningStatus(bucket)) === 'Enabled' ? 'are kept in the bucket as older versions' : withoutVersions
-  return { database: bucket.name, notes: [`objects that were replaced or deleted ${fate}`] }
+  const outcome = (await getVersioningStatus(bucket)) === 'Enabled' ? 'are kept in the bucket as older versions' : withoutVersions
+  return { database: bucket.name, notes: [`objects that were replaced or deleted ${outcome}`] }
 }
 
 /**
- * Pairs the index entries with the objects in the destination bucket, for the keys to restore. Live objects that the backup's selection
- * excluded are skipped.
+ * Joins the recovery point's index with a listing of the destination bucket, for the keys to restore. Skips live objects that the backup
+ * excluded, so that the restore never deletes them.
  */
 function joinIndexWithListing({ config, dir, manifest, options }: InPlaceJob, bucket: BucketClient) {
   const isSelected = createRestoreFilter(config, options.parts)
@@ -196,7 +196,7 @@ async function requireRestored(job: InPlaceJob, bucket: BucketClient, deletesSur
         next: 'stop that program, add it to applications in holdfast.yaml, and start the restore again',
       })
     if (!listed) throw mismatch('is missing')
-    if (!entry && deletesSurplus) throw mismatch('exists again')
+    if (!entry && deletesSurplus) throw mismatch('was recreated')
     if (entry && entry.size !== listed.size) throw mismatch(`has ${listed.size} bytes instead of ${entry.size}`)
   }
 }

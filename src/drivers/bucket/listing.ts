@@ -76,7 +76,7 @@ function requireKeyOrder(bucket: BucketClient, previousKey: string | undefined, 
     `Cannot back up ${bucket.title}: it does not list its keys in byte order (${JSON.stringify(key)} comes after ${JSON.stringify(previousKey)})`,
     {
       object: key,
-      next: 'use a general purpose bucket, not a directory bucket; if it is SeaweedFS behind a proxy, let its header Server pass',
+      next: 'use a general purpose bucket, not a directory bucket; if a proxy is in front of SeaweedFS, make it forward the Server header',
     },
   )
 }
@@ -139,7 +139,10 @@ function getKeyPrefixes(key: string, prefix: string, separator: RegExp): string[
 
 const PROBE_CONCURRENCY = 8
 
-/** Completes a listing: requests each key in `names` that the listing lacks, and adds the objects that exist. */
+/**
+ * Adds objects that SeaweedFS omitted from a listing. Each key in `names` that is not listed is requested directly, and added if the object
+ * exists.
+ */
 async function addUnlistedObjects(
   bucket: BucketClient,
   objects: readonly ListedObject[],
@@ -170,7 +173,7 @@ const sortByKey = <T extends { key: string }>(items: readonly T[]): T[] => items
 export function warnAboutUnlistedObjects({ title, unlisted: { count, firstKey } }: BucketClient): string[] {
   if (count === 0) return []
   const omission = `${title} left ${count} objects out of its listing, like ${JSON.stringify(firstKey)}`
-  return [`${omission}: they were found by asking for them, and are in the backup`]
+  return [`${omission}: they were requested by key, and are in the backup`]
 }
 
 export interface ListedVersion extends ListedObject {

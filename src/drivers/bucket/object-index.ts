@@ -12,7 +12,7 @@ import type { BucketSourceConfig } from './config.ts'
 /** A job that reads a recovery point of a bucket. */
 export type BucketRestoreJob = Omit<RestoreJob<BucketSourceConfig>, 'dir'>
 
-/** An object as a listing reports it. */
+/** The fields that an S3 listing returns for one object. */
 export interface ListedObject {
   key: string
   size: number
@@ -20,7 +20,7 @@ export interface ListedObject {
   modified: string
 }
 
-/** An object with the attributes that the store keeps with its data. */
+/** The listing fields of an object, plus its version ID, HTTP headers, user metadata and tags. */
 export interface BucketObjectInfo extends ListedObject {
   version?: string
   headers: Record<string, string>
@@ -35,7 +35,7 @@ export interface PackedEntry extends BucketObjectInfo {
   blake3: string
 }
 
-/** An object whose data is a version in the `copyTo` bucket. */
+/** The index entry of an object whose data is stored in the `copyTo` bucket. `at` identifies the object version in that bucket. */
 export interface VersionedEntry extends BucketObjectInfo {
   at: { version: string; etag: string }
   /** BLAKE3 hash of the object's data. Set only if the data was copied through the worker. */
@@ -72,9 +72,9 @@ export function parseIndex<T extends BucketObjectInfo = ObjectIndexEntry>(stream
 }
 
 /**
- * Opens the index of the base recovery point of an incremental backup. The result has no entries if the base is missing or used the other
- * storage method, and all objects are then stored again. The same applies, with a warning, if this worker has no age identity to decrypt
- * the index.
+ * Opens the index of the recovery point that an incremental backup is based on. Returns no entries, which causes a full backup, in three
+ * cases: no base exists, the base used another storage `method`, or this worker has no age identity to decrypt the index. The last case
+ * adds a warning.
  */
 export async function readBaseIndex<T extends ObjectIndexEntry>(
   { base, baseSource }: BackupRequest,

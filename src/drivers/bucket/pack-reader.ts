@@ -51,8 +51,8 @@ export async function extractFromPacks(
 }
 
 /**
- * Groups index entries into one file per pack artifact, so that each pack can be read in one pass. The index of an incremental backup
- * alternates between packs, but the entries of each pack are in offset order.
+ * Writes the index entries to one list file per pack (an artifact of concatenated objects), so that each pack can be read in one pass. This
+ * is needed because consecutive keys of an incremental backup may be in different packs.
  */
 async function splitByPack(manifest: Manifest, entries: AsyncIterable<ObjectIndexEntry>, listsDir: string): Promise<void> {
   await rm(listsDir, { recursive: true, force: true })
@@ -65,7 +65,7 @@ async function splitByPack(manifest: Manifest, entries: AsyncIterable<ObjectInde
     bufferedBytes = 0
   }
   for await (const entry of entries) {
-    if (!('pack' in entry)) throw corruptPointError(manifest, `names no pack for ${entry.key}`)
+    if (!('pack' in entry)) throw corruptPointError(manifest, `has no pack for ${entry.key}`)
     const line = formatIndexLine(entry)
     lists.set(entry.pack, (lists.get(entry.pack) ?? '') + line)
     bufferedBytes += line.length
@@ -81,7 +81,7 @@ async function splitByPack(manifest: Manifest, entries: AsyncIterable<ObjectInde
 async function unpack(job: RestoreJob<unknown>, pack: Artifact, listFile: string, consume: ObjectConsumer): Promise<void> {
   const { part } = pack
   const stream = await job.artifacts.read(pack)
-  const reader = new ByteReader(stream, () => errors.integrity(`${part} is shorter than its index says`, { object: part }))
+  const reader = new ByteReader(stream, () => errors.integrity(`${part} is shorter than the size in its index`, { object: part }))
   async function* smallObjects() {
     let parts = 0
     let bytes = 0
@@ -110,5 +110,5 @@ async function unpack(job: RestoreJob<unknown>, pack: Artifact, listFile: string
 async function* checkDigest(manifest: Manifest, { key, blake3 }: PackedEntry, body: AsyncIterable<Buffer>): AsyncGenerator<Buffer> {
   const hasher = new Blake3Hasher()
   yield* hashChunks(body, hasher)
-  if (hasher.digest('hex') !== blake3) throw corruptPointError(manifest, `has other bytes for ${key} than its index says`)
+  if (hasher.digest('hex') !== blake3) throw corruptPointError(manifest, `has content for ${key} that does not match its index`)
 }

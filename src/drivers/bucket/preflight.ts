@@ -36,7 +36,7 @@ export function preflight(job: BucketJob): Promise<PreflightResult> {
     const isSelected = createKeyFilter(config)
     const selected = sample.filter(({ key }) => isSelected(key))
     const bytes = selected.reduce((sum, { size }) => sum + size, 0)
-    const scope = sample.length === MAX_SAMPLED_KEYS ? ' among the first' : ''
+    const scope = sample.length === MAX_SAMPLED_KEYS ? ` in the first ${MAX_SAMPLED_KEYS} keys` : ''
     const checks = [
       requiredCheck('objects', true, `${bucket.title} has ${selected.length} objects${scope}, ${bytes} bytes`),
       warningCheck('versioning', true, `versioning is ${versioning}`),
@@ -58,19 +58,19 @@ async function checkCopyBucket(job: BucketJob, copyBucket: BucketLocation): Prom
     return requiredCheck('copyTo', false, `${bucket} is the source itself, so the copies would be lost with it`, 'choose another bucket')
   return withBucket(job, copyBucket, async (client) => {
     const status = await getVersioningStatus(client)
-    const detail = `versioning of ${client.title}, which has the copies, is ${status}`
-    return requiredCheck('copyTo', status === 'Enabled', detail, 'switch it on: without it, a backup loses every object that changes')
+    const detail = `versioning of ${client.title} (copyTo) is ${status}`
+    return requiredCheck('copyTo', status === 'Enabled', detail, 'enable versioning, or each backup overwrites earlier backups')
   })
 }
 
 const REPLICATION_HINT = 'check the replication of the bucket: its rules, its role and its failed objects'
 const REPLICATION_SAMPLE_SIZE = 20
 
-/** Checks that the store's own replication has an enabled rule for the bucket `replica`. */
+/** Checks that the source bucket has an enabled S3 replication rule whose destination is the bucket `replica`. */
 async function checkReplicationRules({ name, title, send }: BucketClient, replica: string): Promise<SourcePreflightCheck> {
   try {
-    const answer = await ignoreMissingObject(send('read the replication of', name, new GetBucketReplicationCommand({ Bucket: name })))
-    const rules = answer?.ReplicationConfiguration?.Rules ?? []
+    const response = await ignoreMissingObject(send('read the replication of', name, new GetBucketReplicationCommand({ Bucket: name })))
+    const rules = response?.ReplicationConfiguration?.Rules ?? []
     const { length } = rules.filter(({ Status, Destination }) => Status === 'Enabled' && Destination?.Bucket?.endsWith(`:::${replica}`))
     return warningCheck('replication', length > 0, `${length} enabled rules replicate ${title} to ${replica}`, REPLICATION_HINT)
   } catch (error) {
@@ -79,15 +79,15 @@ async function checkReplicationRules({ name, title, send }: BucketClient, replic
 }
 
 /**
- * Checks that the store's own replication keeps up. The newest objects that exceed the allowed lag must exist in the replica bucket with
- * the same size. ETags are not compared, because replication may change them.
+ * Checks the lag of S3 bucket replication. Samples the newest objects that are older than the allowed lag, and expects each in the replica
+ * bucket with the same size. ETags are not compared, because replication may change them.
  */
 async function checkReplicationLag(
   job: BucketJob,
   { within, ...replica }: NonNullable<BucketSourceConfig['replication']>,
   listed: ListedObject[],
 ): Promise<SourcePreflightCheck> {
-  const check = (ok: boolean, detail: string) => warningCheck('replication keeps up', ok, detail, REPLICATION_HINT)
+  const check = (ok: boolean, detail: string) => warningCheck('replication lag', ok, detail, REPLICATION_HINT)
   const cutoff = new Date(Date.now() - parseDurationSeconds(within) * 1000).toISOString()
   const due = listed.filter(({ modified }) => modified <= cutoff)
   const sample = due.sort((a, b) => (a.modified < b.modified ? 1 : -1)).slice(0, REPLICATION_SAMPLE_SIZE)
@@ -97,8 +97,8 @@ async function checkReplicationLag(
       for (const { key, size } of sample) if ((await headObject(bucket, key))?.size !== size) late.push(key)
     })
   } catch (error) {
-    return check(false, `${replica.bucket} does not answer: ${messageOf(error)}`)
+    return check(false, `Cannot read ${replica.bucket}: ${messageOf(error)}`)
   }
-  if (late.length === 0) return check(true, `the newest ${sample.length} objects that are older than ${within} have arrived`)
-  return check(false, `${late.length} of ${sample.length} objects have not arrived after ${within}: ${late.slice(0, 3).join(', ')}`)
+  if (late.length === 0) return check(true, `the newest ${sample.length} objects that are older than ${within} are replicated`)
+  return check(false, `${late.length} of ${sample.length} objects are not replicated after ${within}: ${late.slice(0, 3).join(', ')}`)
 }

@@ -25,12 +25,12 @@ export interface OpenObject {
 
 /** Opens an object for reading, in the given version or by default the current version. Returns undefined if the version is missing. */
 export async function openObject(bucket: BucketClient, key: string, version?: string): Promise<OpenObject | undefined> {
-  const answer = await getObject(bucket, key, { VersionId: version })
-  if (!answer) return undefined
-  const info = toObjectInfo(key, answer)
+  const response = await getObject(bucket, key, { VersionId: version })
+  if (!response) return undefined
+  const info = toObjectInfo(key, response)
   if (bucket.config.tags) info.tags = await getObjectTags(bucket, key, info.version)
-  const body = readResumableBody(bucket, answer, info)
-  return { info, body: bucket.config.etags === 'md5' && isEtagMd5(answer) ? checkMd5(body, info) : body }
+  const body = readResumableBody(bucket, response, info)
+  return { info, body: bucket.config.etags === 'md5' && isEtagMd5(response) ? checkMd5(body, info) : body }
 }
 
 function getObject({ name, keyPrefix, send }: BucketClient, key: string, conditions: Partial<GetObjectCommandInput>) {
@@ -42,16 +42,16 @@ function getObject({ name, keyPrefix, send }: BucketClient, key: string, conditi
 export async function headObject(bucket: BucketClient, key: string, version?: string): Promise<BucketObjectInfo | undefined> {
   const Key = bucket.keyPrefix + key
   const command = new HeadObjectCommand({ Bucket: bucket.name, Key, VersionId: version })
-  const answer = await ignoreMissingObject(bucket.send('check', Key, command))
-  return answer && { ...toObjectInfo(key, answer), tags: bucket.config.tags ? await getObjectTags(bucket, key, version) : {} }
+  const response = await ignoreMissingObject(bucket.send('check', Key, command))
+  return response && { ...toObjectInfo(key, response), tags: bucket.config.tags ? await getObjectTags(bucket, key, version) : {} }
 }
 
 /** Returns the tags of an object. The result is empty if the object is missing. */
 export async function getObjectTags(bucket: BucketClient, key: string, version?: string): Promise<Record<string, string>> {
   const Key = bucket.keyPrefix + key
   const command = new GetObjectTaggingCommand({ Bucket: bucket.name, Key, VersionId: version })
-  const answer = await ignoreMissingObject(bucket.send('read the tags of', Key, command))
-  return Object.fromEntries((answer?.TagSet ?? []).map(({ Key = '', Value = '' }) => [Key, Value]))
+  const response = await ignoreMissingObject(bucket.send('read the tags of', Key, command))
+  return Object.fromEntries((response?.TagSet ?? []).map(({ Key = '', Value = '' }) => [Key, Value]))
 }
 
 const HEADERS = [
@@ -63,9 +63,9 @@ const HEADERS = [
   'WebsiteRedirectLocation',
 ] as const
 
-function toObjectInfo(key: string, answer: HeadObjectCommandOutput): BucketObjectInfo {
-  const { ContentLength = 0, ETag, VersionId, LastModified, Metadata = {}, ExpiresString } = answer
-  const headers = Object.fromEntries(HEADERS.flatMap((name) => (answer[name] ? [[name, answer[name]]] : [])))
+function toObjectInfo(key: string, response: HeadObjectCommandOutput): BucketObjectInfo {
+  const { ContentLength = 0, ETag, VersionId, LastModified, Metadata = {}, ExpiresString } = response
+  const headers = Object.fromEntries(HEADERS.flatMap((name) => (response[name] ? [[name, response[name]]] : [])))
   if (ExpiresString) headers['Expires'] = ExpiresString
   return {
     key,
@@ -89,10 +89,10 @@ async function* checkMd5(body: AsyncIterable<Buffer>, { key, etag }: BucketObjec
   yield* hashChunks(body, hash)
   const md5 = hash.digest('hex')
   if (md5 === etag) return
-  throw errors.integrity(`${key} has the MD5 ${md5}, but the store gives the ETag ${etag}`, {
+  throw errors.integrity(`${key} has the MD5 ${md5}, but the store reports the ETag ${etag}`, {
     object: key,
     retryable: true,
-    next: 'start it again; if the ETags of this store are not MD5 sums, set etags: opaque for the source',
+    next: 'run the operation again; if the ETags of this store are not MD5 sums, set etags: opaque for the source',
   })
 }
 
@@ -102,10 +102,10 @@ async function* readResumableBody(
   { key, size, etag, version }: BucketObjectInfo,
 ): AsyncGenerator<Buffer> {
   const backoff = bucket.startBackoff('read', bucket.keyPrefix + key)
-  let answer: GetObjectCommandOutput | undefined = first
+  let response: GetObjectCommandOutput | undefined = first
   let offset = 0
   for (;;) {
-    const body = answer?.Body as Readable | undefined
+    const body = response?.Body as Readable | undefined
     try {
       for await (const chunk of body ?? []) {
         offset += chunk.length
@@ -113,14 +113,14 @@ async function* readResumableBody(
         yield chunk
       }
       if (offset === size) return
-      throw new Error(`it ended after ${offset} of ${size} bytes`)
+      throw new Error(`the download ended after ${offset} of ${size} bytes`)
     } catch (error) {
-      if (answer === undefined || offset > size) throw error
+      if (response === undefined || offset > size) throw error
       await backoff.failed(error)
     } finally {
       body?.destroy()
     }
-    answer = await getObject(bucket, key, { IfMatch: `"${etag}"`, VersionId: version, Range: `bytes=${offset}-` })
+    response = await getObject(bucket, key, { IfMatch: `"${etag}"`, VersionId: version, Range: `bytes=${offset}-` })
   }
 }
 

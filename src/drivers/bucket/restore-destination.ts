@@ -31,8 +31,8 @@ export function resolveDestination(config: BucketSourceConfig, { into, mode, par
 }
 
 /**
- * Identifies the bucket that the operator must confirm. This is normally the destination bucket. Mode `empty` replaces nothing, so the
- * source bucket is used instead. The fingerprint consists of the host, name, prefix and owner of the bucket.
+ * Returns the fingerprint (host, name, prefix and owner) that the operator must confirm before a restore into a bucket. The fingerprint
+ * describes the destination bucket, except in mode `empty`, which overwrites nothing and uses the source bucket.
  */
 export function identifyDestination(job: BucketJob, options: DriverRestoreOptions): Promise<LiveTarget> {
   const destination = resolveDestination(job.config, options)
@@ -80,7 +80,7 @@ export async function checkDestination(job: BucketRestoreJob): Promise<void> {
   if (!mustBeEmpty && options.into === undefined) return
   const next = `restore into another bucket, or into an empty prefix: --mode empty --into ${config.bucket}/restored/`
   if (!mustBeEmpty && copyTo?.bucket === destination.config.bucket && (copyTo.endpoint ?? endpoint) === endpoint)
-    throw errors.inputInvalid(`Cannot restore into ${copyTo.bucket}: recovery points of ${job.source} have their data there (copyTo)`, {
+    throw errors.inputInvalid(`Cannot restore into ${copyTo.bucket}: it is the copyTo bucket that holds the backups of ${job.source}`, {
       object: copyTo.bucket,
       next,
     })
@@ -91,14 +91,14 @@ export async function checkDestination(job: BucketRestoreJob): Promise<void> {
       if (mustBeEmpty) throw notEmptyError(bucket, key)
       const object = bucket.keyPrefix + key
       if (!REPOSITORY_KEY.test(object)) continue
-      const message = `Cannot restore into ${bucket.title}: it is a repository of Holdfast, with ${JSON.stringify(object)}`
+      const message = `Cannot restore into ${bucket.title}: it is a Holdfast repository, and contains ${JSON.stringify(object)}`
       throw errors.inputInvalid(message, { object, next })
     }
   })
 }
 
 export const notEmptyError = ({ title, keyPrefix }: BucketClient, key: string) =>
-  errors.sourceUnfit(`Cannot restore into ${title}: it is not empty, it has ${JSON.stringify(keyPrefix + key)}`, {
+  errors.sourceUnfit(`Cannot restore into ${title}: it is not empty, and contains ${JSON.stringify(keyPrefix + key)}`, {
     object: keyPrefix + key,
     next: 'add --mode upsert or --mode replace, or choose another destination with --into',
   })

@@ -16,8 +16,8 @@ import { MAX_BUFFERED_BYTES } from './read-object.ts'
 import { createRequestedKeys } from './selection.ts'
 
 /**
- * Restores a bucket recovery point to a local directory. A verification of a backup in a `copyTo` bucket downloads only the index, because
- * the objects are checked directly in that bucket.
+ * Restores a bucket recovery point to a local directory. If the restore is for a verification and the objects are in a `copyTo` bucket,
+ * only the index is downloaded, because the verification reads that bucket directly.
  */
 export async function restore(job: RestoreJob<BucketSourceConfig>): Promise<RestoreOutput> {
   const { dir } = job

@@ -107,7 +107,7 @@ async function findReadProblem(bucket: BucketClient, entry: VersionedEntry): Pro
   } catch (error) {
     return describeCorruption(error)
   }
-  return entry.blake3 === undefined || entry.blake3 === hasher.digest('hex') ? undefined : 'it has other bytes than were copied'
+  return entry.blake3 === undefined || entry.blake3 === hasher.digest('hex') ? undefined : 'its content does not match the index'
 }
 
 /** Runs a user-defined check on the `copyTo` bucket if one is given, and otherwise on the restored files. */

@@ -33,7 +33,7 @@ export async function putObject(bucket: BucketClient, info: BucketObjectInfo, bo
       await bucket.send('write', request.Key, new PutObjectCommand({ ...request, ...withChecksum(await buffer(body)) })),
     )
 
-  const answer = await runMultipartUpload(toMultipartOptions(bucket, { ...request, ChecksumAlgorithm: 'CRC32' }), async (upload) => {
+  const response = await runMultipartUpload(toMultipartOptions(bucket, { ...request, ChecksumAlgorithm: 'CRC32' }), async (upload) => {
     const parts: CompletedPart[] = []
     for await (const bytes of splitIntoParts(body, Math.max(partBytes, Math.ceil(info.size / MAX_S3_PARTS)))) {
       const part = { ...upload, ...withChecksum(bytes), PartNumber: parts.length + 1 }
@@ -42,7 +42,7 @@ export async function putObject(bucket: BucketClient, info: BucketObjectInfo, bo
     }
     return parts
   })
-  return toWrittenObject(answer)
+  return toWrittenObject(response)
 }
 
 function toRequest({ name, keyPrefix }: BucketClient, { key, headers: { Expires, ...headers }, metadata, tags }: BucketObjectInfo) {

@@ -1,4 +1,7 @@
-/** Runs the preflight and the backup of a `command` source. The output of the `backup` command is stored only if it exits with code 0. */
+/**
+ * Runs the preflight and the backup of a `command` source. The output of the `backup` command is stored only if the command exits with code
+ * 0.
+ */
 import { errors } from '../../core/errors.ts'
 import type { Artifact, Inventory } from '../../core/records.ts'
 import { startChain } from '../../process/pipeline.ts'
@@ -28,7 +31,7 @@ export async function preflight(job: CommandJob): Promise<PreflightResult> {
   return {
     versions,
     estimateBytes: Number(/^bytes (\d+)$/m.exec(lines)?.[1] ?? 0),
-    checks: [requiredCheck('check', exitCode === 0, detail, 'repair what the check command reports')],
+    checks: [requiredCheck('check', exitCode === 0, detail, 'fix the problem that the check command reports')],
   }
 }
 
@@ -49,7 +52,7 @@ export async function backup(job: BackupJob<CommandSourceConfig>): Promise<Backu
   const changed = names.filter((name) => before[name] !== after[name])
   if (changed.length > 0) {
     inventory['counts until'] = Object.fromEntries(changed.map((name) => [name, after[name] ?? before[name] ?? '']))
-    warnings.push(`these numbers changed during the backup, and are compared as a range: ${changed.join(', ')}`)
+    warnings.push(`these counts changed during the backup, and are compared as a range: ${changed.join(', ')}`)
   }
   const counts = Object.fromEntries(Object.entries(before).flatMap(([name, value]) => (/^\d+$/.test(value) ? [[name, Number(value)]] : [])))
   return { artifacts: [artifact], consistency: { time }, inventory, counts, sizeBytes: bytes, fileCount: 1, warnings }

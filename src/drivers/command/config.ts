@@ -10,7 +10,7 @@ import {
 import { duration, secret } from '../../config/schema/values.ts'
 
 const program = z
-  .array(z.string().regex(/^(?![\s\S]*\$\{(?:env|file):)/, 'every user of the machine can read arguments: put secrets into env'))
+  .array(z.string().regex(/^(?![\s\S]*\$\{(?:env|file):)/, 'arguments are visible to all users of the machine: put secrets into env'))
   .min(1)
 
 /** Schema of a source with `driver: command`, which is backed up, restored and verified by user-supplied commands. */

@@ -72,7 +72,7 @@ export const inPlace: InPlace<CommandSourceConfig, undefined> = {
     if (fingerprint) return { fingerprint, name: `the live store of ${job.source}`, meaning: 'this is the store to replace' }
     throw errors.sourceUnfit(`Cannot identify ${job.source}: its fingerprint command printed nothing`, {
       object: job.source,
-      next: 'make it print one line that identifies the store',
+      next: 'make the command print one line that identifies the store',
     })
   },
 
@@ -87,7 +87,7 @@ export const inPlace: InPlace<CommandSourceConfig, undefined> = {
     } catch (error) {
       await removeTestRestore(job).catch((cleanupError: unknown) => {
         if (!(error instanceof HoldfastError)) throw cleanupError
-        throw amendError(error, { message: `${error.message}; and ${dir} could not be removed: ${messageOf(cleanupError)}` })
+        throw amendError(error, { message: `${error.message}; removing ${dir} also failed: ${messageOf(cleanupError)}` })
       })
       throw error
     }
@@ -116,10 +116,10 @@ async function removeTestRestore(job: CommandRestoreJob): Promise<void> {
   await removeMarkedDir(dir)
 }
 
-async function requireVerified(job: CommandRestoreJob, variables: CommandVariables, where: string): Promise<void> {
+async function requireVerified(job: CommandRestoreJob, variables: CommandVariables, stage: string): Promise<void> {
   const { source, id } = job.manifest
   const failed = (await verifyStore(job, { ...variables, point: id })).filter(({ ok }) => !ok)
   if (failed.length === 0) return
   const descriptions = failed.slice(0, 5).map(({ name, expected, actual }) => `${name}: expected ${expected}, found ${actual}`)
-  throw errors.verifyFailed(`${id} ${where} failed its checks: ${descriptions.join('; ')}`, { object: `${source}/${id}` })
+  throw errors.verifyFailed(`${id} ${stage} failed its checks: ${descriptions.join('; ')}`, { object: `${source}/${id}` })
 }

@@ -52,9 +52,9 @@ export async function withStreamingCommand<T>(
     return await stream(command, AbortSignal.any([signal, timeout]))
   } catch (error) {
     if (signal.aborted || !timeout.aborted) throw redactError(error, redact)
-    throw errors.processTimeout(`${step} of ${source} did not finish within ${config.timeout}`, {
+    throw errors.processTimeout(`the ${step} command of ${source} did not finish within ${config.timeout}`, {
       object: source,
-      next: 'find out what it waited for, or raise timeout of the source',
+      next: 'check why the command is slow, or raise the timeout setting of the source',
     })
   }
 }
@@ -105,12 +105,12 @@ export function parseTapOutput(text: string): VerificationCheck[] {
     if (plan !== undefined) planned = Number(plan)
     const [, not, words] = /^(not )?ok\b(?:\s+\d+\b)?\s*(?:-\s*)?(.*)$/.exec(line) ?? []
     if (words === undefined) continue
-    const [name = '', why = ''] = not ? splitNameAndReason(words) : [words]
+    const [name = '', reason = ''] = not ? splitNameAndReason(words) : [words]
     checks.push({
       name: name || `check ${checks.length + 1}`,
       ok: !not,
       expected: 'ok',
-      actual: not ? `not ok${why && `: ${why}`}` : 'ok',
+      actual: not ? `not ok${reason && `: ${reason}`}` : 'ok',
     })
   }
   if (planned !== undefined && planned !== checks.length)

@@ -6,7 +6,7 @@ import { equalCheck } from '../kit/checks.ts'
 import { ANY_EXIT_CODE, type CommandJob, type CommandVariables, parseCounts, parseTapOutput, runCommand } from './runner.ts'
 
 const SUCCESS = 'exits with 0'
-const MISSING = 'nothing of that name'
+const MISSING = 'not reported'
 
 /**
  * Runs the verification commands on a scratch store or the live store. Recorded counts are compared only for a scratch store, because the

@@ -81,9 +81,11 @@ async function storeTree(job: FilesBackupJob, skipped: Map<BytePath, string>) {
   })
   const warnings: string[] = []
   if (changed.length > 0)
-    warnings.push(`changed while it was read, and may be inconsistent: ${formatPathList(changed)}${isTruncated ? ', and more' : ''}`)
+    warnings.push(
+      `these files changed while they were read, and may be inconsistent: ${formatPathList(changed)}${isTruncated ? ', and more' : ''}`,
+    )
   const unmatched = include.filter((pattern) => !report.matched.has(pattern))
-  if (unmatched.length > 0) warnings.push(`nothing matches ${unmatched.join(', ')} of include`)
+  if (unmatched.length > 0) warnings.push(`no file matches these include patterns: ${unmatched.join(', ')}`)
   if (stored.counts.files === 0) warnings.push('there was no file to back up')
   return { ...stored, warnings, omissions: omissions.list() }
 }

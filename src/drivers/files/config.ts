@@ -4,7 +4,7 @@ import { checkNameSchema, commonSourceFields, buildSchedulesSchema, buildVerifyS
 import { duration } from '../../config/schema/values.ts'
 import { SECRET_NAMES } from './secrets.ts'
 
-const globs = z.array(z.string().min(1).regex(/^[^!]/, 'do not use "!": write the pattern into the opposite list'))
+const globs = z.array(z.string().min(1).regex(/^[^!]/, 'do not use "!": use include and exclude instead'))
 
 /** Schema of a source with `driver: files`, which backs up a directory tree. */
 export const filesSource = z.strictObject({

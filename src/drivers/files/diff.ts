@@ -24,9 +24,9 @@ export interface TreeChange {
    * The effect of the restore on this path. `kept` marks a live file that backups leave out, which the restore therefore does not delete.
    */
   change: 'added' | 'changed' | 'same' | 'removed' | 'kept'
-  /** The index entry of the path, or the entry of the live file if the recovery point lacks the path. */
+  /** The file's metadata: from the recovery point's index, or from the live file if the recovery point lacks the path. */
   entry: TreeEntry
-  /** The entry of the live file. Set only for a changed path, together with `reason`, which describes the difference. */
+  /** The metadata of the live file. Set only if `change` is `changed`; `reason` then describes the difference. */
   existing?: TreeEntry
   reason?: string
 }
@@ -34,8 +34,8 @@ export interface TreeChange {
 export type TreeComparison = Awaited<ReturnType<typeof createComparison>>
 
 /**
- * Prepares a comparison of the requested paths in a recovery point with the live files in `root`. Only live files that `selection` covers
- * are compared. A live file that the backup's own selection excluded is never deleted, even if the source includes that file now.
+ * Prepares a comparison of the requested paths in a recovery point with the live files in `root` that `selection` covers. The result also
+ * holds the include and exclude rules of the backup, so that a restore never deletes a file that the backup excluded.
  */
 export async function createComparison(
   job: TreeReadJob,
@@ -74,8 +74,8 @@ async function compareEntry(root: string, entry: TreeEntry, walked: TreeEntry | 
 async function describeEntryDifference(root: string, expected: TreeEntry, actual: TreeEntry): Promise<string | undefined> {
   const isHardLink = expected.type === 'hard link'
   if ((isHardLink ? 'file' : expected.type) !== actual.type) return `a ${actual.type} instead of a ${isHardLink ? 'file' : expected.type}`
-  if (isHardLink && !(await isLinkedToTarget(root, expected))) return `does not share its file with ${formatPath(expected.target ?? '')}`
-  if (expected.target !== actual.target && !isHardLink) return 'links to something else'
+  if (isHardLink && !(await isLinkedToTarget(root, expected))) return `is not a hard link to ${formatPath(expected.target ?? '')}`
+  if (expected.target !== actual.target && !isHardLink) return 'different link target'
   if (expected.mode !== actual.mode && expected.type !== 'link')
     return `mode ${formatMode(actual.mode)} instead of ${formatMode(expected.mode)}`
   if (process.getuid?.() === 0 && (expected.uid !== actual.uid || expected.gid !== actual.gid))
@@ -86,7 +86,7 @@ async function describeEntryDifference(root: string, expected: TreeEntry, actual
   if (expected.mtime === actual.mtime) return undefined
   const hasher = new Blake3Hasher()
   for await (const bytes of readChunks(toFsPath(root, actual.path))) hasher.update(bytes)
-  return hasher.digest('hex') === expected.blake3 ? undefined : 'other contents'
+  return hasher.digest('hex') === expected.blake3 ? undefined : 'different contents'
 }
 
 async function isLinkedToTarget(root: string, { path, target = path }: TreeEntry): Promise<boolean> {

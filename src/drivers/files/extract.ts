@@ -24,7 +24,8 @@ import { entryFromMember, readEntries, type TreeEntry } from './tree-index.ts'
 export type TreeReadJob = Omit<RestoreJob<FilesSourceConfig>, 'dir'>
 
 /**
- * Returns the path of the restored tree in `dir`. The tree keeps its original permissions; the private parent directory blocks other users.
+ * Returns the path of the restored tree in the scratch directory `dir`. The tree is a subdirectory, so that it can keep its original
+ * permissions while `dir` stays private.
  */
 export const getTreePath = (dir: string): string => join(dir, 'tree')
 /** Returns the path of the downloaded index. */
@@ -111,7 +112,9 @@ const COMPARED_FIELDS = ['path', 'type', 'mode', 'uid', 'gid', 'size', 'mtime', 
 
 /** The archive members that a restore extracts: the requested paths, their parent directories and their hard link targets. */
 export interface RequestedPaths {
-  /** True if the path was requested. In contrast, `isExtracted` also accepts parent directories and hard link targets. */
+  /**
+   * Returns true if the restore request matches the path. In contrast, `isExtracted` also accepts parent directories and hard link targets.
+   */
   isRequested(path: BytePath): boolean
   isExtracted(path: BytePath): boolean
   /** True if the whole recovery point was requested. */

@@ -10,7 +10,7 @@ import { detectSecret, MAX_BUFFERED_SCAN_BYTES } from './secrets.ts'
 import { createFileSelection, isSelectedByName } from './selection.ts'
 
 const TIMEOUT_MS = 120_000
-/** Disables prompts, because backups run unattended. */
+/** Environment for git that disables credential prompts, because backups run unattended. */
 const GIT_ENV = { GIT_TERMINAL_PROMPT: '0', GIT_SSH_COMMAND: 'ssh -o BatchMode=yes', GIT_OPTIONAL_LOCKS: '0', LC_ALL: 'C' }
 
 interface GitRepository {
@@ -58,7 +58,10 @@ export async function readGitState(repository: GitRepository): Promise<{ commit:
 async function listChangedPaths({ root, top, git }: GitRepository): Promise<BytePath[]> {
   const { stdout, truncated } = await git(['status', '--porcelain=v1', '-z', '--untracked-files=all', '--no-renames', '--', '.'])
   if (truncated)
-    throw errors.sourceUnfit(`Cannot list the changes in ${root}: there are too many`, { object: root, next: 'commit them once by hand' })
+    throw errors.sourceUnfit(`Cannot list the changes in ${root}: there are too many`, {
+      object: root,
+      next: 'commit the changes manually',
+    })
   const subdirectory = relative(top, await realpath(root))
   const prefix = subdirectory === '' ? '' : `${subdirectory}/`
   return stdout.split('\0').flatMap((line) => (line === '' ? [] : [fromText(line.slice(3 + prefix.length))]))
@@ -77,7 +80,7 @@ export async function commitTree(config: FilesSourceConfig, repository: GitRepos
     if (selection.isScanned(path) && (await mayContainSecret(join(config.root, toText(path))))) secrets.push(path)
     else paths.push(path)
   }
-  const warnings = secrets.length > 0 ? [`not committed, because it has a secret: ${formatPathList(secrets)}`] : []
+  const warnings = secrets.length > 0 ? [`not committed to git because of a possible secret: ${formatPathList(secrets)}`] : []
   if (paths.length > 0) {
     const stdin = Buffer.concat(paths.map((path) => toBytes(`${path}\0`)))
     const fromStdin = ['--pathspec-from-file=-', '--pathspec-file-nul']

@@ -29,12 +29,12 @@ export async function preflight({ config, signal, onProgress }: Job<FilesSourceC
   // These two checks are not required, because the safety backup must succeed even if the directory has lost its files.
   const found = files > 0 ? `${files}${isComplete ? '' : ' and more'} below ${root}` : `${root} has no files to back up`
   const checks: SourcePreflightCheck[] = [
-    { ...warningCheck('files', files > 0, found, 'check root, include and exclude of the source'), report: 'byBackup' },
+    { ...warningCheck('files', files > 0, found, 'check the root, include and exclude settings of the source'), report: 'byBackup' },
   ]
   if (include && isComplete) {
     const unmatched = include.filter((pattern) => !report.matched.has(pattern))
     const detail = unmatched.length === 0 ? 'every pattern matches' : `nothing matches ${unmatched.join(', ')}`
-    checks.push({ ...warningCheck('include', unmatched.length === 0, detail, 'correct include of the source'), report: 'byBackup' })
+    checks.push({ ...warningCheck('include', unmatched.length === 0, detail, 'correct the include patterns'), report: 'byBackup' })
   }
 
   for (const recipient of gpg?.recipients ?? []) {
@@ -56,6 +56,6 @@ async function getTarVersion(signal: AbortSignal): Promise<string> {
   if (version) return version
   throw errors.toolMissing(`the program tar on this machine is not GNU tar: ${stdout.split('\n')[0]}`, {
     object: 'tar',
-    next: 'install GNU tar, and make sure that it is found as tar',
+    next: 'install GNU tar, and put it first on the PATH as tar',
   })
 }

@@ -34,8 +34,8 @@ export async function restore(job: RestoreJob<FilesSourceConfig>): Promise<Resto
 }
 
 /**
- * Stages and checks the files, moves them into the operator's directory, and returns its real path. Discarding the instance later does not
- * delete that directory.
+ * Restores files to the directory given by `--into`: stages and checks them, then moves them into that directory. Returns the directory's
+ * path with symlinks resolved. Later cleanup of the restore does not delete the directory.
  */
 async function restoreInto(job: RestoreJob<FilesSourceConfig>, into: string): Promise<string> {
   const destination = await inspectDestination(into)
@@ -43,11 +43,11 @@ async function restoreInto(job: RestoreJob<FilesSourceConfig>, into: string): Pr
   const invalid = (reason: string) =>
     errors.inputInvalid(`Cannot restore into ${into}: it ${reason}`, {
       object: into,
-      next: 'choose another folder by its full path; to replace the live one, use --in-place',
+      next: 'give the absolute path of another folder; to replace the live folder, use --in-place',
     })
   // Overwriting the live tree requires a restore in place, with confirmation and a safety backup.
   const live = (await inspectDestination(job.config.root)).root
-  if (!into.startsWith('/')) throw invalid('is not a full path')
+  if (!into.startsWith('/')) throw invalid('is not an absolute path')
   if (isWithin(root, live) || isWithin(live, root)) throw invalid(`overlaps with the live folder ${live}`)
 
   await requireSpace(destination.workDir, job.manifest)

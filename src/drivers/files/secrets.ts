@@ -77,7 +77,8 @@ export class SecretScanner {
   }
 }
 
-const INCLUDE_SECRETS_HINT = 'To back them up encrypted, add them to secrets.allow of the source. To accept this, add them to exclude'
+const INCLUDE_SECRETS_HINT =
+  'To back them up encrypted, add them to secrets.allow of the source. To silence this warning, add them to exclude'
 
 export const secretContentReason = (rule: string): OmissionReason => ({
   cause: 'secret',

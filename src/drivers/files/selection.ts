@@ -91,7 +91,7 @@ export const createWalkReport = (): WalkReport => ({ omissions: createOmissions(
 interface WalkFrame {
   path: BytePath
   names: Iterator<string, undefined>
-  /** True if the directory or one of its ancestors is included as a whole. */
+  /** True if an `include` pattern matches the directory or one of its ancestors, so that all its contents are included. */
   isIncluded: boolean
   isYielded?: boolean
 }
@@ -181,12 +181,12 @@ function unreadableDirError(root: string, folder: BytePath, cause: unknown): Hol
     return errors.sourceUnreachable(`Cannot back up ${path}: there is no such folder`, {
       object: path,
       cause,
-      next: 'correct root of the source, or mount its disk',
+      next: 'correct the root setting of the source, or mount its disk',
     })
   return errors.sourceUnfit(`Cannot read ${path}: ${messageOf(cause)}`, {
     object: path,
     cause,
-    next: `let the worker's user read it, or add it to exclude of the source`,
+    next: `grant the worker's user read access, or add the path to the source's exclude list`,
   })
 }
 

@@ -29,11 +29,11 @@ export interface TreeDestination {
   workDir: string
 }
 
-export async function inspectDestination(given: string): Promise<TreeDestination> {
-  const root = await resolveSymlinks(given)
+export async function inspectDestination(path: string): Promise<TreeDestination> {
+  const root = await resolveSymlinks(path)
   const found = await stat(root, { bigint: true }).catch(ifMissing(undefined))
   if (found && !found.isDirectory())
-    throw errors.sourceUnfit(`${root} is not a folder`, { object: root, next: 'move it away, or correct root of the source' })
+    throw errors.sourceUnfit(`${root} is not a folder`, { object: root, next: 'move the file away, or correct the root setting' })
   const parent = await stat(dirname(root), { bigint: true }).catch(() => undefined)
   if (!parent?.isDirectory())
     throw errors.sourceUnfit(`the folder ${dirname(root)} does not exist`, {
@@ -44,7 +44,10 @@ export async function inspectDestination(given: string): Promise<TreeDestination
   return { root, stat: found, workDir: found && (found.dev !== parent.dev || !writable) ? root : dirname(root) }
 }
 
-/** Resolves the symbolic links in a path, even if the final target is missing, as happens between the two renames of a directory swap. */
+/**
+ * Resolves the symbolic links in a path, even if the final target is missing. The target is briefly missing while a restore replaces a
+ * directory with two renames.
+ */
 async function resolveSymlinks(path: string): Promise<string> {
   const target = await readlink(path).catch(() => undefined)
   if (target !== undefined) return realpath(path).catch(() => resolveSymlinks(resolve(dirname(path), target)))
@@ -80,9 +83,9 @@ export async function chooseKeptDir(destination: TreeDestination): Promise<strin
 }
 
 /** The plan for moving a staged tree into place. It is saved in the staging directory first, so that a retry follows the same plan. */
-export interface TreeSwapJournal {
-  how: 'rename' | 'files'
-  kept: string
+interface TreeSwapJournal {
+  method: 'rename' | 'files'
+  keptDir: string
   /** The fingerprint that the operator confirmed. */
   confirmed: string
 }
@@ -91,17 +94,20 @@ export const openSwapJournal = (stagingDir: string) => openJournal<TreeSwapJourn
 
 const RUN_MARKER_FILE = '.holdfast-kept'
 
-/** Writes a marker file with the run ID into the directory of replaced files. The marker tells a retry that the swap is already done. */
-export async function writeRunMarker(kept: string, run: string): Promise<void> {
-  await mkdir(kept, { recursive: true, mode: 0o700 })
-  await writeSynced(join(kept, RUN_MARKER_FILE), run, 0o644)
-  await syncFolder(kept)
-  await syncFolder(dirname(kept))
+/**
+ * Records that the restored files are in place, by writing the run ID to a marker file in the directory that keeps the replaced files. A
+ * retry that finds the marker does not move files again.
+ */
+export async function writeRunMarker(keptDir: string, run: string): Promise<void> {
+  await mkdir(keptDir, { recursive: true, mode: 0o700 })
+  await writeSynced(join(keptDir, RUN_MARKER_FILE), run, 0o644)
+  await syncFolder(keptDir)
+  await syncFolder(dirname(keptDir))
 }
 
 /**
- * Detects whether an earlier attempt has completed the swap, and if so returns the directory with the replaced files. That directory either
- * has the inode that the operator confirmed, or contains the marker file of this run.
+ * Returns the directory that holds the replaced files if an earlier attempt has already moved the restored tree into place, and otherwise
+ * undefined. That directory is recognized by the inode in the confirmed fingerprint, or by a marker file with this run's ID.
  */
 export async function findCompletedSwap(destination: TreeDestination, run: string, confirm: string): Promise<string | undefined> {
   for (const name of await readdir(destination.workDir)) {
@@ -117,15 +123,15 @@ export async function findCompletedSwap(destination: TreeDestination, run: strin
 export const isConfirmed = ({ dev, ino }: BigIntStats, confirm: string): boolean => confirm.endsWith(`:${dev}-${ino}`)
 
 /** Returns true if the restore replaced no files: the directory for replaced files is missing or contains only the marker file. */
-export async function isKeptDirEmpty(kept: string): Promise<boolean> {
-  const names = await readdir(kept).catch(ifMissing<string[]>([]))
+export async function isKeptDirEmpty(keptDir: string): Promise<boolean> {
+  const names = await readdir(keptDir).catch(ifMissing<string[]>([]))
   return names.every((name) => name === RUN_MARKER_FILE)
 }
 
-/** Removes this run's directory for replaced files if that directory contains only the marker file. */
+/** Removes the directory that this restore created for keeping replaced files, if no file was replaced. */
 export async function removeEmptyKeptDir(destination: TreeDestination, run: string): Promise<void> {
-  const kept = await findCompletedSwap(destination, run, '')
-  if (kept !== undefined && (await isKeptDirEmpty(kept))) await rm(kept, { recursive: true })
+  const keptDir = await findCompletedSwap(destination, run, '')
+  if (keptDir !== undefined && (await isKeptDirEmpty(keptDir))) await rm(keptDir, { recursive: true })
 }
 
 /** Name of the file in a staging directory that holds a random token. The token identifies the attempt that created the directory. */
@@ -172,10 +178,13 @@ async function requireMatchesIndex(job: TreeReadJob, dir: string, requested: Req
   throw errors.verifyFailed(`the files in ${tree} differ from the index: ${failed.join('; ')}`, { object })
 }
 
-/** Removes the staging directory. If a swap was interrupted between its two renames, first moves the old tree back. */
+/**
+ * Removes the staging directory. If a restore was interrupted after it moved the live tree away and before it moved the staged tree in,
+ * first moves the live tree back.
+ */
 export async function removeStagingDir(destination: TreeDestination, id: string): Promise<void> {
   const dir = getStagingDir(destination, id)
   const journal = await openSwapJournal(dir).read()
-  if (journal?.how === 'rename' && !destination.stat) await renameDurably(journal.kept, destination.root).catch(ifMissing(undefined))
+  if (journal?.method === 'rename' && !destination.stat) await renameDurably(journal.keptDir, destination.root).catch(ifMissing(undefined))
   await removeMarkedDir(dir)
 }

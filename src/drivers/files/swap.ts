@@ -28,12 +28,14 @@ import {
   readToken,
   requireToken,
   type TreeDestination,
-  type TreeSwapJournal,
   writeRunMarker,
 } from './staging.ts'
 import type { TreeEntry } from './tree-index.ts'
 
-/** A restore job with the operator's confirmation. The base name of its scratch directory serves as the run ID. */
+/**
+ * A restore job with the operator's confirmation. The last path segment of its scratch directory `dir` is used as the ID of this restore
+ * run.
+ */
 type SwapJob = RestoreJob<FilesSourceConfig> & { confirm: string }
 
 /** The directories that are involved in moving a staged tree into its destination. */
@@ -42,7 +44,7 @@ interface SwapPaths {
   /** The staged directory tree, whose files are moved to the destination `root`. */
   tree: string
   /** The directory that receives replaced and removed files. */
-  kept: string
+  keptDir: string
 }
 
 /**
@@ -69,28 +71,29 @@ export async function commitStagedTree(
     if (completed) return describeSwap(root, completed)
     requireConfirmed(manifest, confirm, identifyDestination(destination))
     await requireToken(dir, token)
-    journal = { how: await chooseSwapMethod(job, destination, await compare()), kept: await chooseKeptDir(destination), confirmed: confirm }
+    const method = await chooseSwapMethod(job, destination, await compare())
+    journal = { method, keptDir: await chooseKeptDir(destination), confirmed: confirm }
     // The staged files must be on disk before they replace anything.
     await syncFileSystem(dir)
     await openSwapJournal(dir).write(journal)
   }
   await requireToken(dir, token)
   job.onProgress({ phase: 'swap' })
-  const paths = { root, tree: getTreePath(dir), kept: journal.kept }
-  if (journal.how === 'rename') await swapWholeTree(job, paths, journal.confirmed)
+  const paths = { root, tree: getTreePath(dir), keptDir: journal.keptDir }
+  if (journal.method === 'rename') await swapWholeTree(job, paths, journal.confirmed)
   else await swapFileByFile(job, paths, await compare())
   // Remove the journal first. With a journal and a partly removed staging directory, a retry would fail although the swap is complete.
   await openSwapJournal(dir).remove()
   job.onProgress({ phase: 'clean up' })
   await removeMarkedDir(dir)
-  return describeSwap(root, journal.kept)
+  return describeSwap(root, journal.keptDir)
 }
 
 /**
  * Chooses how to move the staged tree into place. `rename` replaces the whole root directory, and is used if possible. `files` moves each
  * file separately, and keeps files outside the selection.
  */
-async function chooseSwapMethod(job: SwapJob, destination: TreeDestination, comparison: TreeComparison): Promise<TreeSwapJournal['how']> {
+async function chooseSwapMethod(job: SwapJob, destination: TreeDestination, comparison: TreeComparison): Promise<'rename' | 'files'> {
   const mode = resolveMode(job.options)
   if (mode === 'empty') await requireEmpty(destination, comparison)
   if (!comparison.requested.isWhole || destination.workDir === destination.root) return 'files'
@@ -115,35 +118,35 @@ export async function requireEmpty({ root, stat: rootStat }: TreeDestination, co
  * Swaps the directories with two renames. The root is briefly missing in between, because Node.js has no call to exchange two paths
  * atomically.
  */
-async function swapWholeTree(job: SwapJob, { root, tree, kept }: SwapPaths, confirmed: string): Promise<void> {
+async function swapWholeTree(job: SwapJob, { root, tree, keptDir }: SwapPaths, confirmed: string): Promise<void> {
   if (!(await pathExists(tree))) return
   const old = await stat(root, { bigint: true }).catch(ifMissing(undefined))
   if (old && !isConfirmed(old, confirmed))
     throw errors.sourceUnfit(`${root} is no longer the folder that was confirmed: it was replaced by another folder`, {
       object: root,
-      next: `compare ${root}, ${kept} and ${tree} before you start again`,
+      next: `compare ${root}, ${keptDir} and ${tree} before you retry the restore`,
     })
-  if (old) await renameDurably(root, kept)
-  else if (confirmed.endsWith(ABSENT_SUFFIX)) await writeRunMarker(kept, basename(job.dir))
+  if (old) await renameDurably(root, keptDir)
+  else if (confirmed.endsWith(ABSENT_SUFFIX)) await writeRunMarker(keptDir, basename(job.dir))
   await renameDurably(tree, root)
 }
 
 async function swapFileByFile(job: SwapJob, paths: SwapPaths, comparison: TreeComparison): Promise<void> {
-  const { root, kept } = paths
+  const { root, keptDir } = paths
   await mkdir(root, { recursive: true })
-  await mkdir(kept, { recursive: true, mode: 0o700 })
+  await mkdir(keptDir, { recursive: true, mode: 0o700 })
   await applyChanges(job, paths, comparison).catch((error: unknown) => {
     if (job.signal.aborted) throw error
     const message = `${root} was only partly replaced: ${messageOf(error)}`
     throw new HoldfastError(error instanceof HoldfastError ? error.code : 'PROCESS_FAILED', message, {
       object: root,
       cause: error,
-      next: `repair what the message names and start the restore again; the files that were replaced so far are in ${kept}`,
+      next: `fix the reported problem and start the restore again; the files that were replaced so far are in ${keptDir}`,
     })
   })
   if (comparison.requested.isWhole && resolveMode(job.options) !== 'upsert') await applyRootModeAndOwner(comparison)
   await syncFileSystem(root)
-  await writeRunMarker(kept, basename(job.dir))
+  await writeRunMarker(keptDir, basename(job.dir))
 }
 
 /** Restores the mode and owner of the root directory from the first index entry. */
@@ -151,11 +154,12 @@ async function applyRootModeAndOwner({ root, readIndex }: TreeComparison): Promi
   for await (const entry of readIndex()) return applyModeAndOwner(root, entry)
 }
 
-async function describeSwap(root: string, kept: string): Promise<InPlaceCommitResult> {
-  const remove = `rm -r ${quoteShellArg(kept)}`
-  if (await isKeptDirEmpty(kept)) return { database: root, notes: [`nothing was replaced. To delete the empty copy: ${remove}`] }
-  const compare = `diff -r ${quoteShellArg(kept)} ${quoteShellArg(root)}`
-  return { database: root, keptAs: kept, notes: [`the old files are kept in ${kept}. To compare: ${compare}. To delete them: ${remove}`] }
+async function describeSwap(root: string, keptDir: string): Promise<InPlaceCommitResult> {
+  const remove = `rm -r ${quoteShellArg(keptDir)}`
+  if (await isKeptDirEmpty(keptDir)) return { database: root, notes: [`nothing was replaced. To delete the empty folder: ${remove}`] }
+  const compare = `diff -r ${quoteShellArg(keptDir)} ${quoteShellArg(root)}`
+  const notes = [`the old files are kept in ${keptDir}. To compare: ${compare}. To delete them: ${remove}`]
+  return { database: root, keptAs: keptDir, notes }
 }
 
 /** Applies the entry's mode to an existing path, and also its owner if the worker runs as root. */
@@ -198,7 +202,7 @@ async function moveIntoPlace(paths: SwapPaths, staged: TreeEntry, existing: Tree
     if (error.code !== 'EXDEV') throw error
     throw errors.sourceUnfit(
       `Cannot restore ${paths.root}/${formatPath(staged.path)} in place: it is on a different file system than ${paths.root}`,
-      { object: paths.root, next: 'restore into a new folder, and copy from there what you need' },
+      { object: paths.root, next: 'restore into a new folder, and copy the files that you need from there' },
     )
   })
 }
@@ -230,17 +234,17 @@ async function moveToKeptDir(paths: SwapPaths, path: BytePath): Promise<void> {
 /** Returns the location at which the old version of `path` is kept, and creates the parent directories. */
 async function prepareKeptPath(paths: SwapPaths, path: BytePath): Promise<string> {
   await createKeptDir(paths, getParent(path))
-  return toFsPath(paths.kept, path)
+  return toFsPath(paths.keptDir, path)
 }
 
 /**
- * Creates a subdirectory for replaced files. It gets the permissions of the original directory, so that other users gain no access to the
- * old files.
+ * Recreates `folder` inside the directory that keeps replaced files. The new directory gets the permissions of the original, so that other
+ * users gain no access to the old files.
  */
-async function createKeptDir({ kept, root }: SwapPaths, folder: BytePath): Promise<void> {
-  if (folder === '.' || (await mkdir(toFsPath(kept, folder), { recursive: true })) === undefined) return
+async function createKeptDir({ keptDir, root }: SwapPaths, folder: BytePath): Promise<void> {
+  if (folder === '.' || (await mkdir(toFsPath(keptDir, folder), { recursive: true })) === undefined) return
   for (let at = folder; at !== '.'; at = getParent(at)) {
     const original = await lstat(toFsPath(root, at)).catch(() => undefined)
-    if (original) await chmod(toFsPath(kept, at), original.mode & 0o7777)
+    if (original) await chmod(toFsPath(keptDir, at), original.mode & 0o7777)
   }
 }

@@ -16,7 +16,7 @@ export interface TreeArchiveOptions {
   root: string
   list: AsyncIterable<BytePath>
   signal?: AbortSignal
-  /** Files to skip, because an earlier pass found secrets in them. */
+  /** Files to leave out of the archive, because an earlier pass over the directory tree found secrets in them. */
   skipped?: ReadonlyMap<BytePath, unknown>
   /** Returns true if the file must be scanned for secrets. By default, no file is scanned. */
   isScanned?(path: BytePath): boolean
@@ -188,7 +188,7 @@ export function parseTarMessages({ exitCode, stderr, truncated }: ChainStageResu
     else if (!FILE_MISSING_MESSAGE.test(line) && !EXIT_STATUS_MESSAGE.test(line)) throw toTarError(line, root)
   }
   // The truncated part may have had a fatal error. If files only changed, tar would have exited with code 1.
-  if (exitCode === 2 && truncated) throw toTarError('tar: too many messages to tell what went wrong', root)
+  if (exitCode === 2 && truncated) throw toTarError('tar: failed, and its error output was truncated', root)
   return { changed: [...changed], isTruncated: truncated }
 }
 
@@ -197,7 +197,7 @@ function toTarError(line: string, root: string): HoldfastError {
   if (name === undefined) return errors.processFailed(`Cannot archive ${root}: ${line}`, { object: root })
   return errors.sourceUnfit(`Cannot read ${root}/${name}: ${reason}`, {
     object: `${root}/${name}`,
-    next: `let the worker's user read it, or add it to exclude of the source`,
+    next: `grant the worker's user read access, or add the path to the source's exclude list`,
   })
 }
 

@@ -7,11 +7,13 @@ const preflightCheck =
   (severity: Pick<SourcePreflightCheck, 'required' | 'report'>) =>
   (name: string, ok: boolean, detail: string, next?: string): SourcePreflightCheck => ({ name, ok, detail, next, ...severity })
 
-/** Creates a preflight check whose failure refuses the backup. `detail` is the observed state, and `next` says how to fix a failure. */
+/**
+ * Creates a preflight check that must pass for the backup to start. `detail` is the observed state, and `next` says how to fix a failure.
+ */
 export const requiredCheck = preflightCheck({ required: true })
-/** Creates a preflight check whose failure degrades the backup with a warning. */
+/** Creates an optional preflight check. If it fails, the backup continues with a warning and its run is marked as degraded. */
 export const warningCheck = preflightCheck({ required: false })
-/** Creates a preflight check whose failure is advice on the setup, and does not degrade the backup. */
+/** Creates an optional preflight check. If it fails, the backup only reports advice on the setup, and its run is not marked as degraded. */
 export const adviceCheck = preflightCheck({ required: false, report: 'note' })
 
 /** Creates a verification check that passes if both values are equal as text. */

@@ -34,7 +34,10 @@ export function requireConfirmed(manifest: Manifest, confirm: string, target: Li
   if (confirm !== target.fingerprint) throw confirmMismatch(manifest, confirm, target)
 }
 
-/** Adds the data that the backup left out to the message of a CONFIRM_MISMATCH error, one item per line. Returns other errors unchanged. */
+/**
+ * Appends a list of the items that the backup omitted to the message of a CONFIRM_MISMATCH error, so that the operator sees them before
+ * confirming. Returns other errors unchanged.
+ */
 export function withOmissions(error: unknown, { omissions = [] }: Pick<Manifest, 'omissions'>): unknown {
   if (!hasErrorCode(error, 'CONFIRM_MISMATCH') || omissions.length === 0) return error
   const lines = omissionLines(omissions.map(({ next: _, ...omission }) => omission))
@@ -48,7 +51,7 @@ export async function withDiff(error: unknown, getDiff: () => Promise<RestoreDif
   const append = (text: string, details = error.details) =>
     amendError(error, { message: `${error.message}. ${text}`, details, cause: undefined })
   const difference = await getDiff().catch(messageOf)
-  if (typeof difference === 'string') return append(`Holdfast cannot tell what it would change: ${difference}`)
+  if (typeof difference === 'string') return append(`Cannot preview the changes: ${difference}`)
   const { added, changed, removed, same } = difference
   const totals = `The restore would add ${added}, change ${changed}, remove ${removed} and leave ${same}`
   return append(`${totals}: ${formatChangeLines(difference).join(', ') || 'nothing'}`, { ...error.details, difference })

@@ -15,7 +15,7 @@ import { ifMissing, pathExists } from '../../repository/stores/missing-files.ts'
 import type { ConfirmedJob } from '../driver.ts'
 import { syncFileSystem } from './scratch-dir.ts'
 
-/** The live directory that a restore in place replaces, and the rules of the engine that uses it. */
+/** Describes the live directory that a restore in place replaces, and how to stop and start the service that uses the directory. */
 export interface SwapTarget {
   path: string
   /** Idempotent commands that stop and start the service that uses the directory. If absent, the service must already be stopped. */
@@ -36,8 +36,8 @@ export interface SwapTarget {
   /** How long the processes may take to exit after the stop command has returned. */
   stopTimeoutMs: number
   /**
-   * Returns the PID file of a server that `findUsers` cannot detect. Called before the stop command. The server counts as stopped once this
-   * file is gone.
+   * Returns the path of the server's PID file if `findUsers` cannot detect the server's process. Called before the stop command. The server
+   * counts as stopped once the PID file is deleted.
    */
   findHiddenPidFile?(): Promise<string | undefined>
   /**
@@ -129,14 +129,17 @@ export async function swapDirectory(
   return findOldDirectory(target, staged)
 }
 
-/** Checks the confirmation and the staged directory, and writes the journal. Returns the path for the old directory. */
+/**
+ * Prepares a directory swap: checks the operator's confirmation and the staged directory, and writes the journal. Returns the path to which
+ * the old directory will be moved.
+ */
 async function beginSwap(target: SwapTarget, staged: StagedDirectory, job: Pick<ConfirmedJob<unknown>, 'requireConfirmed'>) {
   const { path } = target
   const journal = openSwapJournal(path)
   const earlier = await journal.read()
   if (!earlier || !(await hasContents(earlier.kept))) await job.requireConfirmed()
   else if (await hasContents(path))
-    throw errors.storeConflict(`Cannot replace ${path}: another program has created it again; the old data is at ${earlier.kept}`, {
+    throw errors.storeConflict(`Cannot replace ${path}: another program has recreated it; the old data is at ${earlier.kept}`, {
       object: path,
       next: 'stop the program that created it, move the folder away, and start the restore again',
     })
@@ -159,10 +162,10 @@ async function renameIntoPlace({ path, findUsers }: SwapTarget, staged: StagedDi
   const [user] = await findUsers(kept)
   if (user) {
     await renameDurably(kept, path)
-    throw errors.sourceLocked(`Cannot replace ${path}: ${user.name} (pid ${user.pid}) was started on it after the server was stopped`, {
+    throw errors.sourceLocked(`Cannot replace ${path}: ${user.name} (pid ${user.pid}) opened it after the server was stopped`, {
       object: path,
       retryable: false,
-      next: 'switch off the automatic start, like a supervisor or Restart= of a systemd unit, then start the restore again',
+      next: 'disable automatic restarts, such as a supervisor or Restart= in a systemd unit, then start the restore again',
     })
   }
   await renameDurably(staged.path, path)
@@ -184,10 +187,13 @@ export async function rollBackSwap(target: SwapTarget): Promise<void> {
   const problem = await undoSwap(target)
   await removeStagingDirs(target)
   if (problem !== undefined)
-    throw errors.processFailed(`Cannot start the program that uses ${target.path} again: ${problem}`, { object: target.path })
+    throw errors.processFailed(`Cannot restart the program that uses ${target.path}: ${problem}`, { object: target.path })
 }
 
-/** Moves the old directory back and starts the service. If the start fails, keeps the journal and returns the error message. */
+/**
+ * Undoes an unfinished swap: moves the old directory back to the live path, and starts the service. If the start fails, keeps the journal
+ * for a retry and returns the error message.
+ */
 async function undoSwap(target: SwapTarget, signal?: AbortSignal): Promise<string | undefined> {
   const { path, mayHaveWrites } = target
   const journal = openSwapJournal(path)
@@ -265,8 +271,8 @@ const isSwapped = async ({ path }: SwapTarget, { inode }: StagedDirectory): Prom
 
 /** Returns true if the path exists and is not an empty directory. */
 async function hasContents(path: string): Promise<boolean> {
-  const found = await lstat(path).catch(ifMissing(undefined))
-  return found !== undefined && (!found.isDirectory() || (await readdir(path)).length > 0)
+  const stats = await lstat(path).catch(ifMissing(undefined))
+  return stats !== undefined && (!stats.isDirectory() || (await readdir(path)).length > 0)
 }
 
 async function findUnusedPath(preferred: string): Promise<string> {

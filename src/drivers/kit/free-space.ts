@@ -9,8 +9,8 @@ import { ifMissing } from '../../repository/stores/missing-files.ts'
  * Returns the free space at `path` that an unprivileged user can use, in bytes. If the path is missing, uses its nearest existing ancestor.
  */
 export async function readFreeBytes(path: string): Promise<number> {
-  const found = await statfs(path).catch(ifMissing(undefined))
-  return found ? found.bavail * found.bsize : readFreeBytes(dirname(path))
+  const stats = await statfs(path).catch(ifMissing(undefined))
+  return stats ? stats.bavail * stats.bsize : readFreeBytes(dirname(path))
 }
 
 /**

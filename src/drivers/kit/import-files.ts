@@ -31,9 +31,9 @@ export async function listImportFiles(paths: readonly string[]): Promise<string[
 export function requireAbsolutePaths(paths: readonly string[]): readonly string[] {
   const relative = paths.find((path) => !path.startsWith('/'))
   if (paths.length > 0 && relative === undefined) return paths
-  throw errors.inputInvalid(relative === undefined ? 'no file or folder to import was given' : `"${relative}" is not a full path`, {
+  throw errors.inputInvalid(relative === undefined ? 'no file or folder to import was given' : `"${relative}" is not an absolute path`, {
     object: relative ?? 'from',
-    next: 'give the full path of files or folders, like /var/backups/orders',
+    next: 'give absolute paths of files or folders, like /var/backups/orders',
   })
 }
 
@@ -48,13 +48,16 @@ function throwUnreadable(path: string) {
   return (error: unknown): never => {
     throw errors.notFound(`Cannot read ${path} on ${hostname()}: ${messageOf(error)}`, {
       object: path,
-      next: 'correct the path, copy the files to the host of the worker, or let its user read them',
+      next: "correct the path, copy the files to the worker's host, or grant the worker's user read access",
       cause: error,
     })
   }
 }
 
-/** True for the error of a system call. Such an error concerns one file, and should not end the scan. */
+/**
+ * Returns true if a system call caused the error, as for an unreadable file. Such an error concerns only one file, so an import scan can
+ * continue.
+ */
 export const isSystemCallError = (error: unknown): error is Error => error instanceof Error && 'syscall' in error && 'errno' in error
 
 export interface BackupTimeHints {
@@ -84,33 +87,33 @@ const DATE_PATTERN = /(?<!\d)(\d{4})-?(\d{2})-?(\d{2})(?!\d)/
  * date in the file name, and the modification time. Returns undefined if all of these times are in the future.
  */
 export function inferBackupTime({ name, recorded, modified }: BackupTimeHints, now = new Date()): InferredBackupTime | undefined {
-  const found = [
+  const candidates = [
     inferFromDateTime(name, 'its name'),
     inferFromDateTime(recorded ?? '', 'the archive'),
     inferFromDate(name, modified),
     inferFromModificationTime(modified),
   ]
-  return found.find((one) => one !== undefined && one.at <= now)
+  return candidates.find((candidate) => candidate !== undefined && candidate.at <= now)
 }
 
-function inferFromDateTime(text: string, where: string): InferredBackupTime | undefined {
+function inferFromDateTime(text: string, origin: string): InferredBackupTime | undefined {
   const [, year, month, day, hour, minute, second, zone] = DATE_TIME_PATTERN.exec(text) ?? []
   const at = parseUtcDate(`${year}-${month}-${day}`, `${hour}:${minute}:${second}`)
   if (!at) return undefined
-  return zone ? { at } : { at, warning: `its time is from ${where}, without a time zone, and was read as UTC` }
+  return zone ? { at } : { at, warning: `the backup time in ${origin} has no time zone, and was read as UTC` }
 }
 
 function inferFromDate(name: string, modified: Date): InferredBackupTime | undefined {
   const [, year, month, day] = DATE_PATTERN.exec(name) ?? []
   const at = parseUtcDate(`${year}-${month}-${day}`, '00:00:00')
   if (!at) return undefined
-  const sinceThen = modified.getTime() - at.getTime()
-  if (sinceThen >= -MAX_UTC_OFFSET_MS && sinceThen < DAY_MS + MAX_UTC_OFFSET_MS) return inferFromModificationTime(modified)
+  const elapsedMs = modified.getTime() - at.getTime()
+  if (elapsedMs >= -MAX_UTC_OFFSET_MS && elapsedMs < DAY_MS + MAX_UTC_OFFSET_MS) return inferFromModificationTime(modified)
   return { at, warning: 'its name has only a date, which was read as the beginning of that day in UTC' }
 }
 
 function inferFromModificationTime(modified: Date): InferredBackupTime {
-  return { at: modified, warning: 'its time is that of the last change to the file' }
+  return { at: modified, warning: 'the backup time was taken from the modification time of the file' }
 }
 
 /** Parses a date and a time as UTC. Returns undefined for an invalid date such as 31 February, and for years before 1990. */

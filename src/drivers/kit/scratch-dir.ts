@@ -55,13 +55,13 @@ export async function removeMarkedDir(dir: string): Promise<void> {
  * @throws SOURCE_UNFIT if the path exists and is neither an empty nor a marked directory.
  */
 export async function requireMarkedDir(dir: string): Promise<void> {
-  const found = await lstat(dir).catch(ifMissing(undefined))
-  if (!found) return
-  const entries = found.isDirectory() ? await readdir(dir) : undefined
+  const stats = await lstat(dir).catch(ifMissing(undefined))
+  if (!stats) return
+  const entries = stats.isDirectory() ? await readdir(dir) : undefined
   if (!entries || (entries.length > 0 && !entries.includes(MARKER_FILE)))
     throw errors.sourceUnfit(`Cannot use ${dir}: it has files that do not belong to a restore`, {
       object: dir,
-      next: 'choose another scratchDir, or delete the folder if nobody needs it',
+      next: 'choose another scratchDir, or delete the folder if it is no longer needed',
     })
 }
 
@@ -76,8 +76,8 @@ export async function removeAbandonedDirs(root: string, prefix: string): Promise
   for (const name of await readdir(root).catch(() => [] as string[])) {
     if (!name.startsWith(prefix)) continue
     const folder = join(root, name)
-    const found = await lstat(folder).catch(() => undefined)
-    if (!found?.isDirectory() || found.uid !== process.getuid?.() || Date.now() - found.mtimeMs < DAY_MS) continue
+    const stats = await lstat(folder).catch(() => undefined)
+    if (!stats?.isDirectory() || stats.uid !== process.getuid?.() || Date.now() - stats.mtimeMs < DAY_MS) continue
     // Best effort: a leftover directory does not affect other runs.
     await rm(folder, { recursive: true, force: true }).catch(() => {})
   }
@@ -116,7 +116,7 @@ export async function linkShortPath(dir: string): Promise<void> {
   await symlink(resolve(dir), link).catch(async (cause: unknown) => {
     if (await isOwnLink(link, dir)) return
     throw errors.configInvalid(
-      `Cannot start a server in ${dir}: the path is too long for a socket, and linking it failed: ${messageOf(cause)}`,
+      `Cannot start a server in ${dir}: the path is too long for a socket, and creating a symlink failed: ${messageOf(cause)}`,
       { object: link, cause, next: `delete ${link} if it exists, and let the worker write to /tmp` },
     )
   })
@@ -133,8 +133,8 @@ export async function unlinkShortPath(dir: string): Promise<void> {
  * it to another server.
  */
 async function isOwnLink(link: string, dir: string): Promise<boolean> {
-  const found = await lstat(link).catch(() => undefined)
-  return found?.isSymbolicLink() === true && found.uid === process.getuid?.() && (await readlink(link)) === resolve(dir)
+  const stats = await lstat(link).catch(() => undefined)
+  return stats?.isSymbolicLink() === true && stats.uid === process.getuid?.() && (await readlink(link)) === resolve(dir)
 }
 
 /** Flushes the file system that contains `path` with syncfs(2), which is cheaper than one fsync per file of a restored tree. */

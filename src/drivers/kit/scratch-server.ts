@@ -1,5 +1,6 @@
 /**
- * Starts the server of a scratch instance and waits until it is ready. Holdfast later stops the server if the driver sets `startsServers`.
+ * Starts temporary database servers on restored data, and waits until they are ready. Holdfast later stops these servers if the driver sets
+ * `startsServers`.
  */
 import { once } from 'node:events'
 import { readFile } from 'node:fs/promises'
@@ -76,7 +77,7 @@ export async function findFreePorts(count: number, address = '127.0.0.1'): Promi
   }
 }
 
-/** Stops the processes in a scratch directory and removes it. It is idempotent. */
+/** Stops the processes that run in a scratch directory, and removes the directory. Idempotent. */
 export async function removeServerDir(dir: string): Promise<void> {
   await requireMarkedDir(dir)
   await stopProcessesIn(dir)

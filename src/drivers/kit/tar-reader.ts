@@ -26,7 +26,7 @@ const NO_BYTES = Buffer.alloc(0)
  * @throws INTEGRITY if the archive is truncated or has an invalid header.
  */
 export async function* readTar(stream: AsyncIterable<Buffer>): AsyncGenerator<TarPiece> {
-  const reader = new ByteReader(stream, () => errors.integrity('the tar archive is cut off', { object: 'tar' }))
+  const reader = new ByteReader(stream, () => errors.integrity('the tar archive is truncated', { object: 'tar' }))
   let block = await reader.take(BLOCK_BYTES)
   for (; !isEndMarker(block); block = await reader.take(BLOCK_BYTES)) {
     const { member, bytes } = await readMemberHeader(reader, block)
@@ -165,7 +165,7 @@ export interface TarMember {
   gid: number
   /** Size of the file in bytes, including the holes of a sparse file. */
   size: number
-  /** Number of data bytes in the archive. */
+  /** Number of bytes that the member's data occupies in the archive. Less than `size` for a sparse file. */
   storedSize: number
   /** The modification time in seconds since the Unix epoch, as a decimal string. */
   mtime: string
@@ -205,8 +205,7 @@ function parsePaxRecords(bytes: Buffer): Map<string, Buffer> {
     const space = bytes.indexOf(0x20, at)
     const length = Number(bytes.toString('latin1', at, space))
     const equals = bytes.indexOf(0x3d, space)
-    if (space < 0 || equals < 0 || !Number.isInteger(length) || length <= 0)
-      throw corruptArchiveError('an extended header that cannot be read')
+    if (space < 0 || equals < 0 || !Number.isInteger(length) || length <= 0) throw corruptArchiveError('an invalid extended header')
     records.set(bytes.toString('latin1', space + 1, equals), bytes.subarray(equals + 1, at + length - 1))
     at += length
   }
@@ -263,7 +262,7 @@ const CHECKSUM_OFFSET = 148
 function requireValidChecksum(block: Buffer): void {
   let sum = 0
   for (let at = 0; at < BLOCK_BYTES; at += 1) sum += at >= CHECKSUM_OFFSET && at < CHECKSUM_OFFSET + 8 ? 0x20 : (block[at] ?? 0)
-  if (readNumberField(block, CHECKSUM_OFFSET, 8) !== sum) throw corruptArchiveError('a header whose checksum does not fit')
+  if (readNumberField(block, CHECKSUM_OFFSET, 8) !== sum) throw corruptArchiveError('a header with a wrong checksum')
 }
 
 /**
@@ -285,6 +284,6 @@ function readTextField(block: Buffer, offset: number, length: number): string {
   return field.toString('latin1', 0, end < 0 ? length : end)
 }
 
-function corruptArchiveError(what: string): HoldfastError {
-  return errors.integrity(`the tar archive has ${what}`, { object: 'tar' })
+function corruptArchiveError(problem: string): HoldfastError {
+  return errors.integrity(`the tar archive has ${problem}`, { object: 'tar' })
 }

@@ -22,7 +22,7 @@ export interface ConsumersRecord {
   stream: string
   /** Creation time of the stream. The snapshot does not include it. */
   created: string
-  /** How far the stream has copied from each of its source streams. */
+  /** For each stream that this stream sources messages from, the sequence number of the last copied message. */
   sources: NonNullable<StreamInfo['sources']>
   consumers: ConsumerInfo[]
   /** True if the snapshot was taken without consumers. */
@@ -74,7 +74,7 @@ export function selectStreamsToRestore({ manifest, options: { parts } }: Pick<Na
   })
 }
 
-/** All stored data of a stream except the snapshot bytes. */
+/** The configuration, state, consumers and artifact references that a recovery point holds for one stream. */
 export type StoredStream = StreamArtifacts & { config: StreamConfig; state: StreamState; record: ConsumersRecord }
 
 export async function readStoredStream({ artifacts }: NatsRestoreJob, stream: StreamArtifacts): Promise<StoredStream> {

@@ -73,7 +73,7 @@ export function backup(job: NatsBackupJob): Promise<BackupOutput> {
 async function backUpOrOmitStream(job: NatsBackupJob, js: JetStream, name: string, omissions: OmissionCollector) {
   const before = await findStream(js, name)
   if (before && !canSnapshot(js, before)) {
-    const reason = `NATS ${getSnapshotVersion(js, before)} cannot make snapshots of streams in memory`
+    const reason = `NATS ${getSnapshotVersion(js, before)} cannot snapshot in-memory streams`
     omissions.add({ cause: 'unavailable', reason, next: MEMORY_STREAMS_ADVICE }, [name])
     return undefined
   }
@@ -87,9 +87,9 @@ async function backUpOrOmitStream(job: NatsBackupJob, js: JetStream, name: strin
 }
 
 /**
- * Returns true if the consumer sets its own replica count above 1. A standalone server rejects any snapshot that contains such a consumer,
- * so the snapshot is taken without consumers and the restore recreates them from their records. This loses nothing: such consumers exist
- * only in clusters, where a snapshot holds no more consumer state than the record.
+ * Returns true if the consumer's configuration sets `num_replicas` above 1. A standalone server, as used for verification, rejects a
+ * snapshot with such a consumer. The backup therefore omits consumers from that snapshot, and the restore recreates them from
+ * `consumers.json`. No state is lost, because a snapshot from a cluster has no more consumer state than that file.
  */
 const hasOwnReplicaCount = ({ config }: ConsumerInfo): boolean => Number(config['num_replicas'] ?? 0) > 1
 
@@ -111,7 +111,7 @@ async function backUpStream(job: NatsBackupJob, js: JetStream, before: StreamInf
   const subjects = (state.num_subjects ?? 0) <= MAX_LISTED_SUBJECTS ? await digestSubjects(js, name) : undefined
   const after = await streamInfo(js, name, { deleted_details: (state.num_deleted ?? 0) <= MAX_LISTED_DELETES })
   if (after.created !== created)
-    throw errors.sourceUnfit(`the stream ${name} was deleted and created again during the backup`, { object: name, retryable: true })
+    throw errors.sourceUnfit(`the stream ${name} was deleted and recreated during the backup`, { object: name, retryable: true })
 
   const consumers = consumersBefore.filter((consumer) => consumersAfter.has(consumer.name))
   const permanent = consumers.filter(isPermanentConsumer)

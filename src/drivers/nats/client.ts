@@ -23,7 +23,7 @@ export interface JetStream {
   cluster?: string
   /** Sends an API request and returns the raw response. */
   requestText(subject: string, body?: object): Promise<string>
-  /** Sends an API request and returns the parsed response. Errors name the request. */
+  /** Sends an API request and returns the parsed response. Error messages include the subject of the request. */
   request<T>(subject: string, body?: object): Promise<T>
 }
 
@@ -57,7 +57,7 @@ export async function withJetStream<T>(
     signal?.throwIfAborted()
     return await use({ nc, name, version: nc.info?.version ?? '', cluster: nc.info?.cluster, requestText, request })
   } catch (error) {
-    if (signal?.aborted) throw errors.cancelled(`the work on ${name} was cancelled`, { object: name, cause: error })
+    if (signal?.aborted) throw errors.cancelled(`the operation on ${name} was cancelled`, { object: name, cause: error })
     throw error instanceof NatsError ? connectionError(error, name) : error
   } finally {
     signal?.removeEventListener('abort', close)
@@ -75,7 +75,7 @@ export function parseApiResponse<T>(text: string, apiSubject: string): T {
   const { code, err_code: errCode, description } = response.error
   const object = apiSubject.split('.').at(-1) ?? apiSubject
   const message = `${apiSubject}: ${description} (${errCode})`
-  const options = { object, details: { errCode }, next: `look at the server's log for ${object}`, retryable: code === 503 }
+  const options = { object, details: { errCode }, next: `check the server's log for ${object}`, retryable: code === 503 }
   if (errCode === API_ERRORS.streamNotFound) throw errors.notFound(message, options)
   throw code === 503 ? errors.sourceUnreachable(message, options) : errors.sourceUnfit(message, options)
 }
@@ -102,7 +102,7 @@ const AUTH_ERRORS: string[] = [
 function connectionError(cause: unknown, object: string, subject = 'JetStream requests'): HoldfastError {
   const code = cause instanceof NatsError ? cause.code : ''
   if (AUTH_ERRORS.includes(code)) {
-    const next = 'correct token, user and password, nkeySeed or credentials of the source'
+    const next = 'correct the token, user, password, nkeySeed or credentials setting of the source'
     return errors.sourceUnfit(`${object} rejects the credentials: ${messageOf(cause)}`, { object, cause, next })
   }
   if (code === ErrorCode.PermissionsViolation) {
@@ -111,7 +111,7 @@ function connectionError(cause: unknown, object: string, subject = 'JetStream re
   }
   if (code === ErrorCode.NoResponders) {
     const next = 'check that JetStream is enabled for the account, that jsDomain is right, and that the cluster has a leader'
-    return errors.sourceUnreachable(`${object} does not answer ${subject}`, { object, cause, next })
+    return errors.sourceUnreachable(`${object} does not respond to ${subject}`, { object, cause, next })
   }
   return errors.sourceUnreachable(`Cannot connect to ${object}: ${messageOf(cause)}`, { object, cause })
 }
@@ -178,13 +178,13 @@ async function listAllPages<T>(js: JetStream, subject: string, field: 'streams' 
   return until(readAllPages, { timeoutMs: LEADERLESS_MS, everyMs: 200, what: subject }).catch((cause: unknown) => {
     if (missing.length === 0) throw cause
     const next = 'wait until the cluster has elected leaders for them'
-    throw errors.sourceUnreachable(`${subject}: no answer for ${missing.join(', ')}`, { object: missing[0], next, cause })
+    throw errors.sourceUnreachable(`${subject}: no response for ${missing.join(', ')}`, { object: missing[0], next, cause })
   })
 }
 
 /**
- * The `mirror` setting of a stream, or one entry of its `sources`. Like the other API types in this file, it declares only the fields that
- * the driver reads. Other fields are preserved.
+ * The `mirror` setting of a stream, or one entry of its `sources`. Only the fields that the driver reads are declared; other fields pass
+ * through unchanged.
  */
 export interface StreamSource {
   name: string
@@ -272,7 +272,7 @@ async function resolveCredentials({ config, secret }: NatsJob): Promise<Connecti
   } catch {
     const object = isSeed ? 'nkeySeed' : 'credentials'
     const next = isSeed ? 'give the seed of a user, which begins with SU' : 'give the whole contents of a .creds file'
-    throw errors.configInvalid(`${object} of the source does not have the right form`, { object, next })
+    throw errors.configInvalid(`the ${object} setting of the source has an invalid format`, { object, next })
   }
 }
 
@@ -295,10 +295,10 @@ export async function programVersion(program: string, signal?: AbortSignal): Pro
 }
 
 /**
- * Returns true if the NATS version `version` is older than `than`, ignoring the patch number. Snapshot formats and configuration fields
+ * Returns true if the NATS version `version` is older than `other`, ignoring the patch number. Snapshot formats and configuration fields
  * change between minor versions, and older servers cannot read newer snapshots.
  */
-export function isOlder(version: string, than: string): boolean {
+export function isOlder(version: string, other: string): boolean {
   const series = (text: string) => text.split('.', 2).join('.')
-  return series(version).localeCompare(series(than), 'en', { numeric: true }) < 0
+  return series(version).localeCompare(series(other), 'en', { numeric: true }) < 0
 }

@@ -17,7 +17,7 @@ export const driver: Driver<NatsSourceConfig> = {
   partsHint: 'streams',
   startsServers: true,
   programs: ({ programs }) => [
-    { program: programs.server, purpose: 'verifies and compares' },
-    { program: 'setsid', purpose: 'starts servers that a worker may leave running' },
+    { program: programs.server, purpose: 'runs scratch servers for verification' },
+    { program: 'setsid', purpose: 'starts scratch servers that outlive the worker' },
   ],
 }

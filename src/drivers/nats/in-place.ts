@@ -75,7 +75,7 @@ function requireMode(mode: string | undefined, replaced: readonly StreamInfo[]):
   const names = replaced.map((info) => info.config.name)
   throw errors.sourceUnfit(`Cannot restore with --mode empty: the server already has ${names.join(', ')}`, {
     object: names[0],
-    next: 'choose only missing streams with --part, or use --mode replace, which deletes the existing ones',
+    next: 'choose only missing streams with --part, or use --mode replace, which deletes the existing streams',
   })
 }
 
@@ -117,7 +117,7 @@ async function requireAccountQuota(js: JetStream, streams: readonly StreamArtifa
     if (limit < 0 || needed <= limit) continue
     throw errors.spaceShort(`Cannot restore: the account is limited to ${limit} bytes (${kind}), and would need ${needed}`, {
       object: kind,
-      next: 'raise the limit of the account, or restore single streams with --part',
+      next: 'raise the limit of the account, or restore fewer streams with --part',
     })
   }
 }
@@ -126,9 +126,9 @@ async function requireAccountQuota(js: JetStream, streams: readonly StreamArtifa
 export function doSubjectsOverlap(a: string, b: string): boolean {
   const [left, right] = [a.split('.'), b.split('.')]
   for (let index = 0; ; index += 1) {
-    const [one, other] = [left[index], right[index]]
-    if (one === undefined || other === undefined) return one === other
-    if (one === '>' || other === '>') return true
-    if (one !== other && one !== '*' && other !== '*') return false
+    const [token, other] = [left[index], right[index]]
+    if (token === undefined || other === undefined) return token === other
+    if (token === '>' || other === '>') return true
+    if (token !== other && token !== '*' && other !== '*') return false
   }
 }

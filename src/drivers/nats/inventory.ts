@@ -25,7 +25,7 @@ interface StreamObservation {
   config: StreamConfig
   /** Stream state at the start of the snapshot. */
   before: StreamState
-  /** Stream state after the backup has read everything, including the deleted sequences. */
+  /** The state of the stream at the end of its backup. Includes the sequence numbers of deleted messages. */
   after: StreamState
   /** True if the snapshot contains no messages published after it began. Older servers do not guarantee this. */
   isExact: boolean
@@ -40,8 +40,8 @@ interface StreamObservation {
 export const getFirstSequence = ({ first_seq }: StreamState): number => Math.max(1, first_seq)
 
 /**
- * Returns an upper bound for the number of messages in a snapshot that were deleted from the stream since the snapshot began. The number
- * can be too high, because deletions of newer messages count too.
+ * Estimates how many of the messages in a snapshot were deleted from the live stream during the backup. The result is an upper bound,
+ * because it also counts deleted messages that were published after the snapshot began.
  */
 export const countRemovedMessages = (before: StreamState, after: StreamState): number =>
   Math.max(0, before.messages + after.last_seq - before.last_seq - after.messages)
@@ -115,7 +115,7 @@ function omitUnsetFields(config: Record<string, unknown>): Record<string, unknow
   return Object.fromEntries(Object.entries(config).filter(([, value]) => !unsetValues.includes(JSON.stringify(value))))
 }
 
-/** Counts a stream's subjects and digests their message counts. */
+/** Returns the number of subjects in a stream, and a digest of the message count of each subject. */
 export async function digestSubjects(js: JetStream, stream: string): Promise<{ count: number; digest: string }> {
   const sum = createUnorderedDigest()
   let count = 0
@@ -182,7 +182,10 @@ function digestMessage({ seq, time, subject, data }: StoredMessage, headers: Buf
 /** Returns the hex BLAKE3 digest of a JSON value, independent of key order. */
 export const digestJson = (value: unknown): string => blake3(Buffer.from(canonicalize(value) ?? '')).toString('hex')
 
-/** An inclusive range of sequences. Sets of sequences are stored as ranges because most streams have few gaps. */
+/**
+ * An inclusive range of message sequence numbers. Ranges are a compact way to store a set of sequence numbers, because most streams have
+ * few gaps.
+ */
 export type SequenceRange = readonly [number, number]
 
 export function createRanges(): { add(seq: number): void; all(): SequenceRange[] } {

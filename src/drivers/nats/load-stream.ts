@@ -148,14 +148,14 @@ function getStartPosition({ retention }: StreamConfig, { ack_floor: { stream_seq
 export const RESTORE_MARKER_KEY = 'holdfast-restore'
 
 /**
- * Returns a configuration that keeps a restored stream unchanged until it is verified: no public subjects, sources or expiry. A stream
- * update can undo all of this. A mirror keeps its `mirror` setting, because an update cannot add it.
+ * Returns a stream configuration without public subjects, sources or expiry, so that a restored stream cannot change before it is verified.
+ * A later stream update re-enables these settings. The `mirror` setting is kept, because an update cannot add it back.
  */
 export function isolateStreamConfig(config: StreamConfig, marker: string): StreamConfig {
-  const off = ['allow_msg_ttl', 'allow_msg_schedules'].filter((field) => config[field] === true)
+  const toDisable = ['allow_msg_ttl', 'allow_msg_schedules'].filter((field) => config[field] === true)
   return {
     ...omitFields(config, ['sources', 'republish', 'subject_delete_marker_ttl']),
-    ...Object.fromEntries(off.map((field) => [field, false])),
+    ...Object.fromEntries(toDisable.map((field) => [field, false])),
     max_age: 0,
     ...(!config.mirror && { subjects: [`_holdfast.${config.name}`] }),
     metadata: { ...config.metadata, [RESTORE_MARKER_KEY]: marker },

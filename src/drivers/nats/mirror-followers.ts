@@ -1,8 +1,10 @@
 /**
- * Protects followers during a restore in place. A follower is a stream that mirrors or sources another stream, called its origin.
+ * Prevents lost or duplicated messages in followers during a restore in place. A follower is a stream that copies messages from another
+ * stream (its origin) through the `mirror` or `sources` setting.
  *
- * A restored origin has a new creation time, so a sourcing stream would fetch all its messages again. Setting `opt_start_seq` beforehand
- * prevents the duplicates. A mirror does not detect the restore and would silently skip all messages up to its own last sequence.
+ * A restored origin has a new creation time, so a follower that uses `sources` would fetch all messages again. Setting `opt_start_seq`
+ * beforehand prevents this. A mirror does not notice the restore, and would silently skip new messages until the origin reaches the
+ * mirror's last sequence number.
  */
 import { errors } from '../../core/errors.ts'
 import type { Manifest } from '../../core/records.ts'
@@ -38,7 +40,7 @@ export async function requireSafeFollowers(js: JetStream, config: NatsSourceConf
     if (end !== undefined && state.last_seq > end)
       throw errors.sourceUnfit(
         `Cannot restore ${mirror?.name}: its mirror ${name} is at message ${state.last_seq}, ahead of the restored ${end}, and would miss the messages in between`,
-        { object: name, next: `also restore ${name} with --part, or delete it, and create it again after the restore` },
+        { object: name, next: `also restore ${name} with --part, or delete it, and recreate it after the restore` },
       )
     for (const source of sources ?? []) {
       if (getOriginEnd(source, restored) === undefined) continue
@@ -60,10 +62,10 @@ function findResumeObstacle(
   source: StreamSource,
 ): string | undefined {
   if (sourcing === 'refuse') return 'sourcing: refuse is configured'
-  if (isOlder(version, ORIGIN_DETECTION_VERSION)) return `NATS ${version} cannot continue at a certain message`
+  if (isOlder(version, ORIGIN_DETECTION_VERSION)) return `NATS ${version} cannot resume copying at a given sequence number`
   // A stream that has fetched nothing reports no position.
-  const known = info.state.messages === 0 || findFetchedSequence(info.sources, source) !== undefined
-  return known ? undefined : 'it does not report how far it has copied'
+  const hasPosition = info.state.messages === 0 || findFetchedSequence(info.sources, source) !== undefined
+  return hasPosition ? undefined : 'the stream does not report its last copied sequence number'
 }
 
 /**
@@ -85,8 +87,8 @@ export async function repositionFollowers(js: JetStream, origin: string, restore
 }
 
 /**
- * Returns a stream's `sources` configuration with `opt_start_seq` set, so that copying from each restored source resumes at the right
- * message. If the stream itself is restored (`isRestored`), every source with a recorded position is updated, because any source may have
+ * Returns a stream's `sources` setting with `opt_start_seq` set for each restored source stream, so that copying resumes after the last
+ * copied message. If the stream itself is restored (`isRestored`), sources that are not restored are updated too, because they may have
  * been recreated since the backup.
  */
 export function withResumeSequences(

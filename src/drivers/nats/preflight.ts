@@ -16,10 +16,7 @@ export async function preflight(job: NatsJob): Promise<PreflightResult> {
     if (isOlder(version, MIN_SERVER_VERSION))
       throw errors.versionUnfit(
         `Cannot back up ${name}: it is NATS ${version}, and the oldest supported version is ${MIN_SERVER_VERSION}`,
-        {
-          object: name,
-          next: `update the server to ${MIN_SERVER_VERSION} or later`,
-        },
+        { object: name, next: `update the server to ${MIN_SERVER_VERSION} or later` },
       )
     await js.request('INFO')
     const all = await listStreams(js)
@@ -27,7 +24,7 @@ export async function preflight(job: NatsJob): Promise<PreflightResult> {
     const checks = [checkSelection(job, all, selected)]
     const omitted = selected.filter((info) => !canSnapshot(js, info)).map((info) => info.config.name)
     if (omitted.length > 0) {
-      const detail = `NATS ${version} cannot make snapshots of ${omitted.join(', ')}: they are left out`
+      const detail = `NATS ${version} cannot snapshot the in-memory streams ${omitted.join(', ')}: they are left out`
       checks.push({ ...warningCheck('streams in memory', false, detail, MEMORY_STREAMS_ADVICE), report: 'byBackup' })
     }
     checks.push(await checkServerProgram(job, version))
@@ -41,7 +38,7 @@ function checkSelection({ config: { streams } }: NatsJob, all: StreamInfo[], sel
   const unmatched = [...streams.include, ...streams.exclude].filter((glob) => glob !== '*' && filterByPattern(glob, names).length === 0)
   const ok = unmatched.length === 0 && selected.length > 0
   const problem = unmatched.length > 0 ? `no stream matches ${unmatched.join(', ')}` : 'there is no stream to back up'
-  return requiredCheck('streams', ok, ok ? `${selected.length} streams` : problem, 'correct streams of the source, or jsDomain')
+  return requiredCheck('streams', ok, ok ? `${selected.length} streams` : problem, 'correct the streams or jsDomain setting')
 }
 
 /**
@@ -51,8 +48,8 @@ function checkSelection({ config: { streams } }: NatsJob, all: StreamInfo[], sel
 async function checkServerProgram({ config: { programs }, signal }: NatsJob, version: string): Promise<SourcePreflightCheck> {
   const next = `install nats-server ${version} or later on the worker, or set programs.server of the source`
   try {
-    const own = await programVersion(programs.server, signal)
-    return adviceCheck('scratch server', !isOlder(own, version), `${programs.server} is ${own}, the source ${version}`, next)
+    const installed = await programVersion(programs.server, signal)
+    return adviceCheck('scratch server', !isOlder(installed, version), `${programs.server} is ${installed}, the source is ${version}`, next)
   } catch (error) {
     if (signal.aborted) throw error
     return adviceCheck('scratch server', false, `backups cannot be verified on this worker: ${messageOf(error)}`, next)

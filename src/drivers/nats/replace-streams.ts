@@ -46,8 +46,8 @@ interface RestoreJournal {
 }
 
 /**
- * Returns the text that marks a stream, in its metadata, as begun or finished by this restore. The text includes the recovery point and a
- * digest of the operator's confirmation, so that it differs between restores.
+ * Returns the marker that a restore writes to a stream's metadata to record its progress (`begun` or `done`). The marker includes the
+ * recovery point ID and a digest of the operator's confirmation, so that it differs between restores.
  */
 const formatMarker = ({ manifest, confirm }: CommitJob, state: 'begun' | 'done'): string =>
   `${manifest.source}/${manifest.id} ${digestJson(confirm).slice(0, 16)} ${state}`
@@ -117,7 +117,7 @@ async function replaceStream(job: CommitJob, js: JetStream, stream: StoredStream
   const recreated = await recreateMissingConsumers(js, config, record)
   if (recreated.length > 0)
     notes.push(
-      `the consumers ${recreated.join(', ')} of ${name} were missing from its snapshot, and were created again at their last acknowledged message`,
+      `the consumers ${recreated.join(', ')} of ${name} were missing from its snapshot, and were recreated at their last acknowledged message`,
     )
 
   const checks = await compareStream(job, js, { name, recreated }, { depth: 'restore', settleMs: 10_000 })
@@ -145,14 +145,14 @@ async function deleteReplaced(job: CommitJob, js: JetStream, name: string, { rep
   const live = await findStream(js, name)
   if (!live) return
   if (!hasMarker(job, live, 'begun') && live.created !== replaced[name])
-    throw errors.storeConflict(`Cannot replace ${name}: it is not the stream that was confirmed, but a newer one`, {
+    throw errors.storeConflict(`Cannot replace ${name}: the stream was recreated after the restore was confirmed`, {
       object: name,
-      next: `stop the program that creates ${name}, delete the stream if nobody needs it, and repeat the restore with the same confirmation`,
+      next: `stop the program that creates ${name}, delete the stream if it is not needed, and repeat the restore with the same confirmation`,
     })
   await js.request(`STREAM.DELETE.${name}`)
 }
 
-/** Adds instructions for resuming to an error that occurred after the live stream was deleted. */
+/** Extends an error with instructions for resuming the restore. Used for errors that occur after the live stream was deleted. */
 function withResumeHint({ manifest, confirm }: CommitJob, name: string, error: unknown): unknown {
   if (!(error instanceof HoldfastError) || error.code === 'CANCELLED') return error
   return amendError(error, {
@@ -201,10 +201,10 @@ function describeSideEffects(streams: readonly StoredStream[]): string[] {
   const hasEphemeral = ({ record }: StoredStream) => !record.consumers.every(isPermanentConsumer)
   const hasPending = ({ record }: StoredStream) => record.consumers.some(({ num_ack_pending }) => num_ack_pending > 0)
   return [
-    ...note('message ids from before the restore are forgotten: messages that a publisher repeats are stored twice', isDeduplicated),
+    ...note('the restore resets duplicate detection: messages that a publisher repeats are stored twice', isDeduplicated),
     ...note('messages older than the max_age of their stream are deleted at once', hasExpired),
-    ...note('consumers that are not durable, or expire when unused, may be missing: their clients create them again', hasEphemeral),
+    ...note('consumers that are not durable, or expire when unused, may be missing: their clients recreate them', hasEphemeral),
     ...note('messages that were delivered but not acknowledged may be delivered again', hasPending),
-    'streams in other accounts and domains that copy from these will import everything again: Holdfast cannot see them',
+    'streams in other accounts and domains that copy from these will import everything again: Holdfast cannot detect such streams',
   ]
 }

@@ -2,7 +2,7 @@
  * Reads a JetStream snapshot as a byte stream with backpressure.
  *
  * The server waits for chunks to be acknowledged, which keeps memory use constant. It aborts the snapshot if it cannot send for five
- * seconds. While the reader is stalled, one extra chunk is therefore acknowledged and buffered every two seconds, up to `BRIDGE_BYTES`.
+ * seconds. While the reader is stalled, one extra chunk is therefore acknowledged and buffered every two seconds, up to 64 MiB.
  */
 import { Readable } from 'node:stream'
 import { createInbox, type Msg } from 'nats'
@@ -13,7 +13,10 @@ import { findStream, isOlder, type JetStream, parseApiResponse, type StreamConfi
 export const EXACT_SNAPSHOTS_VERSION = '2.15'
 export const MEMORY_STREAMS_ADVICE = `update the server to ${EXACT_SNAPSHOTS_VERSION} or later, or exclude them`
 
-/** Returns the version of the server that hosts the stream. In a cluster, the version is available only in the stream's metadata. */
+/**
+ * Returns the version of the NATS server that hosts the stream. In a cluster this may differ from the connected server, so the version in
+ * the stream's metadata is preferred.
+ */
 export const getSnapshotVersion = (js: JetStream, { config }: StreamInfo): string => config.metadata?.['_nats.ver'] ?? js.version
 
 export const canSnapshot = (js: JetStream, info: StreamInfo): boolean =>
@@ -37,14 +40,14 @@ export interface StreamSnapshotOptions {
   /** Size of the chunks that the server sends. This option and the following ones are set only in tests. */
   chunkBytes?: number
   windowBytes?: number
-  bridgeEveryMs?: number
-  bridgeBytes?: number
+  earlyAckIntervalMs?: number
+  maxBufferedBytes?: number
 }
 
-const BRIDGE_EVERY_MS = 2_000
-const BRIDGE_BYTES = 64 * 1024 * 1024
-const SILENCE_MS = 5_000
-const MAX_SILENCES = 12
+const EARLY_ACK_INTERVAL_MS = 2_000
+const MAX_BUFFERED_BYTES = 64 * 1024 * 1024
+const IDLE_TIMEOUT_MS = 5_000
+const MAX_TIMEOUTS = 12
 
 export async function openSnapshot(js: JetStream, stream: string, options: StreamSnapshotOptions): Promise<StreamSnapshot> {
   const { created, withoutConsumers = false, chunkBytes, windowBytes } = options
@@ -75,15 +78,15 @@ async function* readChunks(js: JetStream, stream: string, created: string, queue
     if ((await findStream(js, stream))?.created === created) return
     throw errors.notFound(`the stream ${stream} was deleted during its snapshot`, { object: stream, retryable: true })
   }
-  let silences = 0
+  let timeouts = 0
   for (let index = 1; ; ) {
-    const message = await queue.next(SILENCE_MS)
+    const message = await queue.next(IDLE_TIMEOUT_MS)
     if (message === undefined) {
       await requireSameStream()
-      if (++silences === MAX_SILENCES) throw interruptedError(stream, `no data arrived for ${(MAX_SILENCES * SILENCE_MS) / 1000} s`)
+      if (++timeouts === MAX_TIMEOUTS) throw interruptedError(stream, `no data arrived for ${(MAX_TIMEOUTS * IDLE_TIMEOUT_MS) / 1000} s`)
       continue
     }
-    silences = 0
+    timeouts = 0
     if (message instanceof Error) throw message
     if (hasFailed(message)) {
       await requireSameStream()
@@ -104,7 +107,7 @@ function requireNextChunk(stream: string, { reply, data }: Msg, index: number): 
   if (!reply) return 0
   const [length, number] = reply.split('.').slice(-2).map(Number)
   if (length === data.length && number === index) return 1
-  throw interruptedError(stream, `chunk ${number} of ${length} bytes came as ${data.length} bytes where chunk ${index} was due`)
+  throw interruptedError(stream, `chunk ${number} of ${length} bytes arrived with ${data.length} bytes, expected chunk ${index}`)
 }
 
 /**
@@ -115,14 +118,14 @@ const hasFailed = (arrived: Msg | Error): boolean =>
   arrived instanceof Error || (arrived.data.length === 0 && ![0, 204].includes(arrived.headers?.code ?? 0))
 
 const interruptedError = (stream: string, reason: string): HoldfastError =>
-  errors.sourceUnreachable(`the snapshot of ${stream} broke off: ${reason}`, {
+  errors.sourceUnreachable(`the snapshot of ${stream} was interrupted: ${reason}`, {
     object: stream,
-    next: 'Holdfast tries again; if it keeps failing, check the log of the server and the speed of the repository',
+    next: 'Holdfast retries; if the snapshot keeps failing, check the log of the server and the speed of the repository',
   })
 
 type ChunkQueue = ReturnType<typeof createChunkQueue>
 
-function createChunkQueue({ bridgeEveryMs = BRIDGE_EVERY_MS, bridgeBytes = BRIDGE_BYTES }: StreamSnapshotOptions) {
+function createChunkQueue({ earlyAckIntervalMs = EARLY_ACK_INTERVAL_MS, maxBufferedBytes = MAX_BUFFERED_BYTES }: StreamSnapshotOptions) {
   const waiting: (Msg | Error)[] = []
   const acknowledgedEarly = new Set<Msg>()
   let held: Msg | undefined
@@ -132,14 +135,14 @@ function createChunkQueue({ bridgeEveryMs = BRIDGE_EVERY_MS, bridgeBytes = BRIDG
     lastAckAt = Date.now()
     if (message.reply) message.respond()
   }
-  const bridge = setInterval(() => {
+  const earlyAckTimer = setInterval(() => {
     const chunks = [...(held ? [held] : []), ...waiting].filter((chunk): chunk is Msg => !(chunk instanceof Error))
     const bytes = chunks.reduce((sum, { data }) => sum + data.length, 0)
     const next = chunks.find((chunk) => chunk.reply && !acknowledgedEarly.has(chunk))
-    if (!next || Date.now() - lastAckAt < bridgeEveryMs || bytes >= bridgeBytes) return
+    if (!next || Date.now() - lastAckAt < earlyAckIntervalMs || bytes >= maxBufferedBytes) return
     acknowledgedEarly.add(next)
     acknowledge(next)
-  }, bridgeEveryMs / 2)
+  }, earlyAckIntervalMs / 2)
   return {
     add(arrived: Msg | Error) {
       // Report a failure first, because the queued chunks are no longer useful.
@@ -167,6 +170,6 @@ function createChunkQueue({ bridgeEveryMs = BRIDGE_EVERY_MS, bridgeBytes = BRIDG
       held = undefined
       if (!acknowledgedEarly.delete(message)) acknowledge(message)
     },
-    close: () => clearInterval(bridge),
+    close: () => clearInterval(earlyAckTimer),
   }
 }

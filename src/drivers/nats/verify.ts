@@ -132,7 +132,7 @@ function checkConsumer(name: string, facts: Facts, consumer: ConsumerInfo | unde
     rangeCheck('delivered to', consumer.delivered.stream_seq, isRecreated ? ackFloor : delivered, deliveredUpTo),
     equalCheck('config', String(config), consumerDigest(consumer.config)),
   ])
-  return isRecreated ? { ...check, actual: `${check.actual}, created from its record, because the snapshot does not have it` } : check
+  return isRecreated ? { ...check, actual: `${check.actual}, recreated because the snapshot lacks this consumer` } : check
 }
 
 function rangeCheck(name: string, actual: number, least?: string | number, most?: string | number): VerificationCheck {

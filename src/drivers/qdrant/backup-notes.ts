@@ -1,7 +1,8 @@
 /**
- * Stores notes about a backup in progress in a temporary collection on the server.
+ * Records the progress of a backup as notes (JSON records) in a temporary collection on the Qdrant server.
  *
- * Qdrant chooses snapshot names. Only the notes distinguish a killed attempt's snapshots from other users' snapshots.
+ * Qdrant chooses the names of snapshots. Cleanup therefore needs the notes to distinguish the snapshots of a killed backup attempt from
+ * snapshots that other users created.
  */
 import type { OmissionReason } from '../../core/omissions.ts'
 import { parsePointId } from '../../core/ids.ts'
@@ -31,11 +32,14 @@ export interface SnapshotNote {
   /** Names of the snapshots that existed before the request. */
   seen: string[]
   created?: SnapshotFile
-  /** True if the snapshot is known not to have been created. */
+  /** True if the request was never sent or the server rejected it, so that no snapshot exists. */
   refused?: true
 }
 
-/** A collection's state immediately before its snapshots. `from` and `to` are the point counts before and after the snapshots. */
+/**
+ * The settings, digests and sample of a collection, read just before it is snapshotted. `from` and `to` are its point counts before and
+ * after the snapshots.
+ */
 export interface CollectionNote {
   kind: 'collection'
   collection: string
@@ -70,7 +74,10 @@ export async function listIdsWithNotes(server: QdrantServer, source: string): Pr
   return names.map((name) => name.slice(prefix.length)).filter((id) => parsePointId(id))
 }
 
-/** Creates the temporary collection for a backup's notes unless it exists. Returns a function that writes notes for the given attempt. */
+/**
+ * Creates the temporary collection for a backup's progress records (notes), unless it exists. Returns a function that writes notes for the
+ * given attempt.
+ */
 export async function createNotes(server: QdrantServer, collection_name: string, attempt: number): Promise<NoteWriter> {
   await createEmptyCollection(server, collection_name).catch((error: unknown) => {
     if (getHttpStatus(error) !== 409) throw error
@@ -83,7 +90,10 @@ export async function createNotes(server: QdrantServer, collection_name: string,
   }
 }
 
-/** Reads the notes that all attempts of a backup have stored on the server. Returns undefined if their collection does not exist. */
+/**
+ * Reads the progress records (notes) that all attempts of a backup have stored in a temporary collection. Returns undefined if that
+ * collection does not exist.
+ */
 export async function readNotes(server: QdrantServer, collection: string): Promise<StoredNote[] | undefined> {
   const points = await ignoreNotFound(Array.fromAsync(scrollPoints(server, { collection, batchSize: 50 })))
   return points?.map(({ payload }) => payload as unknown as StoredNote)

@@ -114,7 +114,7 @@ const describeCounts = ({ from, to }: CollectionNote): Inventory[string] =>
 function describeLimitedVerification({ compare }: QdrantSourceConfig, { collection, content }: CollectionNote): string {
   return content
     ? `${collection} changed during the backup, so a verification compares only the number of points and a sample`
-    : `${collection} has more than ${compare.digestUpTo} points, so a verification compares only their number and a sample. To compare all, raise compare.digestUpTo`
+    : `${collection} has more than ${compare.digestUpTo} points, so a verification compares only their number and a sample. To compare all points, raise compare.digestUpTo`
 }
 
 async function storeSnapshot({ nodes, sink, onProgress }: Upload, note: SnapshotNote, isCluster: boolean): Promise<Artifact> {

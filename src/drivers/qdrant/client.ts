@@ -9,7 +9,7 @@ import type { QdrantSourceConfig } from './config.ts'
 
 export type QdrantJob = Job<QdrantSourceConfig>
 export type QdrantServer = Awaited<ReturnType<typeof openServer>>
-/** All nodes of a source. Requests for cluster-wide state go to the first. */
+/** The clients for all nodes of a source. Requests for cluster-wide state go to the first node. */
 export type QdrantNodes = [QdrantServer, ...QdrantServer[]]
 
 /** A server, and the secret reference of its API key. */
@@ -28,7 +28,7 @@ type Result<Operation extends keyof Api> = Operation extends 'root'
 interface RequestOptions {
   /** The timeout setting to apply. Defaults to `request`. */
   timeout?: 'request' | 'snapshot'
-  /** If true, the request runs even after cancellation. Used for writes that must be recorded. */
+  /** If true, the request is sent even if the job was cancelled. Used to record snapshots that cleanup must find later. */
   ignoresCancellation?: boolean
 }
 
@@ -71,7 +71,7 @@ export async function openServer({ config, secret, signal }: Pick<QdrantJob, 'co
       )
     })
     const result = operation === 'root' ? data : data?.result
-    if (result === undefined) throw errors.sourceUnfit(`${endpoint.url}: ${action}: the answer has no result`, { object: endpoint.url })
+    if (result === undefined) throw errors.sourceUnfit(`${endpoint.url}: ${action}: the response has no result`, { object: endpoint.url })
     return result as Result<Operation>
   }
   return { url, headers, ca, timeouts, signal, isWorking, request }
@@ -103,7 +103,7 @@ export function createHttpError(url: string, action: string, status: number, ser
   if (/no space left|not enough.*space/i.test(serverMessage)) return errors.spaceShort(message, options)
   // Retryable: rate limits, timeouts, and errors of the server or a proxy.
   if (status === 429 || status === 408 || status >= 500) return errors.sourceUnreachable(message, options)
-  return errors.sourceUnfit(message, { ...options, next: 'read the answer of the server in the message; its log has more' })
+  return errors.sourceUnfit(message, { ...options, next: 'check the log of the Qdrant server for details' })
 }
 
 /** Returns the HTTP status of the response that caused an error, or undefined if the error has another cause. */

@@ -103,7 +103,10 @@ export async function removeTemporaryCollection(server: QdrantServer, name: stri
   await deleteCollection(server, name)
 }
 
-/** Lists the names of a collection's snapshots. Returns none for a deleted collection, whose snapshots the API cannot reach. */
+/**
+ * Lists the names of a collection's snapshots. Returns an empty list if the collection was deleted, because the API can no longer list its
+ * snapshots.
+ */
 export async function listSnapshots(server: QdrantServer, collection_name: string): Promise<string[]> {
   const snapshots = await ignoreNotFound(server.request(`the snapshots of ${collection_name}`, 'listSnapshots', { collection_name }))
   return (snapshots ?? []).map(({ name }) => name)

@@ -55,8 +55,9 @@ export const inPlace: InPlace<QdrantSourceConfig, CollectionPlan[]> = {
   stage: stageCollections,
 
   /**
-   * Makes the staged collections live. Collections with aliases are switched in one atomic alias change. Each other collection is restored
-   * a second time, over the live collection. Its staging collection is then deleted, so that a retry skips that collection.
+   * Makes the staged collections live. If clients reach a collection through aliases, the aliases are switched to the staging collection in
+   * one atomic request. Any other collection is overwritten by loading the backup again under the live name. Its staging collection is then
+   * deleted, which tells a retry that the collection is done.
    */
   async commit(job, plan) {
     const target = await identify(job)
@@ -80,7 +81,7 @@ export const inPlace: InPlace<QdrantSourceConfig, CollectionPlan[]> = {
     )
     const selected = selectCollections(job.config, finalNames, await listUserAliases(first))
     for (const name of finalNames)
-      if (!selected.includes(name)) warnings.push(`${name} will not be backed up: add it to collections of the source`)
+      if (!selected.includes(name)) warnings.push(`${name} will not be backed up: add it to collections.include`)
     return {
       database: finalNames.join(', '),
       ...(await describeOldData(first, plan)),
@@ -131,7 +132,7 @@ async function requireCompatibleTarget(job: CheckJob, nodes: QdrantNodes, collec
   if (existing && (into !== undefined || mode === 'empty'))
     throw errors.sourceUnfit(`Cannot restore into ${name}: the server already has a collection of that name`, {
       object: name,
-      next: into === undefined ? 'leave --mode out to replace it' : 'choose another name',
+      next: into === undefined ? 'omit --mode to replace the collection' : 'choose another name',
     })
   if ((await listUserAliases(first)).some(({ alias_name }) => alias_name === name))
     throw errors.sourceUnfit(`Cannot restore into ${name}: it is now an alias`, { object: name, next: 'choose another name with --into' })
@@ -189,7 +190,7 @@ async function verifyCommittedCollection(
   const restored = { collection, name: final, isExport: false, sample: await readStoredSample(job, collection) }
   const failed = (await compareCollection({ ...job, depth: 'restore' }, server, restored)).filter(({ ok }) => !ok)
   return failed.map(
-    ({ name, expected, actual }) => `${name}, restored: expected ${expected}, found ${actual}; clients may already write to it`,
+    ({ name, expected, actual }) => `${name} after the restore: expected ${expected}, found ${actual}; clients may already be writing`,
   )
 }
 
@@ -229,8 +230,8 @@ async function describeOldData(
   const switched = plan.filter(({ staging, final }) => staging === final)
   const notes = switched.map(({ collection, final, aliases }) =>
     aliases.length > 0
-      ? `${aliases.join(', ')} now ${aliases.length === 1 ? 'points' : 'point'} to ${final}. The name ${collection} still has the old data`
-      : `no alias points to ${final}: use this name`,
+      ? `${aliases.join(', ')} now ${aliases.length === 1 ? 'points' : 'point'} to ${final}. The collection ${collection} still has the old data`
+      : `no alias points to ${final}: clients must use this collection name`,
   )
   const kept = (await listCollections(server)).filter((name) => switched.some((planned) => planned.kept.includes(name)))
   for (const name of kept) {

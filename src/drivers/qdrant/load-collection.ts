@@ -41,7 +41,7 @@ export async function loadFromSnapshots(
   const peers = nodes.length > 1 ? await Promise.all(nodes.map(async (node) => (await getShardInfo(node, name)).peer)) : []
   for (const artifact of findArtifacts(job.manifest, collection, 'snapshot')) {
     const { key, plainBytes: bytes } = artifact
-    if (bytes === undefined) throw errors.integrity(`the manifest does not say how large ${key} is`, { object: key })
+    if (bytes === undefined) throw errors.integrity(`the manifest has no size for ${key}`, { object: key })
     job.onProgress({ phase: `restore ${collection}`, totalBytes: bytes })
     job.signal.throwIfAborted()
     const server = nodes[peers.indexOf(String(artifact['peer']))] ?? nodes[0]
@@ -94,9 +94,9 @@ export async function loadFromExport(
 async function createCollection(server: QdrantServer, collection_name: string, recorded: CollectionSettings): Promise<void> {
   const { params, hnsw_config, optimizer_config, wal_config, quantization_config, metadata } = recorded.config
   if (params.sharding_method === 'custom')
-    throw errors.inputInvalid(`Cannot restore ${collection_name} from its export: it has named shards`, {
+    throw errors.inputInvalid(`Cannot restore ${collection_name} from its export: it uses custom sharding`, {
       object: collection_name,
-      next: 'restore its snapshot: leave --mode out',
+      next: 'omit --mode to restore its snapshot',
     })
   const settings = {
     ...params,

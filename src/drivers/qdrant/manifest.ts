@@ -28,7 +28,7 @@ export function requireArtifact(manifest: Manifest, collection: string, role: Qd
     object: collection,
     next:
       role === 'export'
-        ? 'restore its snapshot (leave --mode out), or choose a recovery point that has an export'
+        ? 'omit --mode to restore its snapshot, or choose a recovery point that has an export'
         : 'choose another recovery point',
   })
 }
@@ -52,8 +52,8 @@ export const collectionInventoryKey = (collection: string): string => `collectio
 export const exportInventoryKey = (collection: string): string => `export of ${collection}`
 
 /**
- * Returns digests of a collection's vector and shard layout (`shape`), payload indexes (`schema`) and full settings (`config`). Another
- * server version may report more settings.
+ * Returns digests of a collection's vector and shard layout (`shape`), payload indexes (`schema`) and full settings (`config`). `config` is
+ * comparable only within one Qdrant version, because other versions may report more settings.
  */
 export function digestSettings({ config, payload_schema }: CollectionSettings) {
   const { vectors, sparse_vectors, shard_number } = config.params

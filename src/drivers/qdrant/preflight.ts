@@ -22,17 +22,13 @@ export async function preflight(job: QdrantJob): Promise<PreflightResult> {
   // An empty server can be backed up, but explicitly named collections must exist.
   const knownNames = [...all, ...aliases.map(({ alias_name }) => alias_name)]
   const missing = config.collections.include.filter((name) => !name.includes('*') && !knownNames.includes(name))
+  const next = 'correct the collections setting of the source'
   const checks = [
     await checkNodes(nodes, selected[0]),
     ...(nodes.length > 1 ? [await checkNodeVersions(nodes, version)] : []),
     missing.length > 0
-      ? requiredCheck('collections', false, `there is no collection ${missing.join(', ')}`, 'correct collections of the source')
-      : warningCheck(
-          'collections',
-          selected.length > 0,
-          `${selected.length} of ${all.length} collections`,
-          'correct collections of the source',
-        ),
+      ? requiredCheck('collections', false, `there is no collection ${missing.join(', ')}`, next)
+      : warningCheck('collections', selected.length > 0, `${selected.length} of ${all.length} collections`, next),
     requiredCheck(
       'status',
       red.length === 0,
@@ -76,12 +72,7 @@ async function checkShards(nodes: QdrantNodes, collections: readonly string[]): 
     for (const name of collections)
       for (const { shard_id, state } of (await getShardInfo(node, name)).local)
         if (state !== 'Active') inactive.push(`shard ${shard_id} of ${name} on ${node.url} is ${state}`)
-  return requiredCheck(
-    'shards',
-    inactive.length === 0,
-    inactive.join('; ') || 'all are active',
-    'wait until the cluster has recovered them',
-  )
+  return requiredCheck('shards', inactive.length === 0, inactive.join('; ') || 'all are active', 'wait until the shards are active')
 }
 
 /** Estimates the size of one point in bytes, as 4 bytes per vector dimension plus 512 for the payload. Qdrant does not report sizes. */

@@ -26,7 +26,7 @@ import { findArtifacts, selectCollectionsToRestore } from './manifest.ts'
 export interface ScratchRecord {
   url: string
   isExport: boolean
-  /** Maps names in the recovery point to temporary names. */
+  /** Maps each collection name in the recovery point to the temporary name under which the collection is restored. */
   collections: Record<string, string>
   /** Error messages by collection, for snapshots that the server rejected as damaged. */
   damaged: Record<string, string>
@@ -83,15 +83,15 @@ async function loadCollection(job: QdrantRestoreJob, server: QdrantServer, colle
 }
 
 /**
- * Throws if snapshots of a cluster would be restored without a separate scratch server. A standalone server merges the shards of all nodes,
- * whereas a cluster node keeps only the shards assigned to it.
+ * Throws SOURCE_UNFIT if the snapshots come from a cluster and `scratch.url` is not set. A test restore of such snapshots needs a
+ * standalone server, which merges the shards of all nodes. A cluster node would keep only the shards assigned to it.
  */
 function requireStandaloneScratch({ config, manifest }: QdrantRestoreJob, collections: readonly string[]): void {
   const isCluster = (config.nodes?.length ?? 1) > 1 || collections.some((name) => findArtifacts(manifest, name, 'snapshot').length > 1)
   if (!isCluster || config.scratch.url !== undefined) return
   throw errors.sourceUnfit('Cannot restore snapshots of a cluster to a new instance', {
     object: 'scratch.url',
-    next: 'set scratch.url of the source to a Qdrant server without a cluster, or restore the export: --mode upsert',
+    next: 'set scratch.url of the source to a standalone Qdrant server, or restore the export: --mode upsert',
   })
 }
 

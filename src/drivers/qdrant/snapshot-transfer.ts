@@ -36,7 +36,7 @@ export function downloadSnapshot<T>(
     if (size === expected.size && checksum === (expected.checksum ?? checksum)) return
     throw errors.integrity(
       `${action} arrived damaged: ${size} bytes with SHA-256 ${checksum}; Qdrant reported ${expected.size} bytes with ${expected.checksum ?? 'no checksum'}`,
-      { object: url, retryable: true, next: 'Holdfast tries again; if it happens again, check the network and the disk of the server' },
+      { object: url, retryable: true, next: 'Holdfast retries; if the error persists, check the network and the disk of the server' },
     )
   }
   // A server that keeps its snapshots in S3 may take long to send the first byte.

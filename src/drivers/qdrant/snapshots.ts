@@ -110,7 +110,7 @@ export async function removeSnapshots(job: QdrantJob, id: string): Promise<void>
   if (pending.length === 0) return
   throw errors.processTimeout(`the server may still be creating a snapshot of ${pending.join(', ')} for an attempt that was killed`, {
     object: notes,
-    next: 'nothing: the next backup removes the snapshot',
+    next: 'no action is needed: the next backup removes the snapshot',
   })
 }
 
@@ -119,7 +119,10 @@ const ageMs = (time: string | Date | undefined): number => Date.now() - new Date
 /** Age after which a backup counts as abandoned, so that the next backup removes its snapshots and notes from the server. */
 const ABANDONED_AFTER_MS = 12 * 3600 * 1000
 
-/** Cleans up after older backups whose own cleanup failed. Returns the problems that need an operator. */
+/**
+ * Deletes the snapshots that older backups left on the server because their own cleanup failed. Returns messages for the snapshots that an
+ * operator must delete.
+ */
 async function removeAbandonedSnapshots({ source }: QdrantJob, nodes: QdrantNodes): Promise<string[]> {
   const problems: string[] = []
   for (const id of await listIdsWithNotes(nodes[0], source)) {
@@ -133,8 +136,10 @@ async function removeAbandonedSnapshots({ source }: QdrantJob, nodes: QdrantNode
 }
 
 /**
- * Deletes the snapshots that a backup recorded in its notes collection, and then that collection. Returns the names of the collections
- * whose snapshots may still be in progress. If there are any, the notes are kept for a later cleanup.
+ * Deletes a backup's snapshots, and then the temporary collection `notes` that lists them. If the server may still be creating a snapshot,
+ * `notes` is kept for a later cleanup.
+ *
+ * @returns The names of the collections whose snapshots may still be in progress.
  * @throws SOURCE_UNFIT if it is unclear which snapshots belong to the backup, or if a node is no longer configured.
  */
 async function removeNotedSnapshots(nodes: QdrantNodes, notes: string): Promise<string[]> {
@@ -147,7 +152,7 @@ async function removeNotedSnapshots(nodes: QdrantNodes, notes: string): Promise<
     if (!node)
       throw errors.sourceUnfit(`Cannot remove a snapshot of ${collection}: it is on ${url}, which is no longer a node of the source`, {
         object: notes,
-        next: `delete it there by hand, then delete the collection ${notes}`,
+        next: `delete the snapshot on that node manually, then delete the collection ${notes}`,
       })
     for (const { created, seen } of group) if (created && !seen.includes(created.name)) await deleteSnapshot(node, collection, created.name)
     const unanswered = group.filter(({ created, refused }) => !created && !refused).sort((a, b) => (a.sentAt < b.sentAt ? -1 : 1))
@@ -160,7 +165,7 @@ async function removeNotedSnapshots(nodes: QdrantNodes, notes: string): Promise<
   }
   if (pending.length === 0) await deleteCollection(nodes[0], notes)
   if (ambiguous.length === 0) return pending
-  throw errors.sourceUnfit(`Cannot tell which of these snapshots a killed backup left behind: ${ambiguous.join(', ')}`, {
+  throw errors.sourceUnfit(`Cannot determine which of these snapshots a killed backup left behind: ${ambiguous.join(', ')}`, {
     object: ambiguous[0],
     next: 'delete the snapshots that are not needed: DELETE /collections/<collection>/snapshots/<name>',
   })

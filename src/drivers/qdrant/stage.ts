@@ -39,17 +39,20 @@ export interface CollectionPlan {
    * the original name, and the commit restores the data a second time under that name.
    */
   final: string
-  /** The aliases that will point to the restored collection. Their current target collections are listed in `kept` and are not deleted. */
+  /** The aliases to switch to the restored collection. `kept` lists the collections that they point to now, which are not deleted. */
   aliases: string[]
   kept: string[]
 }
 
 /**
- * Returns the name prefix of this restore's temporary staging collections. The same text names the alias that marks an `--into` collection
- * as created by this restore.
+ * Returns the name prefix of this restore's temporary staging collections. With `--into`, the restore also creates an alias of this name
+ * for the new collection, so that a rollback can recognize the collection.
  */
 export const stagingPrefix = (job: QdrantRestoreJob): string => `${INTERNAL_PREFIX}staging_${getRunTag(job)}`
-/** Returns the text inserted into the name of a staging collection that will become the live collection after an alias switch. */
+/**
+ * Returns the `_restored_<tag>` part of a staging collection's name. Used if the staging collection will become the live collection through
+ * an alias switch.
+ */
 const restoredInfix = (job: QdrantRestoreJob): string => `_restored_${getRunTag(job)}`
 
 export async function stageCollections(job: QdrantRestoreJob): Promise<StageResult<CollectionPlan[]>> {
@@ -116,8 +119,8 @@ async function stageCollection(job: QdrantRestoreJob, server: QdrantServer, coll
 }
 
 /**
- * Removes the staging collections and uploaded snapshots of this restore, even after a cancellation. A collection is kept if one of the
- * user's aliases points to it.
+ * Removes the staging collections and uploaded snapshots of this restore, even after a cancellation. A collection is kept if an
+ * application's alias already points to it.
  */
 export async function removeStagedCollections(job: QdrantRestoreJob): Promise<void> {
   const nodes = await openNodes({ ...job, ...createSilentContext() })

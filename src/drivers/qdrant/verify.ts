@@ -16,8 +16,8 @@ export async function verify(job: VerifyJob<QdrantSourceConfig>): Promise<Verifi
   const record = await openScratchRecord(job.dir).read()
   if (!record) return [equalCheck('engine', 'a restored recovery point', `${job.dir} has no record of a restore`)]
   const server = await openRecordedServer(job, record)
-  const expected = `answers, for snapshots of ${getBackupVersion(job.manifest)}`
-  const checks: VerificationCheck[] = [{ name: 'engine', ok: true, expected, actual: `answers, is ${await getServerVersion(server)}` }]
+  const expected = `a running server, for snapshots from version ${getBackupVersion(job.manifest)}`
+  const checks: VerificationCheck[] = [{ name: 'engine', ok: true, expected, actual: `running version ${await getServerVersion(server)}` }]
   for (const [collection, name] of Object.entries(record.collections)) {
     checks.push(equalCheck(`load of ${collection}`, 'recovered', record.damaged[collection] ?? 'recovered'))
     if (record.damaged[collection] !== undefined) continue

@@ -37,8 +37,8 @@ describe('inferBackupTime', () => {
 
   it('warns if the time is uncertain', () => {
     expect(inferBackupTime({ name: '2025-10-18T21:45:30Z.dump', modified }, now)?.warning).toBeUndefined()
-    expect(inferBackupTime({ name: '20251018_214530.dump', modified }, now)?.warning).toMatch(/without a time zone/)
+    expect(inferBackupTime({ name: '20251018_214530.dump', modified }, now)?.warning).toMatch(/has no time zone/)
     expect(inferBackupTime({ name: '20251018.dump', modified }, now)?.warning).toMatch(/only a date/)
-    expect(inferBackupTime({ name: 'x.dump', modified }, now)?.warning).toMatch(/last change/)
+    expect(inferBackupTime({ name: 'x.dump', modified }, now)?.warning).toMatch(/modification time/)
   })
 })
