@@ -64,7 +64,7 @@ export class Detached extends Error {
     this.workflowId = workflowId
   }
 
-  /** Returns the output that tells the user how to watch or stop the run. */
+  /** Returns the message, as JSON and as text, that tells the user how to watch or stop the detached run. */
   answer(): { value: object; lines: string[] } {
     const { workflowId } = this
     const follow = `holdfast run follow ${quoteShellArg(workflowId)}`
@@ -131,7 +131,8 @@ export const oneOf =
   }
 
 /**
- * Parses a TCP port number. Pass `least: 0` to allow port 0, which selects any free port. `next` is the advice in the error message.
+ * Parses a TCP port number. Pass a minimum of 0 (`least`) to allow port 0, which selects any free port. `next` is the advice in the error
+ * message.
  *
  * @throws INPUT_INVALID if the text is not a valid port.
  */

@@ -93,7 +93,7 @@ async function showProgressUntilEnd(output: CommandOutput, handle: WorkflowHandl
   try {
     while (!hasEnded && !isInterrupted) {
       const view = await Promise.race([queryRunView(handle, requests.signal), stopped.promise])
-      if (view === 'no worker') output.settled('No worker has taken the run yet. To start one: holdfast worker')
+      if (view === 'no worker') output.settled('No worker has picked up the run yet. To start one: holdfast worker')
       else if (view && !hasEnded) {
         const progress = await fetchProgressText(handle, output.live)
         showFinishedSteps(output, view)

@@ -35,14 +35,13 @@ export function formatObjectives(status: SourceStatus): string[] {
     rpoSeconds !== undefined && `would lose at most ${value(lossSeconds)} (objective: ${formatDuration(rpoSeconds)})`,
     rtoSeconds !== undefined && `a restore takes ${value(restoreSeconds)} (objective: ${formatDuration(rtoSeconds)})`,
   ].filter((text) => text !== false)
-  return figures.length === 0
-    ? []
-    : [`${describeMissedObjective(status) === undefined ? '' : 'OBJECTIVE MISSED '}${source}: ${figures.join(', ')}`]
+  if (figures.length === 0) return []
+  return [`${describeMissedObjective(status) === undefined ? '' : 'OBJECTIVE MISSED '}${source}: ${figures.join(', ')}`]
 }
 
 /** Formats the usage and limits of a repository, with a prefix if a limit is exceeded. */
 export function formatRepositoryUsage({ repository, usedBytes, warnBytes, capBytes, state }: RepositoryUsage): string {
-  const prefix = { ok: '', warn: 'FILLING ', full: 'FULL ' }[state]
+  const prefix = { ok: '', warn: 'NEARLY FULL ', full: 'FULL ' }[state]
   const limits = [
     warnBytes !== undefined && `warning above ${formatConfigSize(warnBytes)}`,
     capBytes !== undefined && `backups stop at ${formatConfigSize(capBytes)}`,

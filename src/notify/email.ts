@@ -42,7 +42,7 @@ export async function sendEmail(channel: EmailConfig, message: NotificationMessa
       // Suppresses automatic replies such as out-of-office notices.
       headers: { 'Auto-Submitted': 'auto-generated' },
     })
-    return rejected.length === 0 ? undefined : `${server} does not take mail for ${rejected.join(', ')}`
+    return rejected.length === 0 ? undefined : `${server} rejected the recipients ${rejected.join(', ')}`
   } catch (error) {
     throw toSmtpError(error, server)
   } finally {
@@ -67,6 +67,6 @@ function toSmtpError(error: unknown, server: string): HoldfastError {
   const { responseCode = 0, code } = error as { responseCode?: number; code?: string }
   // SMTP codes from 500, authentication errors and TLS errors are permanent.
   const isFinal = responseCode >= 500 || code === 'EAUTH' || code === 'ETLS'
-  const message = `${server} did not take the mail: ${messageOf(error)}`
+  const message = `${server} did not accept the email: ${messageOf(error)}`
   return new HoldfastError(isFinal ? 'MESSAGE_REFUSED' : 'RECEIVER_UNREACHABLE', message, { object: server, cause: error })
 }

@@ -13,7 +13,7 @@ const formatParagraph = (text: string): string => {
   return line.length > MAX_PARAGRAPH_CHARS ? `${line.slice(0, MAX_PARAGRAPH_CHARS)}…` : line
 }
 
-const EVENT_PREFIXES = { opened: '', changed: 'Update: ', ended: 'Over: ' } as const
+const EVENT_PREFIXES = { opened: '', changed: 'Update: ', ended: 'Resolved: ' } as const
 
 /**
  * Returns the subject line of a notification. The line has no prefix such as `Update:`, so that mail clients group the messages about an

@@ -21,10 +21,13 @@ export interface Incident {
   customers?: true
   /** If set, the incident is reported once, and no message is sent when it ends. */
   once?: true
-  /** The time when the incident ended (ISO 8601). By default, the end is reported even if no message announced the start. */
-  over?: string
-  /** If set, the end of the incident is reported only if its start was reported. */
-  quiet?: true
+  /**
+   * The time when the incident ended (ISO 8601). Unless `isQuiet` is set, a closing message is sent even if no earlier message announced
+   * the incident.
+   */
+  endedAt?: string
+  /** If set, a closing message is sent only if an earlier message announced the incident. */
+  isQuiet?: true
 }
 
 /** Returns the incidents for the latest failover or failback of each group, for operators and for customers. */
@@ -63,16 +66,16 @@ function operatorSwitchIncidents(run: RunListing, status: GroupOverview, { waiti
   const details = `holdfast run show ${id}`
   if (isStuck(run, status)) {
     const what = `${name} stopped before it finished${reason === undefined ? '.' : `: ${reason}`}`
-    const meaning = 'Possibly no site accepts writes now.'
+    const meaning = 'It is possible that no site accepts writes now.'
     return [{ ...base, state: 'failed', text: { what, meaning, commands: [details, `holdfast standby check ${status.group}`] } }]
   }
   if (endedAt !== undefined) {
     const what = `${name} ${hasSucceeded(run) ? 'is done' : 'did not succeed'}${reason === undefined ? '.' : `: ${reason}`}`
-    return [{ ...base, state: 'ended', over: endedAt, ...(!hasSucceeded(run) && { quiet: true }), text: { what, commands: [details] } }]
+    return [{ ...base, state: 'ended', endedAt, ...(!hasSucceeded(run) && { isQuiet: true }), text: { what, commands: [details] } }]
   }
   const waitingRun = waiting.find((entry) => entry.run.workflowId === workflowId)
   if (waitingRun) {
-    const what = `${name} waits for a person: ${waitingRun.text.join('; ') || 'see its details'}`
+    const what = `${name} is waiting for an operator: ${waitingRun.text.join('; ') || 'see its details'}`
     const meaning = 'It continues after an operator decides.'
     return [{ ...base, state: 'waiting', text: { what, meaning, commands: waitingRun.commands } }]
   }
@@ -80,7 +83,7 @@ function operatorSwitchIncidents(run: RunListing, status: GroupOverview, { waiti
   if (run.phase === undefined || CHECK_PHASES.includes(run.phase)) return []
   const text = {
     what: `${name} has begun.`,
-    meaning: 'The database may take no writes for a short time.',
+    meaning: 'The database may reject writes for a short time.',
     commands: [`holdfast run follow ${id}`],
   }
   return [{ ...base, state: 'running', text }]
@@ -98,15 +101,15 @@ function customerSwitchIncidents(run: RunListing, status: GroupOverview, service
     (run.endedAt === undefined && run.phase !== undefined && !PREPARATION_PHASES.includes(run.phase) && run.type === 'failover')
   if (!isOver) return []
   const what = `${service} runs normally. It was moved to another site, and requests may have failed for a short time.`
-  return [{ ...base, state: 'ended', over: run.startedAt, text: { what } }]
+  return [{ ...base, state: 'ended', endedAt: run.startedAt, text: { what } }]
 }
 
-/** A sentence on the impact of each health problem whose own description does not make the impact obvious. */
+/** Explains the impact of a health problem in notifications. Problems with an obvious impact have no entry. */
 const IMPACT_BY_REASON: Partial<Record<HealthReason['code'], string>> = {
   walGap: 'Point-in-time recovery cannot reach a time inside a gap. Later backups are not affected.',
   repositoryUnreachable: 'Backups to this repository and restores from it fail.',
-  recordsUntrusted: 'They are damaged, or somebody without the signing key wrote them. Holdfast does not use them.',
-  groupNotReady: 'If the primary site failed now, moving to the other one could fail or lose data.',
+  recordsUntrusted: 'The records are damaged, or were written without the signing key. Holdfast does not use them.',
+  groupNotReady: 'If the primary site failed now, a failover could fail or lose data.',
 }
 
 /** The health problems whose description changes as time passes. Such a change must not trigger a new message. */
@@ -120,7 +123,7 @@ const incidentId = ({ code, subject }: HealthReason): string => [REASONS[code].t
  * @param errors - Error messages of failed runs, by workflow ID.
  */
 export function healthIncidents({ reasons, sources }: Overview, config: Config, errors: RunSummaries): Incident[] {
-  const sentenceOf = (reason: HealthReason) =>
+  const formatReasonSentence = (reason: HealthReason) =>
     `${[formatReasonTitle(reason), reason.detail ?? [], errors.get(reason.run ?? '') ?? []].flat().join(': ').replace(/\.$/, '')}.`
   return [...Map.groupBy(reasons, incidentId)].map(([id, group]) => {
     const [worst] = group as [HealthReason]
@@ -134,7 +137,7 @@ export function healthIncidents({ reasons, sources }: Overview, config: Config, 
       state: group.map(getReasonState).join(' ').slice(0, 500),
       title: formatReasonTitle(worst),
       text: {
-        what: group.map(sentenceOf).join(' '),
+        what: group.map(formatReasonSentence).join(' '),
         meaning,
         commands: [...new Set(group.map(({ command }) => command))],
         ...(source && { path: `sources/${encodeURIComponent(subject)}` }),
@@ -150,8 +153,8 @@ function describeSourceImpact({ verified, points, shrink }: SourceOverview): str
   // The newest verified recovery point may be a backup of the emptied source.
   if (shrink) return `Backups since ${shrink.id} may lack the lost data. If the loss was an accident, restore ${shrink.heldId}.`
   if (verified)
-    return `If it were lost now, it could be restored as it was on ${formatLocalTime(verified.at)} (${getLocalTimeZone()}); that is verified. Later changes may be gone.`
-  return points === 0 ? 'If it were lost now, nothing of it could be restored.' : 'Nobody knows whether it can be restored.'
+    return `The newest verified recovery point is from ${formatLocalTime(verified.at)} (${getLocalTimeZone()}). If the source failed now, later changes could be lost.`
+  return points === 0 ? 'If the source failed now, no data could be restored.' : 'No restore of this source is verified.'
 }
 
 /** The error message or result summary of each finished run, by workflow ID. */
@@ -165,7 +168,7 @@ export function waitingIncidents({ waiting }: Pick<Overview, 'waiting'>): Incide
       id: `waiting/${run.workflowId}`,
       kind: 'waiting',
       state: 'waiting',
-      title: `${runName(run)} waits for a person`,
+      title: `${runName(run)} is waiting for an operator`,
       text: { what: text.join('; ') || `${runName(run)} continues after an operator decides.`, commands },
     }))
 }
@@ -194,7 +197,7 @@ export function channelIncidents(unsent: readonly { to: string; why: string }[],
     id: `channel/${channel}`,
     kind: 'channel',
     state: 'unreachable',
-    title: `Messages do not reach ${channel}`,
+    title: `Messages cannot be delivered to ${channel}`,
     text: {
       what: `${plural(failures.length, 'message')} could not be sent to ${channel}: ${failures[0]?.why}`,
       meaning: 'Recipients of this channel are not notified of incidents. Holdfast retries every minute.',

@@ -46,13 +46,13 @@ export function updateThreads(
     ),
     ...incidents.flatMap((incident) => {
       const thread = open.get(incident.id)
-      if (incident.over === undefined) return thread ? updateThread(thread, incident, at, config) : openThread(incident, at, config)
+      if (incident.endedAt === undefined) return thread ? updateThread(thread, incident, at, config) : openThread(incident, at, config)
       if (thread) return { ...updateThread(thread, incident, at, config), endedAt: at }
-      const isNews = !incident.quiet && incident.over > (before.ended[incident.id] ?? before.since)
-      return isNews ? { ...openThread(incident, at, config), endedAt: at } : []
+      const isUnreported = !incident.isQuiet && incident.endedAt > (before.ended[incident.id] ?? before.since)
+      return isUnreported ? { ...openThread(incident, at, config), endedAt: at } : []
     }),
   ]
-  return { threads, ended: Object.fromEntries(incidents.flatMap(({ id, over: end }) => (end === undefined ? [] : [[id, end]]))) }
+  return { threads, ended: Object.fromEntries(incidents.flatMap(({ id, endedAt: end }) => (end === undefined ? [] : [[id, end]]))) }
 }
 
 function openThread({ id, kind, title, text, state, customers, once }: Incident, at: string, config: NotificationsConfig): IncidentThread {
@@ -67,7 +67,7 @@ function updateThread(thread: IncidentThread, { kind, text, state }: Incident, a
 
 /** Returns the closing text for an incident that is no longer observed. */
 function createResolvedText({ title, customers, text: { path, owner } }: IncidentThread): IncidentText {
-  const what = customers ? 'The interruption is over.' : `This is no longer so: ${title}.`
+  const what = customers ? 'The interruption is over.' : `This incident is resolved: ${title}.`
   return { what, path, owner }
 }
 
@@ -86,8 +86,9 @@ export function listDueMessages(threads: readonly IncidentThread[], at: string, 
 }
 
 /**
- * Returns true if the first message about an incident is due. An open incident is reported after the delay for its severity, or at once to
- * customers. An ended incident is reported only if it had already ended when it was first observed.
+ * Returns true if the first message about an incident is due. Operators are notified after the delay that is configured for the severity,
+ * and customers immediately. An incident that ends during the delay is not reported. An incident that had already ended when it was first
+ * observed is reported immediately.
  */
 function isDue({ openedAt, endedAt, since, severity, customers }: IncidentThread, at: string, config: NotificationsConfig): boolean {
   if (endedAt !== undefined) return endedAt === openedAt

@@ -90,9 +90,9 @@ function requireAllowedAddress(host: string, privateAddresses: boolean): void {
   if (isIP(address) === 0) return
   const family = isIP(address) === 4 ? 'ipv4' : 'ipv6'
   const refuse = (reason: string, next: string) => {
-    throw errors.messageRefused(`Nothing is sent to ${address}: ${reason}`, { object: address, next })
+    throw errors.messageRefused(`Cannot send to ${address}: ${reason}`, { object: address, next })
   }
-  if (BLOCKED_ADDRESSES.check(address, family)) refuse('it is a link-local or metadata address', 'name another receiver')
+  if (BLOCKED_ADDRESSES.check(address, family)) refuse('it is a link-local or metadata address', 'configure a different receiver address')
   if (!privateAddresses && PRIVATE_ADDRESSES.check(address, family))
     refuse('it is on this machine or in a private network', 'set notifications.privateAddresses: true if the receiver is yours')
 }
@@ -153,7 +153,7 @@ async function post({ url, body, token, privateAddresses, signal }: PostRequest)
     if (response.ok) return
     const { status } = response
     const isRetryable = status >= 500 || status === 408 || status === 425 || status === 429
-    const message = `${host} answers with status ${status}${responseText ? `: ${responseText}` : ''}`
+    const message = `${host} responded with status ${status}${responseText ? `: ${responseText}` : ''}`
     throw new HoldfastError(isRetryable ? 'RECEIVER_UNREACHABLE' : 'MESSAGE_REFUSED', message, { object: host })
   })
 }

@@ -1,7 +1,7 @@
 /**
- * The replica fallback: reads from the repositories of a source or WAL archive in order, its own repository first.
+ * Reads recovery points and WAL from their configured repository, and falls back to the replica repositories if that read fails.
  *
- * Workflows cannot import this module. They repeat a whole activity on a replica, with the same `FALLBACK_ERROR_CODES`.
+ * Workflows cannot import this module. Instead, they retry the whole activity on a replica after an error in `FALLBACK_ERROR_CODES`.
  */
 import { getConfigEntry, getSourceConfig, listArchiveRepositories, selectRepositories } from '../config/lookup.ts'
 import type { Config } from '../config/schema.ts'
@@ -56,7 +56,7 @@ export async function readWithReplicaFallback<T>(
     ({ code }) => FALLBACK_ERROR_CODES.includes(code) || code === 'POINT_ARCHIVED',
   )
   if (!result) throw failures[0]?.error
-  const warnings = failures.map(({ repository, error }) => `${repository}: ${error.message}; the copy in ${result.repository} is used`)
+  const warnings = failures.map(({ repository, error }) => `${repository}: ${error.message}; the replica in ${result.repository} is used`)
   return { ...result, warnings }
 }
 
@@ -156,7 +156,10 @@ export async function openWalArchive(config: Config, archive: string, { together
     }
     return hasSegments ? opened : undefined
   }
-  /** Opens the archive in the first readable repository, or in all of them. Skips repositories that are empty, fail or time out. */
+  /**
+   * Opens the WAL archive in the first readable repository, or in every readable repository if `all` is true. Skips repositories that are
+   * empty, fail or time out.
+   */
   const openReadable = async ({ all }: { all: boolean }) => {
     const readable: FetchableWalArchive[] = []
     await tryRepositories([own, ...replicas], async (repository) => {

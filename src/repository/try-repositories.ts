@@ -1,4 +1,7 @@
-/** Reads from the first repository that has the data. Drivers use this module, so it must not import the configuration. */
+/**
+ * Implements reads that try several repositories in order until one has the data. Drivers use this module, so it must not import the
+ * configuration.
+ */
 import { HoldfastError, isIntegrityError } from '../core/errors.ts'
 import { compareKeys, type ObjectInfo, type StoreReader } from './stores/store.ts'
 import type { FetchableWalArchive } from './wal/layout.ts'

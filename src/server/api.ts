@@ -164,7 +164,7 @@ const updateBodySchemas: Partial<Record<UpdateName, z.ZodObject>> = {
   approve: reasonBodySchema.extend({ planHash: z.string().min(1).describe('the hash of the plan that was reviewed') }),
   retryStep: stepBodySchema,
   skipStep: stepBodySchema,
-  attestFenced: reasonBodySchema.extend({ secondToken: z.string().describe('the token of the second person, who types it in') }),
+  attestFenced: reasonBodySchema.extend({ secondToken: z.string().describe('the token of the second person, who must enter it') }),
 }
 
 /**
@@ -182,8 +182,8 @@ export async function buildUpdateInput(
   if (secondToken === undefined) return { ...fields, actor }
   const second = authenticateToken(await readTokens(tokensFile), secondToken)
   if (!second || second.agent)
-    throw errors.unauthenticated('The token of the second person is not valid, or not that of a person', {
-      next: 'let the second person type it in',
+    throw errors.unauthenticated('The token of the second person is not valid, or belongs to an agent', {
+      next: 'ask the second person to enter their own token',
     })
   requireRole(second, roleToUpdate('attestFenced'), 'attest a fence')
   return { ...fields, actor, secondPerson: second.name }
@@ -228,8 +228,8 @@ async function streamRunEvents(client: Client, run: string, reply: FastifyReply)
 
 const startedRunSchema = z.object({
   run: z.string().describe('the ID of the run in this API, the Temporal UI and the command line'),
-  status: z.string().describe('the path of its state'),
-  events: z.string().describe('the path of its progress, as server-sent events'),
+  status: z.string().describe('the URL path of the state of the run'),
+  events: z.string().describe('the URL path of the progress of the run, as server-sent events'),
 })
 const startHeadersSchema = z.object({
   'idempotency-key': z.string().min(1).max(200).optional().describe('a repeated request with the same key returns the same run'),

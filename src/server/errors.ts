@@ -29,7 +29,7 @@ function convertFastifyError(error: unknown): unknown {
     const messages = error.validation.map(({ instancePath, message }) =>
       [instancePath.slice(1).replaceAll('/', '.'), message].filter(Boolean).join(': '),
     )
-    return errors.inputInvalid(messages.join('; '), { next: 'correct what the message names; /api/docs shows what each route takes' })
+    return errors.inputInvalid(messages.join('; '), { next: 'correct the listed fields; /api/docs describes the input of each route' })
   }
   const { statusCode, message } = error as FastifyError
   return statusCode !== undefined && statusCode < 500 ? errors.inputInvalid(message) : error
@@ -57,7 +57,7 @@ const TITLES: Record<number, string> = {
   401: 'Sign in first',
   403: 'Permission denied',
   404: 'Not found',
-  409: 'Refused in this state',
+  409: 'The request conflicts with the current state',
   413: 'The request is too large',
   429: 'Too many requests',
   503: 'A server cannot be reached',

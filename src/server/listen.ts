@@ -52,7 +52,7 @@ export async function startWebServer({ services, config, host = LOOPBACK, port, 
   } catch (error) {
     await stop()
     if ((error as NodeJS.ErrnoException).code !== 'EADDRINUSE') throw error
-    const next = `stop the program that listens there, or choose another: holdfast serve --port ${port + 1}`
+    const next = `stop the program that listens there, or choose another port: holdfast serve --port ${port + 1}`
     throw errors.busy(`Cannot listen on ${host}:${port}: the port is in use`, { object: String(port), next, cause: error })
   }
 }
@@ -80,19 +80,15 @@ const isLoopback = (host: string): boolean => host === 'localhost' || host === '
 
 function requireSecureListener(host: string, { canAct, isEncrypted }: { canAct: boolean; isEncrypted: boolean }): void {
   const refuse = (reason: string, next: string) => errors.inputInvalid(`Cannot listen on ${host}: ${reason}`, { object: host, next })
-  if (!canAct)
-    throw refuse(
-      'anybody who reaches it could read everything, because there is no token yet',
-      'holdfast token create --name ana --role admin',
-    )
+  if (!canAct) throw refuse('no token exists yet, so access would be unauthenticated', 'holdfast token create --name ana --role admin')
   if (!isEncrypted)
-    throw refuse('tokens would travel unencrypted', 'give --tls-cert and --tls-key, or put a proxy in front and set access.proxy')
+    throw refuse('tokens would be sent unencrypted', 'pass --tls-cert and --tls-key, or use a reverse proxy and set access.proxy')
 }
 
 async function readTls({ cert, key }: { cert: string; key: string }): Promise<TlsCredentials> {
   const read = (file: string) =>
     readFile(file).catch((cause: unknown) => {
-      throw errors.inputInvalid(`Cannot read ${file}`, { object: file, next: 'name a PEM file that this user can read', cause })
+      throw errors.inputInvalid(`Cannot read ${file}`, { object: file, next: 'specify a PEM file that this user can read', cause })
     })
   return { cert: await read(cert), key: await read(key) }
 }

@@ -6,7 +6,7 @@ import type { RefreshingCache } from '../status/cache.ts'
 
 const KEEP_ALIVE_MS = 25_000
 
-/** Takes over the response and sends the headers of an event stream. The caller writes the events to `reply.raw`. */
+/** Takes control of the response from Fastify and sends the headers of an event stream. The caller writes the events to `reply.raw`. */
 export function startEventStream(reply: FastifyReply): void {
   reply.hijack()
   reply.raw.writeHead(200, { ...(reply.getHeaders() as Record<string, string>), 'content-type': 'text/event-stream' })

@@ -1,45 +1,45 @@
-// The page is complete without this. With it, it follows what changes.
+// Refreshes an open page of the web UI when the server reports a change. All pages also work without this script.
 const { events: address } = document.currentScript.dataset
 let events
-let isOver = false
-let asked = 0
-let shown = 0
+let hasEnded = false
+let lastRequest = 0
+let shownRequest = 0
 let timer
 const refreshIn = (ms) => {
   clearTimeout(timer)
-  timer = setTimeout(() => document.hidden || isOver || refresh(), ms)
+  timer = setTimeout(() => document.hidden || hasEnded || refresh(), ms)
 }
 const refresh = async () => {
-  const mine = ++asked
-  const answer = await fetch(location.href, { signal: AbortSignal.timeout(60_000) }).catch(() => undefined)
-  const text = answer?.ok ? await answer.text().catch(() => undefined) : undefined
+  const request = ++lastRequest
+  const response = await fetch(location.href, { signal: AbortSignal.timeout(60_000) }).catch(() => undefined)
+  const text = response?.ok ? await response.text().catch(() => undefined) : undefined
   refreshIn(text === undefined ? 5000 : 60_000)
-  if (text !== undefined) show(mine, new DOMParser().parseFromString(text, 'text/html'))
-  else if (mine > shown) markOutdated()
+  if (text !== undefined) show(request, new DOMParser().parseFromString(text, 'text/html'))
+  else if (request > shownRequest) markOutdated()
 }
-// A page that cannot be refreshed must not keep showing an old verdict as current.
+// Marks the page as out of date after a failed refresh, so that an old health state is not mistaken for the current state.
 const markOutdated = () => {
   document.querySelector('main').className = 'outdated'
   Object.assign(document.querySelector('h1'), { className: 'unknown', textContent: 'This page is out of date: it cannot be refreshed.' })
   document.title = 'Out of date · Holdfast'
 }
-const show = (mine, fresh) => {
-  // An answer that comes late may be older than what stands here.
-  if (mine < shown) return
-  // What somebody is typing stays, also what was begun while the answer was on its way.
-  if (document.activeElement?.closest('form')?.querySelector('input:not([type=hidden])')) return setTimeout(show, 1000, mine, fresh)
-  shown = mine
-  for (const part of ['main', 'footer']) document.querySelector(part).replaceWith(fresh.querySelector(part))
-  document.title = fresh.title
+const show = (request, page) => {
+  // Ignore a late response if the response to a newer request is already displayed.
+  if (request < shownRequest) return
+  // Postpone the update while a form has the focus, so that the user's input is not lost.
+  if (document.activeElement?.closest('form')?.querySelector('input:not([type=hidden])')) return setTimeout(show, 1000, request, page)
+  shownRequest = request
+  for (const part of ['main', 'footer']) document.querySelector(part).replaceWith(page.querySelector(part))
+  document.title = page.title
 }
-// Only while somebody looks: a browser has six connections to a server, for all of its tabs.
+// Subscribes to server events only while the tab is visible, because all tabs share a limit of six connections per server.
 const listen = () => {
   events?.close()
-  if (document.hidden || isOver) return
+  if (document.hidden || hasEnded) return
   events = new EventSource(address)
   for (const kind of ['change', 'progress', 'error']) events.addEventListener(kind, refresh)
   events.addEventListener('end', () => {
-    isOver = true
+    hasEnded = true
     events.close()
     void refresh()
   })

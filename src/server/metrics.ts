@@ -33,7 +33,7 @@ const SOURCE_METRICS: Metric<SourceOverview>[] = [
   ['holdfast_loss_seconds', 'Maximum data loss if the source failed now', (source) => source.lossSeconds],
   ['holdfast_loss_objective_seconds', 'Allowed data loss: objectives.rpo', (source) => source.rpoSeconds],
   ['holdfast_recovery_points', 'Number of recovery points', (source) => source.points],
-  ['holdfast_log_gaps', 'Number of gaps in the archived log, which cannot be recovered', (source) => source.walGaps],
+  ['holdfast_log_gaps', 'Number of unrecoverable gaps in the archived WAL', (source) => source.walGaps],
 ]
 
 const SOURCE_HEALTH_METRICS: Metric<SourceOverview>[] = [['holdfast_source_health', HEALTH_HELP, ({ health }) => HEALTH_VALUES[health]]]
@@ -48,11 +48,11 @@ const REPOSITORY_METRICS: Metric<Overview['repositories'][number]>[] = [
 ]
 
 const GROUP_METRICS: Metric<GroupOverview>[] = [
-  ['holdfast_group_ready', '1 if the last checks of the failover group passed, else 0', isGroupReady],
-  ['holdfast_replication_lag_seconds', 'Lag of the standby at the last checks', ({ checked }) => checked?.lagSeconds],
-  ['holdfast_replication_lag_bytes', 'Lag of the standby at the last checks, in bytes of WAL', ({ checked }) => checked?.lagBytes],
+  ['holdfast_group_ready', '1 if the last readiness check of the group passed, else 0', isGroupReady],
+  ['holdfast_replication_lag_seconds', 'Standby lag at the last readiness check', ({ checked }) => checked?.lagSeconds],
+  ['holdfast_replication_lag_bytes', 'Standby lag at the last readiness check, in bytes of WAL', ({ checked }) => checked?.lagBytes],
   ['holdfast_replication_lag_limit_bytes', 'Largest lag that a failover accepts by default', ({ checked }) => checked?.maxLagBytes],
-  ['holdfast_replication_lag_limit_seconds', 'The same limit, if it is configured as a time', ({ checked }) => checked?.maxLagSeconds],
+  ['holdfast_replication_lag_limit_seconds', 'Largest accepted lag, if configured as a duration', ({ checked }) => checked?.maxLagSeconds],
 ]
 
 const SCHEDULE_METRICS: Metric<Overview['schedules'][number]>[] = [
@@ -89,10 +89,10 @@ export async function renderMetrics(overview: Overview): Promise<{ contentType: 
   const help = '1 for each reason why the installation is not healthy'
   const reasons = new Gauge({ name: 'holdfast_health_reason', help, labelNames: ['reason', 'subject'], registers: [registry] })
   for (const { code, subject = '' } of overview.reasons) reasons.set({ reason: code, subject }, 1)
-  single('holdfast_runs_waiting', 'Runs that wait for a person', overview.waiting.length)
+  single('holdfast_runs_waiting', 'Number of runs that are waiting for an operator', overview.waiting.length)
   const problems = overview.problems.length + Object.keys(overview.unreachable).length
-  single('holdfast_problems', 'Records that cannot be trusted, and repositories that do not answer', problems)
-  single('holdfast_temporal_up', '1 if Temporal answers, else 0', overview.temporal === undefined ? 1 : 0)
+  single('holdfast_problems', 'Number of untrusted records and unreachable repositories', problems)
+  single('holdfast_temporal_up', '1 if Temporal is reachable, else 0', overview.temporal === undefined ? 1 : 0)
   return { contentType: registry.contentType, text: await registry.metrics() }
 }
 

@@ -41,7 +41,7 @@ export function addAuthentication(server: FastifyInstance, { access }: Pick<Conf
     if (person) {
       request.person = person
       if (person.agent && request.routeOptions.url !== '/mcp')
-        throw errors.permissionDenied(`The token of ${person.name} is for an agent, and opens /mcp only`, { object: person.name })
+        throw errors.permissionDenied(`The token of ${person.name} is for an agent, and is valid only for /mcp`, { object: person.name })
       return requireRole(person, config.role ?? 'viewer', `${request.method} ${request.url.split('?')[0]}`)
     }
     if (request.method === 'GET' && request.headers.accept?.includes('text/html'))
@@ -122,7 +122,7 @@ function refuseCrossSiteRequest({ method, headers }: FastifyRequest): void {
     site === undefined
       ? headers.origin !== undefined && URL.parse(headers.origin)?.host !== headers.host
       : site !== 'same-origin' && site !== 'none'
-  if (isCrossSite) throw errors.permissionDenied('Another site sent this request', { next: 'open the page of Holdfast and act there' })
+  if (isCrossSite) throw errors.permissionDenied('Cross-site requests are not allowed', { next: 'use the Holdfast web UI directly' })
 }
 
 /** Renders the sign-in form. `next` is the path to open after a successful sign-in. */

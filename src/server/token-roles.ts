@@ -105,7 +105,7 @@ const APPROVER_UPDATES: readonly UpdateName[] = ['approve', 'reject', 'attestFen
 /** Returns the lowest role that may send this update to a run. */
 export const roleToUpdate = (update: UpdateName): Role => (APPROVER_UPDATES.includes(update) ? 'approver' : 'operator')
 
-/** Returns true if the user has the `needed` role or a higher one. */
+/** Returns true if the user's role is at least the role `needed`. */
 export const hasRole = ({ role }: Principal, needed: Role): boolean => ROLES.indexOf(role) >= ROLES.indexOf(needed)
 
 /**
@@ -116,8 +116,8 @@ export const hasRole = ({ role }: Principal, needed: Role): boolean => ROLES.ind
  */
 export function requireRole(person: Principal, needed: Role, action: string): void {
   if (hasRole(person, needed)) return
-  throw errors.permissionDenied(`${person.name} may not ${action}: it needs the role ${needed}, and ${person.name} is ${person.role}`, {
+  throw errors.permissionDenied(`${person.name} may not ${action}: the role ${needed} is required, not ${person.role}`, {
     object: person.name,
-    next: `ask somebody with that role, or give it: holdfast token create --name <name> --role ${needed}`,
+    next: `ask a user with that role, or create a token: holdfast token create --name <name> --role ${needed}`,
   })
 }

@@ -15,7 +15,10 @@ export interface RefreshingCache<T> {
   close(): void
 }
 
-/** The ratio of the pause between refreshes to the duration of a refresh. A value that is slow to load is thus refreshed less often. */
+/**
+ * The pause between two cache refreshes, as a multiple of the time that a refresh takes. Values that load slowly are therefore refreshed
+ * less often.
+ */
 const PAUSE_FACTOR = 20
 const MAX_PAUSE_MS = 300_000
 /** The lifetime of a cached value, as a multiple of the pause between refreshes. */

@@ -49,5 +49,5 @@ export function planRecoveryToTime(
   }
 }
 
-const isInWindow = (known: RecoveryWindows | undefined, at: number): boolean =>
-  known?.windows.some(({ alone, from, to }) => !alone && Date.parse(from.time) <= at && at <= Date.parse(to.time)) === true
+const isInWindow = (recoveryWindows: RecoveryWindows | undefined, at: number): boolean =>
+  recoveryWindows?.windows.some(({ alone, from, to }) => !alone && Date.parse(from.time) <= at && at <= Date.parse(to.time)) === true

@@ -22,7 +22,7 @@ export interface GroupOverview {
     primary: string
     standby: string
     lag: string
-    /** Absent if the lag is unknown. */
+    /** The replication lag of the standby in bytes of WAL. Absent if the lag is unknown. */
     lagBytes?: number
     lagSeconds?: number
     /** The largest lag that a failover accepts. Only one of the two limits is set. */
@@ -31,9 +31,11 @@ export interface GroupOverview {
     failing: { name: string; detail: string }[]
   }
   lastSwitch?: LastSwitch
-  /** The last readiness check, if that workflow run failed. The earlier result in `checked` may then be outdated. */
+  /**
+   * The run of the last readiness check. Set only if that run failed, in which case `checked` holds an older result that may be outdated.
+   */
   failedCheck?: RunListing
-  /** The suggested next command. */
+  /** The suggested CLI command: a planned failover if the group is ready, and otherwise a readiness check. */
   command: string
 }
 
@@ -95,7 +97,7 @@ function summarizeCheck({ ready, from, to, lag, maxLagBytes, maxLagSeconds, chec
 /** A run that waits for an operator's decision. */
 export interface WaitingRun {
   run: RunListing
-  /** The information that the operator needs to decide. */
+  /** Lines of text that describe the pending decision to the operator. */
   text: string[]
   commands: string[]
 }

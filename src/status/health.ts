@@ -114,12 +114,12 @@ export function assessHealth(observed: Observations, now = Date.parse(observed.a
   const found = [...findReasons(observed, now)]
     .map(({ affects, ...reason }) => ({ affects: new Set(affects), reason: { ...reason, health: REASONS[reason.code].health } }))
     .sort((a, b) => compareHealth(a.reason, b.reason))
-  const verdictOf = (some: typeof found): HealthVerdict => ({
-    health: some[0]?.reason.health ?? 'recoverable',
-    reasons: some.map(({ reason }) => reason),
+  const toVerdict = (problems: typeof found): HealthVerdict => ({
+    health: problems[0]?.reason.health ?? 'recoverable',
+    reasons: problems.map(({ reason }) => reason),
   })
-  const sources = observed.sources.map((facts) => ({ ...facts, ...verdictOf(found.filter(({ affects }) => affects.has(facts.source))) }))
-  return { ...observed, ...verdictOf(found), sources }
+  const sources = observed.sources.map((facts) => ({ ...facts, ...toVerdict(found.filter(({ affects }) => affects.has(facts.source))) }))
+  return { ...observed, ...toVerdict(found), sources }
 }
 
 const compareHealth = (a: { health: Health }, b: { health: Health }): number => HEALTHS.indexOf(a.health) - HEALTHS.indexOf(b.health)
@@ -148,14 +148,14 @@ type SourceReason = Omit<HealthReason, 'health'>
 /** A health problem, with the names of the affected sources in `affects`. */
 type ScopedReason = SourceReason & { affects: readonly string[] }
 
-/** The age at which observations are reported as outdated. It is twice the longest refresh interval of the web UI's cache. */
+/** The age at which cached status data is reported as outdated. The value is twice the longest refresh interval of the web UI's cache. */
 const MAX_AGE_MS = 600_000
 /** The maximum age of the newest verified recovery point, as a multiple of the source's `freshness` setting. */
 const VERIFICATION_FACTOR = 7
 const MAX_LISTED_ITEMS = 3
 
 const showRun = (workflowId: string) => `holdfast run show ${quoteShellArg(workflowId)}`
-const listSome = (items: readonly string[], separator: string) =>
+const formatTruncatedList = (items: readonly string[], separator: string) =>
   items.slice(0, MAX_LISTED_ITEMS).join(separator) +
   (items.length > MAX_LISTED_ITEMS ? `${separator}and ${items.length - MAX_LISTED_ITEMS} more` : '')
 
@@ -164,9 +164,9 @@ function* findReasons(observed: Observations, now: number): Generator<ScopedReas
   const all = observed.sources.map(({ source }) => source)
   const observedAt = Date.parse(observed.at)
   // If its repository is unreachable or the wrong one, a source only seems to have no recovery points.
-  const isMisplaced = ({ points, repositories }: SourceFacts) =>
+  const isInWrongRepository = ({ points, repositories }: SourceFacts) =>
     points === 0 && observed.mismatched?.some(({ repository }) => repository === repositories?.[0])
-  for (const facts of observed.sources.filter((source) => !source.isUnknown && !isMisplaced(source)))
+  for (const facts of observed.sources.filter((source) => !source.isUnknown && !isInWrongRepository(source)))
     for (const find of [backupReasons, contentReasons, walReasons, replicaReasons])
       for (const reason of find(facts, observedAt)) yield { ...reason, subject: facts.source, isAboutSource: true, affects: [facts.source] }
   yield* repositoryReasons(observed)
@@ -176,7 +176,7 @@ function* findReasons(observed: Observations, now: number): Generator<ScopedReas
   if (all.length + observed.groups.length === 0)
     yield { code: 'noSources', text: 'The configuration has no sources', command: 'holdfast init', affects: [] }
   if (now - observedAt > MAX_AGE_MS) {
-    const text = `This state is ${formatDuration((now - observedAt) / 1000)} old`
+    const text = `This status is ${formatDuration((now - observedAt) / 1000)} old`
     yield { code: 'dataOutdated', text, command: 'holdfast status', affects: all }
   }
 }
@@ -197,7 +197,7 @@ function* backupReasons(facts: SourceFacts, now: number): Generator<SourceReason
   if (run !== undefined) yield { ...backUp, code: 'backupFailed', text: 'The last backup failed', command: showRun(run), run }
   const showPoint = (id: string) => `holdfast point show ${source} ${id}`
   for (const id of failed) yield { ...backUp, code: 'verificationFailed', text: `The verification of ${id} failed`, command: showPoint(id) }
-  if (points === 0) return yield { ...backUpAndVerify, code: 'neverBackedUp', text: 'It was never backed up' }
+  if (points === 0) return yield { ...backUpAndVerify, code: 'neverBackedUp', text: 'No backup was ever taken' }
   if (!verified) yield { ...verify, code: 'neverVerified', text: 'No recovery point was ever verified' }
   if (fresh === false) yield { ...backUp, code: 'backupStale', text: `The newest recovery point is ${formatDuration(ageHours * 3600)} old` }
   else if (
@@ -269,7 +269,7 @@ function* repositoryReasons({ sources, unreachable, mismatched = [], repositorie
   if (problems.length === 0) return
   const records = problems.map(({ key, message }) => `${key}: ${message}`)
   const text = `${plural(problems.length, 'record')} cannot be trusted`
-  yield { code: 'recordsUntrusted', text, detail: listSome(records, '; '), command: 'holdfast point list', affects: [] }
+  yield { code: 'recordsUntrusted', text, detail: formatTruncatedList(records, '; '), command: 'holdfast point list', affects: [] }
 }
 
 function* temporalReasons(observed: Observations, all: readonly string[]): Generator<ScopedReason> {
@@ -304,7 +304,7 @@ function* scheduleReasons({ schedules }: Observations): Generator<ScopedReason> 
     const text = `${plural(missing.length, 'schedule')} of the configuration ${missing.length === 1 ? 'is' : 'are'} missing from Temporal`
     const names = missing.map(({ schedule }) => schedule)
     const affects = missing.flatMap(({ sources }) => sources)
-    yield { code: 'scheduleMissing', text, detail: listSome(names, ', '), command: 'holdfast apply', affects }
+    yield { code: 'scheduleMissing', text, detail: formatTruncatedList(names, ', '), command: 'holdfast apply', affects }
   }
   for (const { schedule, sources, isPaused, blockedBy, missedAt } of schedules.filter(({ isMissing }) => !isMissing)) {
     const scope = { subject: schedule, affects: sources }

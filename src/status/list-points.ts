@@ -35,7 +35,9 @@ export interface ReplicaStatus {
   points: number
   newest?: string
   ageHours?: number
-  /** The IDs of the replicas that failed a verification and have not passed one of at least the same depth since. */
+  /**
+   * The IDs of the replicas that failed a verification. An ID is listed until the replica passes an equally or more thorough verification.
+   */
   failed?: string[]
   /** The time (ISO 8601) since which the replica repository has been behind. Present only if replication is overdue. */
   staleSince?: string
@@ -57,7 +59,7 @@ export type ListingCaches = Map<string, ListingCache>
 
 /**
  * Lists the recovery points of one source or of all sources. A replicated recovery point is listed once. Throws if no repository can be
- * read, or if an unreadable repository takes no part in replication.
+ * read, or if an unreadable repository is not used by any source with replicas.
  */
 export async function listRecoveryPoints(
   { catalog }: CatalogProvider,
@@ -80,7 +82,7 @@ export async function listRecoveryPoints(
   )
   if (listings.every((listing) => 'error' in listing)) for (const { error } of listings as { error: unknown }[]) throw error
   const found = new Map(listings.map(({ repository, points }) => [repository, points]))
-  const answered = source === undefined ? listings.filter((listing) => !('error' in listing)) : []
+  const reachable = source === undefined ? listings.filter((listing) => !('error' in listing)) : []
   return {
     points: mergeReplicas(found, config),
     problems: listings.flatMap(({ problems }) => problems),
@@ -90,7 +92,7 @@ export async function listRecoveryPoints(
         return replicas.length > 0 && (source === undefined || source === name) ? [[name, replicas]] : []
       }),
     ),
-    repositories: answered.map(({ repository, points }) =>
+    repositories: reachable.map(({ repository, points }) =>
       computeRepositoryUsage(repository, config.repositories[repository]?.limit ?? {}, points),
     ),
   }
@@ -102,8 +104,8 @@ const isReplicated = ({ sources }: Config, repository: string): boolean =>
 
 function mergeReplicas(found: ReadonlyMap<string, readonly PointSummary[]>, { sources }: Config): LocatedPoint[] {
   const points = new Map<string, LocatedPoint>()
-  for (const [repository, some] of found)
-    for (const point of some) {
+  for (const [repository, repositoryPoints] of found)
+    for (const point of repositoryPoints) {
       const name = `${point.source}/${point.id}`
       const source = sources[point.source]
       if (!source || listReplicaTargets(source).length === 0) points.set(`${repository}/${name}`, point)
@@ -170,8 +172,8 @@ export async function openPoint(
       const opened = await catalog(candidate)
       const published = await opened.readManifest(source, id)
       const others = all.filter((name) => name !== candidate)
-      const has = await Promise.all(others.map(async (name) => (await catalog(name)).hasManifest(source, id).catch(() => false)))
-      return { ...published, catalog: opened, repository: settings && candidate, others: others.filter((_, index) => has[index]) }
+      const hasManifest = await Promise.all(others.map(async (name) => (await catalog(name)).hasManifest(source, id).catch(() => false)))
+      return { ...published, catalog: opened, repository: settings && candidate, others: others.filter((_, index) => hasManifest[index]) }
     },
     () => true,
   )

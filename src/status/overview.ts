@@ -31,8 +31,8 @@ export interface SourceFacts extends SourceStatus {
   /** True if all repositories of the source are unreachable. The other fields are then meaningless. */
   isUnknown?: true
   /**
-   * The name of the source's own repository. Set only if that repository is reachable but the newest recovery point exists only in a
-   * replica.
+   * The name of the source's primary repository, if that repository is reachable but lacks the newest recovery point, which then exists
+   * only in a replica.
    */
   notInPrimary?: string
   /** Number of items that the newest backup could not read, if any. */
@@ -127,26 +127,26 @@ const getBackupSeconds = ({ createdAt, completedAt }: PointSummary): number => (
 /**
  * Returns the workflow ID of a failed backup that no later backup has resolved, if any.
  *
- * A failure is resolved when a recovery point is completed after it. This includes a backup that was refused because another backup was
- * running. The failure of a scheduled backup is resolved only by the next run of that schedule, or by a backup that is not an incremental,
- * differential or safety backup. A cancelled backup resolves nothing.
+ * A failure is resolved by any recovery point that is completed later. For example, a backup that was refused because another backup was
+ * running is resolved when the other backup completes. For a scheduled backup, the rule is stricter: a later incremental, differential or
+ * safety (`pre_restore`) backup counts only if it is the next run of the same schedule. A cancelled backup resolves nothing.
  */
 function findUnresolvedBackupFailure(runs: readonly RunListing[], points: readonly PointSummary[]): string | undefined {
-  const endOf = ({ endedAt = '' }: RunListing) => Date.parse(endedAt)
-  const pointsAfter = (run: RunListing) => points.filter(({ completedAt }) => Date.parse(completedAt) > endOf(run))
+  const getEndTime = ({ endedAt = '' }: RunListing) => Date.parse(endedAt)
+  const pointsAfter = (run: RunListing) => points.filter(({ completedAt }) => Date.parse(completedAt) > getEndTime(run))
   const ended = runs
     .filter(({ type, outcome }) => type === 'backup' && ['success', 'degraded', 'failed'].includes(outcome))
-    .toSorted((a, b) => endOf(b) - endOf(a))
+    .toSorted((a, b) => getEndTime(b) - getEndTime(a))
   const [last] = ended
   if (last?.outcome === 'failed' && pointsAfter(last).length === 0) return last.workflowId
   const lastOfSchedules = [...Map.groupBy(ended, getRunSeriesKey).values()].flatMap(([run]) => (run && !isManualRun(run) ? [run] : []))
   return lastOfSchedules.find((run) => {
     const later = pointsAfter(run)
-    return run.outcome === 'failed' && later.length > 0 && later.every(({ kind }) => NO_SUBSTITUTE.includes(kind))
+    return run.outcome === 'failed' && later.length > 0 && later.every(({ kind }) => PARTIAL_BACKUP_KINDS.includes(kind))
   })?.workflowId
 }
 
-const NO_SUBSTITUTE: readonly PointSummary['kind'][] = ['incremental', 'differential', 'pre_restore']
+const PARTIAL_BACKUP_KINDS: readonly PointSummary['kind'][] = ['incremental', 'differential', 'pre_restore']
 
 /** Returns the backup activity of each day in the history, oldest first. Days begin at midnight in the local time zone. */
 function buildDayHistory(points: readonly PointSummary[], runs: readonly RunListing[], now: number): DayState[] {
@@ -175,8 +175,8 @@ const SEPARATELY_REPORTED_TYPES = ['backup', 'evaluateReadiness', ...SWITCH_WORK
 const MANUAL_FAILURE_TTL_MS = 86_400_000
 
 /**
- * Returns the failed runs that still need to be reported. Only the newest finished run of each schedule is considered, and the newest
- * manual run of each workflow type and subject.
+ * Returns the failed runs that still need to be reported. A failure is no longer reported after a newer run of the same job has finished
+ * (see `getRunSeriesKey`).
  */
 export function failedRuns({ runs, sources, keys, at }: Pick<Observations, 'runs' | 'sources' | 'keys' | 'at'>): RunListing[] {
   const unverifiable = new Set(sources.flatMap(({ source, failed }) => (failed ? [source] : [])))
@@ -191,7 +191,7 @@ export function failedRuns({ runs, sources, keys, at }: Pick<Observations, 'runs
     if (reporting.has(workflowId.slice(0, workflowId.lastIndexOf('/')))) continue
     if (visitedKeys.has(getRunSeriesKey(run)) || visitedKeys.has(manualRunKey(run))) continue
     visitedKeys.add(getRunSeriesKey(run))
-    // Failed verifications and key checks have reasons of their own.
+    // health.ts reports failed verifications and key checks as separate problems.
     const hasOwnReason = workflowId === keys?.workflowId || (type === 'verifyRestore' && subject !== undefined && unverifiable.has(subject))
     // A replication run reports each failed recovery point or WAL archive as a warning, even if it replicated nothing.
     const isIncompleteReplication = type === 'replicate' && outcome === 'degraded' && !isManualRun(run)
@@ -209,6 +209,9 @@ const SCHEDULED_TIME_SUFFIX = /(?<=[^/])-\d{4}-\d\d-\d\dT[\d:.]+Z(?=$|(\/[^/]+)?
 /** Returns true if a run was started manually. Returns false for scheduled runs and for the child workflows of scheduled backups. */
 export const isManualRun = ({ workflowId }: RunListing): boolean => !SCHEDULED_TIME_SUFFIX.test(workflowId)
 const manualRunKey = ({ type, subject = 'all' }: RunListing): string => `${type}/${subject}`
-/** Returns a key that is the same for all runs of a schedule, and for all manual runs of one type and subject. */
+/**
+ * Returns a key that groups repeated runs of the same job. Scheduled runs are grouped by schedule. Manual runs are grouped by workflow type
+ * and by source or failover group.
+ */
 export const getRunSeriesKey = (run: RunListing): string =>
   isManualRun(run) ? manualRunKey(run) : run.workflowId.replace(SCHEDULED_TIME_SUFFIX, '')

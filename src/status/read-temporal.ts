@@ -112,8 +112,8 @@ function sitesAndApprovals(result: WorkflowResult<'failover' | 'failback'>): Par
 
 /** Queries a waiting run for the decision that it needs from an operator. If no worker answers, the result has no details. */
 async function inspectWaitingRun({ connection, workflow }: Client, run: RunListing) {
-  const ask = () => workflow.getHandle(run.workflowId).query(viewQuery)
-  return describeWaitingRun(run, await connection.withDeadline(Date.now() + QUERY_TIMEOUT_MS, ask).catch(() => undefined))
+  const queryView = () => workflow.getHandle(run.workflowId).query(viewQuery)
+  return describeWaitingRun(run, await connection.withDeadline(Date.now() + QUERY_TIMEOUT_MS, queryView).catch(() => undefined))
 }
 
 /** Returns up to `limit` runs that match a Temporal list filter, newest first. */

@@ -16,7 +16,10 @@ export interface SourceStatus extends ObjectiveStatus {
   newest?: string
   ageHours?: number
   newestVerified?: string
-  /** The IDs of the recovery points that failed a verification and have not passed one of at least the same depth since. */
+  /**
+   * The IDs of the recovery points that failed a verification. An ID is listed until the recovery point passes an equally or more thorough
+   * verification.
+   */
   failed?: string[]
   /** A sudden drop in the size of the source, if an operator has not yet accepted it as intended. */
   shrink?: Shrink
@@ -106,7 +109,7 @@ export const missesRto = ({ restoreSeconds = 0, rtoSeconds = Number.POSITIVE_INF
  * which keeps growing, because every change of the text triggers a notification.
  */
 export function describeMissedObjective(status: ObjectiveStatus): string | undefined {
-  if (missesRpo(status)) return `More would be lost now than the objective of ${formatDuration(status.rpoSeconds ?? 0)} allows`
+  if (missesRpo(status)) return `Potential data loss exceeds the objective of ${formatDuration(status.rpoSeconds ?? 0)}`
   if (missesRto(status)) return `A restore takes longer than the objective of ${formatDuration(status.rtoSeconds ?? 0)} allows`
   return undefined
 }

@@ -21,7 +21,10 @@ export interface ScheduleStatus {
 
 /** The delay after which a scheduled run counts as missed. Jitter, a busy worker or a server restart can cause shorter delays. */
 const GRACE_MS = 3_600_000
-/** The delay after which a scheduled backup is reported as skipped. The delay only needs to cover the schedule's jitter. */
+/**
+ * How long a scheduled backup may be overdue before it is reported as skipped. This time only needs to cover the schedule's random start
+ * delay (jitter).
+ */
 const BACKUP_GRACE_MS = 60_000
 const BACKUP_WORKFLOWS: readonly DesiredSchedule['workflowType'][] = ['backup', 'backupSet']
 
@@ -88,10 +91,10 @@ function waitsForWindow({ sources }: Config, { workflowType, input }: DesiredSch
 
 /** Returns a function that computes the last due time of a schedule. Results are cached, because most sources share a few calendars. */
 function createLastDueLookup(now: number): (schedule: DesiredSchedule) => number | undefined {
-  const known = new Map<string, number | undefined>()
+  const cache = new Map<string, number | undefined>()
   return ({ calendar, timezone }) => {
     const key = `${calendar.comment} ${timezone}`
-    if (!known.has(key)) known.set(key, findLastDueTime(calendar, timezone, now))
-    return known.get(key)
+    if (!cache.has(key)) cache.set(key, findLastDueTime(calendar, timezone, now))
+    return cache.get(key)
   }
 }

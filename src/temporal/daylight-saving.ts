@@ -38,8 +38,8 @@ export function clockChangeSpec(schedule: Pick<DesiredSchedule, 'calendar' | 'ti
  */
 function toCalendarSpecs(locals: readonly number[]): CalendarSpec[] {
   const dates = locals.map((local) => new Date(local))
-  const alike = Map.groupBy(dates, (date) => [date.getUTCMonth(), date.getUTCDay(), date.getUTCHours(), date.getUTCMinutes()].join())
-  return [...alike.values()].flatMap((group): CalendarSpec[] => {
+  const groups = Map.groupBy(dates, (date) => [date.getUTCMonth(), date.getUTCDay(), date.getUTCHours(), date.getUTCMinutes()].join())
+  return [...groups.values()].flatMap((group): CalendarSpec[] => {
     const [first = new Date(0)] = group
     const time = { hour: first.getUTCHours(), minute: first.getUTCMinutes(), month: MONTHS[first.getUTCMonth()] ?? 'JANUARY' }
     const days = group.map((date) => date.getUTCDate())
@@ -51,12 +51,13 @@ function toCalendarSpecs(locals: readonly number[]): CalendarSpec[] {
 }
 
 /**
- * Counts the dates in all `YEARS` that have the same month and weekday as the date `like`, and a day of the month from `start` to `end`.
+ * Counts how many dates in `YEARS` match a yearly rule, such as "Sunday between March 25 and 31". `sample` supplies the month and weekday,
+ * and `start` and `end` the range of days.
  */
-function countDays(like: Date, start: number, end: number): number {
+function countDays(sample: Date, start: number, end: number): number {
   const days = Array.from({ length: end - start + 1 }, (_, index) => start + index)
-  const dates = YEARS.flatMap((year) => days.map((day) => new Date(Date.UTC(year, like.getUTCMonth(), day))))
-  return dates.filter((date) => date.getUTCDay() === like.getUTCDay()).length
+  const dates = YEARS.flatMap((year) => days.map((day) => new Date(Date.UTC(year, sample.getUTCMonth(), day))))
+  return dates.filter((date) => date.getUTCDay() === sample.getUTCDay()).length
 }
 
 const DAY_MS = 86_400_000
@@ -77,7 +78,7 @@ export function listUpcomingClockChanges(config: Config, now: number): { schedul
 function describeMovedRun({ change, local, movedTo }: MovedRun, timezone: string): string {
   const [date, time] = splitDateAndTime(local)
   const [, later] = splitDateAndTime(movedTo)
-  if (change.repeated) return `${date} ${time} comes twice in ${timezone}: it runs once, at ${later}`
+  if (change.repeated) return `${date} ${time} occurs twice in ${timezone}: it runs once, at ${later}`
   return `${date} ${time} does not exist in ${timezone}: it runs at ${later}`
 }
 

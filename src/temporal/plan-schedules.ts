@@ -113,6 +113,6 @@ function completeDraft({ subject, name, calendar, timezone = 'UTC', workflowType
 
 /** A `catch` handler that turns a missing schedule into undefined, and rethrows all other errors. */
 export function ignoreMissingSchedule(error: unknown): undefined {
-  // By name, because `status --repo-only` must start without loading the Temporal client.
+  // Compare the error's name instead of its class, because `status --repo-only` must start without loading the Temporal client.
   if (!(error instanceof Error && error.name === 'ScheduleNotFoundError')) throw error
 }

@@ -9,8 +9,8 @@ import { DefaultLogger, type ReplayHistoriesIterable, Runtime, Worker } from '@t
 import { readBundle } from '../drivers/temporal/bundles.ts'
 
 /**
- * The input of the replay process, passed as JSON on stdin. For each history, `file` is the file that contains it, and `at` is its index
- * there.
+ * The input of the replay process, passed as JSON on stdin. Each entry of `histories` locates a workflow history by the path of its bundle
+ * file (`file`) and its index in that file (`at`).
  */
 export interface ReplayRequest {
   workflowsPath: string

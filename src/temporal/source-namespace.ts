@@ -104,7 +104,7 @@ export async function* paginate<Page extends { nextPageToken: Uint8Array }>(read
 }
 
 const cancelledError = ({ address }: NamespaceEndpoint, cause: unknown): HoldfastError =>
-  errors.cancelled(`the work on Temporal at ${address} was cancelled`, { object: address, cause })
+  errors.cancelled(`the operation on Temporal at ${address} was cancelled`, { object: address, cause })
 
 /** gRPC status codes. */
 export const GRPC = { notFound: 5, alreadyExists: 6, permissionDenied: 7, unauthenticated: 16 } as const
@@ -131,7 +131,7 @@ function toSourceError({ address, namespace }: NamespaceEndpoint, cause: unknown
   const denied = code === GRPC.permissionDenied || code === GRPC.unauthenticated
   return errors.sourceUnfit(`Temporal at ${address}, namespace ${namespace}: ${detail}`, {
     object: namespace,
-    ...(denied && { next: 'set an apiKey or a certificate of the source that may read the namespace, and write to it for a restore' }),
+    ...(denied && { next: 'configure an apiKey or a certificate with read access to the namespace (write access for a restore)' }),
     cause,
   })
 }

@@ -21,11 +21,11 @@ afterAll(async () => {
 
 describe('the web UI', () => {
   let op: Page
-  const ended = () => op.getByRole('heading', { name: /has succeeded|is done|has failed/ }).waitFor({ timeout: 120_000 })
+  const ended = () => op.getByRole('heading', { name: /has succeeded|is incomplete|has failed/ }).waitFor({ timeout: 120_000 })
 
   it('flags a source without backups, and backs it up and verifies it with one click', async () => {
     op = await signIn(browser, page.url, tokens.op)
-    await op.getByText('It was never backed up.').waitFor()
+    await op.getByText('No backup was ever taken.').waitFor()
     await op.getByRole('button', { name: 'Back up now' }).click()
     await ended()
     await op.getByText(/^Verification .*: passed/).waitFor()
@@ -49,7 +49,7 @@ describe('the web UI', () => {
   it('restores a dropped table, previews the change and copies the table back', async () => {
     await cluster.query('drop table orders', 'shop')
     await op.goto('/sources/shop/restore')
-    await op.getByLabel('What', { exact: true }).fill('orders')
+    await op.getByLabel('Tables', { exact: true }).fill('orders')
     await op.getByRole('button', { name: 'Restore', exact: true }).click()
     await op.getByText('public.orders: The live database does not have it').waitFor({ timeout: 120_000 })
     await op.getByRole('button', { name: 'Copy back' }).click()

@@ -89,8 +89,8 @@ describe('a set of sources', { timeout: 600_000 }, () => {
     const config = ['--config', stack.configFile]
     const said = await holdfast([...config, '--json', 'doctor', '--bare'])
     const outside = JSON.parse(said.stdout) as RecoveryPrerequisite[]
-    expect(outside.filter(({ here, what }) => here === false && what !== 'secret')).toEqual([])
-    expect(outside.map(({ what }) => what)).toEqual(expect.arrayContaining(['key', 'repository', 'program', 'service']))
+    expect(outside.filter(({ isPresent, kind }) => isPresent === false && kind !== 'secret')).toEqual([])
+    expect(outside.map(({ kind }) => kind)).toEqual(expect.arrayContaining(['key', 'repository', 'program', 'service']))
 
     const { code, object, next } = await refusal([...config, 'set', 'restore', 'everything'])
     expect([code, next]).toEqual([

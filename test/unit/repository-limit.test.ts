@@ -64,7 +64,7 @@ describe('the preflight of a backup', () => {
 describe('status', () => {
   it.each([
     [{ warn: '5MB' }, 0, 'ok', 'repository hot: 4MB of recovery points, warning above 5MB'],
-    [{ warn: '3MB', cap: '5MB' }, 3, 'warn', 'FILLING repository hot: 4MB of recovery points, warning above 3MB, backups stop at 5MB'],
+    [{ warn: '3MB', cap: '5MB' }, 3, 'warn', 'NEARLY FULL repository hot: 4MB of recovery points, warning above 3MB, backups stop at 5MB'],
     [{ cap: '4MB' }, 3, 'full', 'FULL repository hot: 4MB of recovery points, backups stop at 4MB'],
   ])('of a repository with the limit %j exits %i', async (limit, code, state, line) => {
     const config = join(dir, `${state}.yaml`)

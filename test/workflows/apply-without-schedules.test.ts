@@ -61,5 +61,5 @@ it('apply reports default retention rules, and schedules affected by daylight sa
   await configure('{ logical: { calendar: "daily 02:30", timezone: Europe/Berlin } }')
   const { stdout } = await program('--config', join(dir, 'holdfast.yaml'), 'apply', '--dry-run')
   expect(stdout).toMatch(/clocks +orders\/logical: .* 02:30 does not exist in Europe\/Berlin: it runs at 03:30/)
-  expect(stdout).toMatch(/clocks +orders\/logical: .* 02:30 comes twice/)
+  expect(stdout).toMatch(/clocks +orders\/logical: .* 02:30 occurs twice/)
 })

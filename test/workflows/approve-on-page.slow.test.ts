@@ -31,7 +31,7 @@ test('a failover started in the web UI can be approved by a second person, but n
     await ana.getByLabel('Reason').first().fill('east is down')
     await ana.getByRole('radio', { name: /^Unplanned/ }).check()
     await ana.getByRole('button', { name: 'Fail over' }).click()
-    await ana.getByRole('heading', { name: 'Failover of shop waits for a person' }).waitFor()
+    await ana.getByRole('heading', { name: 'Failover of shop is waiting for an operator' }).waitFor()
     await ana.getByLabel('Reason').first().fill('I am sure')
     await ana.getByRole('button', { name: 'Approve this plan' }).click()
     await ana.getByText('ana started this run, so another person must approve it').waitFor()

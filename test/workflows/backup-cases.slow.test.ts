@@ -370,7 +370,7 @@ describe('publishing', () => {
         await frozen.reached
         expect(await awaitFailureDetails(run.result())).toMatchObject({ code: 'INTEGRITY' })
         frozen.retrieve()
-        expect(await first.ended).toMatchObject({ code: 'INTEGRITY', message: expect.stringContaining('it was withdrawn') })
+        expect(await first.ended).toMatchObject({ code: 'INTEGRITY', message: expect.stringContaining('the manifest was deleted') })
       })
       expect(await listed(store)).toEqual([])
     }

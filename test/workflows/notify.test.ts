@@ -101,7 +101,7 @@ const sourceThreads = async (handle: ScheduleHandle) => (await runOnce(handle)).
 
 /** The first line of each message that Slack received. */
 const posts = (): string[] => chat.received.map(({ body }) => body.text.split('\n')[0])
-const NEVER = '[P1] orders: it was never backed up'
+const NEVER = '[P1] orders: no backup was ever taken'
 
 async function backUp(): Promise<void> {
   const manifest = await addPoint(store, '20260115_120000_manual')
@@ -118,7 +118,7 @@ test('notifies each channel once when an incident opens and once when it resolve
     expect(mail.mails.map((one) => headerOf(one, 'Subject'))).toEqual([NEVER])
     await backUp()
     for (let looks = 0; looks < 2; looks++) await runOnce(handle)
-    expect(posts()).toEqual([NEVER, `Over: ${NEVER}`])
+    expect(posts()).toEqual([NEVER, `Resolved: ${NEVER}`])
     expect(mail.mails.map((one) => headerOf(one, 'Subject'))).toEqual([NEVER, `Re: ${NEVER}`])
   })
 })

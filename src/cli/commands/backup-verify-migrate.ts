@@ -74,7 +74,7 @@ function formatMigrationResult(source: string, schemaVersion: string, result: Mi
   return [
     `${source} was migrated to ${schemaVersion} by ${run} in ${seconds.toFixed(1)} s`,
     ...(output ? output.split('\n').map((line) => `  ${line}`) : []),
-    `backup from before: ${recoveryPoint}${verificationNote}`,
+    `pre-migration backup: ${recoveryPoint}${verificationNote}`,
     ...formatWarnings(warnings),
   ]
 }

@@ -108,7 +108,7 @@ export function formatPointDifference(difference: PointDifference & { warnings?:
     ...formatTruncated(added, ({ name, after = 0 }) => `+ ${name}  ${formatBytes(after)}`),
     ...formatTruncated(changed, ({ name, before = 0, after = 0 }) => `~ ${name}  ${formatBytes(before)}, then ${formatBytes(after)}`),
     ...formatTruncated(removed, ({ name, before = 0 }) => `- ${name}  ${formatBytes(before)}`),
-    ...formatTruncated(unknown, (name) => `? ${name}  stored as a stream: compare the facts below`),
+    ...formatTruncated(unknown, (name) => `? ${name}  stored as a stream: compare the recorded values below`),
     ...formatTruncated(facts, ({ thing, fact, before = 'none', after = 'none' }) => `  ${thing}: ${fact} ${before}, then ${after}`),
     ...formatWarnings(warnings),
   ]

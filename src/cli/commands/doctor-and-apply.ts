@@ -38,7 +38,7 @@ async function checkInstallation(context: CommandContext, areas?: string[]): Pro
 async function checkPrerequisites({ options, output }: CommandContext): Promise<number> {
   const prerequisites = await listRecoveryPrerequisites(await loadConfig(options.config), options.config)
   output.result(prerequisites, formatRecoveryPrerequisites(prerequisites))
-  return prerequisites.some(({ here }) => here === false) ? EXIT.degraded : EXIT.ok
+  return prerequisites.some(({ isPresent }) => isPresent === false) ? EXIT.degraded : EXIT.ok
 }
 
 function applyConfig(context: CommandContext, { dryRun, schedules }: OptionValues): Promise<void> {

@@ -40,8 +40,7 @@ export function addInitCommands(program: CliCommand): void {
 /** Runs `holdfast init`. `connection` is false if the user passed `--no-connection`. */
 async function runInit(context: CommandContext, { keys, connection }: { keys?: string; connection?: string | boolean }): Promise<void> {
   const files = await planInitPaths({ config: context.options.config, keys })
-  const server =
-    connection === false ? undefined : await findServer({ connection: typeof connection === 'string' ? connection : undefined })
+  const server = connection === false ? undefined : await findServer({ connection: connection === true ? undefined : connection })
   const isServerMissing = !server && connection !== false
   const installation = await createInstallation(files, server)
   const { address, version, databases, warnings } = server ?? {}
@@ -95,8 +94,8 @@ function parseRepositoryId(text: string): string {
 
 async function runRepositoryInit(context: CommandContext, { name, ...options }: { name: string; id?: string }): Promise<number> {
   const config = getConfigEntry('repository', (await loadConfig(context.options.config)).repositories, name)
-  const refuse = (why: string, next: string) =>
-    errors.repositoryMismatch(`Cannot initialize the repository ${name}: ${why}`, { object: name, next })
+  const refuse = (reason: string, next: string) =>
+    errors.repositoryMismatch(`Cannot initialize the repository ${name}: ${reason}`, { object: name, next })
   const existing = await findRepositoryId(config)
   if (existing !== undefined && existing !== (options.id ?? config.id))
     throw refuse(`it already exists, with the ID ${existing}`, `to use it: holdfast repository attach ${name}`)

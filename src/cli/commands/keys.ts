@@ -39,14 +39,14 @@ const KEY_ID = /^[A-Za-z][A-Za-z0-9._-]{0,62}$/
 async function writeSigningKey(context: CommandContext, { file: path, id }: { file: string; id: string }): Promise<void> {
   if (!KEY_ID.test(id))
     throw errors.inputInvalid(
-      `${JSON.stringify(id)} cannot be the id of a key: use a letter, then up to 62 letters, digits, ".", "_" and "-"`,
+      `${JSON.stringify(id)} is not a valid key ID: use a letter, then up to 62 letters, digits, ".", "_" and "-"`,
       { object: '--id', next: 'choose one like key-2027' },
     )
   const { signing } = await loadConfig(context.options.config)
   if (Object.hasOwn(signing.publicKeys, id))
     throw errors.inputInvalid(
-      `Cannot reuse the id "${id}": signing.publicKeys has a key of that name, and what it signed would no longer be trusted`,
-      { object: id, next: 'choose another id: --id key-2027' },
+      `Cannot reuse the ID "${id}": signing.publicKeys has a key of that name, and the records that it signed would no longer be trusted`,
+      { object: id, next: 'choose another ID: --id key-2027' },
     )
   const file = resolve(path)
   const { privateKeyPem, publicKey } = generateSigningKey()

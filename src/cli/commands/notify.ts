@@ -57,7 +57,7 @@ function createTestMessage(channel: string, customers: boolean): NotificationMes
     key: `test-${Date.now().toString(36)}`,
     severity: 'P4',
     ...(customers && { customers }),
-    title: 'Test message of Holdfast',
+    title: 'Holdfast test message',
     what: 'This is a test. Messages reach this channel.',
     ...(!customers && { meaning: 'Nothing happened, and there is nothing to do.' }),
     state: 'test',

@@ -61,8 +61,8 @@ export function addPointCommands(program: CliCommand): void {
     )
   point
     .command('replicate <source>')
-    .description('copy missing recovery points to the replica repositories of a source')
-    .option('--to <repository>', 'copy only to this repository')
+    .description('replicate missing recovery points to the replica repositories of a source')
+    .option('--to <repository>', 'replicate only to this repository')
     .option(...RETRIEVE_OPTION)
     .option(...DETACH_OPTION)
     .startsWorkflow('replicate', formatReplicationReport)
@@ -219,9 +219,9 @@ function formatImportResult({ source, dryRun, imported, already, more, skipped, 
 function formatReplicationReport({ replicas, warnings }: ReplicationReport): string[] {
   return [
     ...replicas.flatMap(({ to, copied, bytes: sent, verified, skipped, unlistedSkips = 0, logs = [], pruned }) => [
-      `${to}: ${copied.length} copied, ${formatBytes(sent)}, ${verified} verified there`,
-      ...copied.map((id) => `  copied ${id}`),
-      ...logs.map(({ archive, segments, bytes: size }) => `  log    ${archive}: ${segments} segments, ${formatBytes(size)}`),
+      `${to}: ${copied.length} replicated, ${formatBytes(sent)}, ${verified} verified there`,
+      ...copied.map((id) => `  replicated ${id}`),
+      ...logs.map(({ archive, segments, bytes: size }) => `  WAL    ${archive}: ${segments} segments, ${formatBytes(size)}`),
       ...skipped.map(({ id, why }) => `  skipped ${id}  ${why}`),
       ...(unlistedSkips > 0 ? [`  skipped ${unlistedSkips} more`] : []),
       ...formatPruned(pruned),

@@ -20,7 +20,7 @@ export function formatRetentionReport(report: RetentionReport, dryRun: boolean):
     `${report.source}${report.repository ? ` in ${report.repository}` : ''}: ${report.keep.length} kept, ${report.delete.length} ${dryRun ? 'would be deleted' : 'deleted'}`,
     ...(report.failed ?? []).map(
       (id) =>
-        `  FAILED ${id}  its verification: nothing is deleted until a newer one passes: holdfast backup ${report.source} --verify full`,
+        `  FAILED ${id}  verification failed; nothing is deleted until a newer recovery point passes: holdfast backup ${report.source} --verify full`,
     ),
     ...report.keep.map(({ id, reasons }) => `  keep   ${id}  ${reasons.join(', ')}`),
     ...report.delete.map(({ id, reason }) => `  delete ${id}  ${reason}`),
@@ -38,7 +38,7 @@ export function formatRetentionReport(report: RetentionReport, dryRun: boolean):
 }
 
 function formatMovedObjects({ objects, bytes: size, locked, mismatched }: NonNullable<RetentionReport['moved']>): string[] {
-  const remaining = locked > 0 ? `; ${locked} objects are moved when their lock ends` : ''
+  const remaining = locked > 0 ? `; ${locked} objects are moved after their object lock expires` : ''
   const mismatches = mismatched
     ? [`  left   ${mismatched.objects} objects that differ from what was stored; verify their recovery points: ${mismatched.first}`]
     : []
@@ -52,12 +52,12 @@ function formatWalPruning({ segments, bytes: size, skipReason }: NonNullable<Ret
 
 function formatLogPruning(log: WalPruneReport, dryRun: boolean): string {
   const { archive, keep, segments, bytes: size, first, last, needed, skipReason, locked } = log
-  if (skipReason !== undefined) return `  log    ${archive}: nothing deleted: ${skipReason}`
+  if (skipReason !== undefined) return `  WAL    ${archive}: nothing deleted: ${skipReason}`
   const range = first && last ? `, ${first} to ${last}` : ''
   const remaining = needed ? `; ${needed.segments} more are older than ${keep}, but ${needed.by} needs them` : ''
   const outcome =
     locked === undefined
       ? `${dryRun ? 'would be deleted unless locked' : 'deleted'}${range}`
       : `LOCKED at ${locked}, so only older ones were deleted`
-  return `  log    ${archive}: ${segments} segments, ${formatBytes(size)}, ${outcome}${remaining}`
+  return `  WAL    ${archive}: ${segments} segments, ${formatBytes(size)}, ${outcome}${remaining}`
 }

@@ -54,7 +54,7 @@ export function addRestoreCommands(program: CliCommand): void {
     .option('--part <name>', 'restore only this part, such as a file, a collection or a schema; repeatable', collectRepeated)
     .option('--into <target>', 'folder, name or new table to restore into; with --offline, a new folder')
     .addOption(new Option('--mode <mode>', 'refuse existing data (empty), replace it, or add to it (upsert)').choices(MODES))
-    .option('--to <time>', 'then replay the log up to this time, or "latest"; if the driver supports it')
+    .option('--to <time>', 'then replay the WAL up to this time, or "latest"; if the driver supports it')
     .option('--to-sequence <number>', 'omit the events after this one; if the driver supports it', Number)
     .option('--repository <name>', 'read from this repository; with --offline, a URL such as s3://bucket/prefix')
     .addOption(byOption())
@@ -64,7 +64,7 @@ export function addRestoreCommands(program: CliCommand): void {
     .option('--xid <xid>', 'recover to this transaction')
     .option('--restore-point <name>', 'recover to this named restore point')
     .option('--sequence <number>', 'recover an event store up to this event', Number)
-    .option('--end-of-log', 'recover to the end of the archived log')
+    .option('--end-of-log', 'recover to the end of the archived WAL')
     .option('--timeline <number>', 'timeline to follow, if the target is on several', Number)
     .optionsGroup('Restore in place:')
     .option('--in-place', 'replace the live database, after a safety backup of it')
@@ -90,7 +90,7 @@ const MODES = ['empty', 'replace', 'upsert']
 const TARGET_FLAGS = ['--time', '--lsn', '--xid', '--restore-point', '--sequence', '--end-of-log']
 const DRIVER_FLAGS = ['--part', '--mode', '--to', '--to-sequence']
 
-/** Maps each dependent flag to the flag that it requires. */
+/** Maps each `restore` flag that is valid only together with another flag to that other flag. */
 const REQUIRED_FLAGS = {
   '--confirm': '--in-place',
   '--no-safety-backup': '--in-place',
@@ -126,7 +126,7 @@ function validateRestoreFlags(used: ReadonlySet<string | undefined>, { recoveryP
     )
 
   if (target) {
-    refuseCombination(target, ['--in-place'], '. To go back in place, name an earlier recovery point and use --to or --to-sequence')
+    refuseCombination(target, ['--in-place'], '. To roll back in place, name an earlier recovery point and use --to or --to-sequence')
     refuseCombination(target, table ? DRIVER_FLAGS : [...DRIVER_FLAGS, '--into'])
     if (recoveryPoint !== undefined) throw refuse(target, 'cannot be combined with a recovery point', `leave ${recoveryPoint} out`)
   } else if (used.has('--timeline')) throw refuse('--timeline', 'needs --time', 'add --time or another target, or leave --timeline out')

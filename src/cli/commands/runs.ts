@@ -1,4 +1,4 @@
-/** Implements `run`, which shows, follows and steers workflow runs. */
+/** Implements `run`, which shows and follows workflow runs, and sends operator actions such as approve or pause. */
 import type { OptionValues } from 'commander'
 import { type RunView, UPDATES, viewQuery } from '../../contract/updates-and-signals.ts'
 import { errors, EXIT } from '../../core/errors.ts'
@@ -44,8 +44,8 @@ function sendUpdate(context: CommandContext, update: keyof typeof UPDATES, value
       planHash = plan ?? (await client.workflow.getHandle(run).query(viewQuery)).plan?.hash
       if (!planHash) throw errors.approvalRefused('Cannot approve this run: it has no plan', { next: `holdfast run show ${run}` })
     }
-    const answer = await updateRun(client, run, update, { actor, reason, step, secondPerson, planHash })
-    context.output.result(answer, [`${update}: ${answer.message}`])
+    const response = await updateRun(client, run, update, { actor, reason, step, secondPerson, planHash })
+    context.output.result(response, [`${update}: ${response.message}`])
   })
 }
 

@@ -27,7 +27,7 @@ export function addServerCommands(program: CliCommand): void {
     )
   program
     .command('serve')
-    .description('serve the page, the API and the metrics until stopped')
+    .description('serve the web UI, the API and the metrics until stopped')
     .option('--port <port>', 'port to listen on', String(DEFAULT_WEB_PORT))
     .option('--host <address>', 'address to listen on (default: loopback only)')
     .option('--tls-cert <file>', 'TLS certificate with its chain, in PEM format')
@@ -44,7 +44,7 @@ export function addServerCommands(program: CliCommand): void {
     })
   program
     .command('dev')
-    .description('run Temporal, a worker and the page together, to try Holdfast')
+    .description('run Temporal, a worker and the web UI together, to try Holdfast')
     .option('--db-file <file>', "file for Temporal's state (default: in memory)")
     .option('--ui-port <port>', "port of the Temporal UI (default: Temporal's port + 1000)")
     .handle(runDev)
@@ -82,7 +82,7 @@ const getTokensFile = async ({ options }: CommandContext): Promise<string> => (a
 
 /** Registers `token create`, `token list` and `token revoke`. */
 export function addTokenCommands(program: CliCommand): void {
-  const tokens = program.command('token').description('manage access to the page and the API')
+  const tokens = program.command('token').description('manage access to the web UI and the API')
   tokens
     .command('create')
     .description('create a token and print it; it cannot be shown again')
@@ -118,7 +118,7 @@ export function addTokenCommands(program: CliCommand): void {
 /** Returns the token name if it is one short line, and throws otherwise. The name appears in logs, records and notifications. */
 function validateTokenName(name: string): string {
   if (/^[\p{L}\p{N}][\p{L}\p{N} ._@-]{0,63}$/u.test(name)) return name
-  throw errors.inputInvalid(`"${name}" cannot be the name of a token`, {
+  throw errors.inputInvalid(`"${name}" is not a valid token name`, {
     object: name,
     next: 'use up to 64 letters, digits, spaces and . _ @ -',
   })

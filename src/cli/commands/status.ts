@@ -17,8 +17,8 @@ import {
 } from '../format-status.ts'
 
 /**
- * The data that `holdfast status` prints. `slotWaits` maps the workflow ID of each waiting run to a text like `waiting for a free slot
- * behind backup/orders`.
+ * The data that `holdfast status` prints. `slotWaits` maps the workflow ID of each run that waits for a concurrency slot to a text like
+ * `waiting for a free slot behind backup/orders`.
  */
 type Status = Overview & { slotWaits?: ReadonlyMap<string, string> }
 
@@ -90,7 +90,10 @@ export function showStatus({ output }: Pick<CommandContext, 'output'>, overview:
   return getStatusExitCode(overview)
 }
 
-/** Returns the exit code of `holdfast status`. Checks that `--repo-only` skipped do not count, although they make the health `unknown`. */
+/**
+ * Returns the exit code of `holdfast status`. With `--repo-only`, the health is `unknown` because Temporal is not queried, but that alone
+ * does not cause a non-zero exit code.
+ */
 function getStatusExitCode({ reasons, sources, temporal }: Overview): number {
   if (reasons.every(({ code }) => code === 'temporalNotChecked')) return EXIT.ok
   return temporal !== undefined || sources.some(({ isUnknown }) => isUnknown) ? EXIT.unreachable : EXIT.degraded

@@ -112,9 +112,9 @@ function parseDurationOption(text: string): number {
 function requireNoOwner(config: Config, archive: string): void {
   const [owner] = listArchiveOwners(config, archive)
   if (owner === undefined) return
-  throw errors.pointProtected(`Cannot prune ${archive} by hand: it is the log of ${owner}, whose recovery points may need it`, {
+  throw errors.pointProtected(`Cannot prune ${archive} manually: it is the WAL archive of ${owner}, whose recovery points may need it`, {
     object: archive,
-    next: `set archives.${archive}.keep; see what that removes: holdfast prune ${owner} --dry-run`,
+    next: `set archives.${archive}.keep; preview the result: holdfast prune ${owner} --dry-run`,
   })
 }
 
@@ -137,12 +137,12 @@ function formatArchiveContents({ timelines, gaps, series, unread, others, unreco
 }
 
 function formatSeries({ form, counts, files, first, last, gaps }: WalArchiveSummary['series'][number]): string[] {
-  const [how, what] = counts === 'entries' ? ['by their entries', 'entries'] : [`in ${counts}`, 'segments']
+  const [numbering, unit] = counts === 'entries' ? ['by entry number', 'entries'] : [`in ${counts}`, 'segments']
   return [
-    `${form}: counted ${how}, ${files} segments, ${first} to ${last}`,
+    `${form}: counted ${numbering}, ${files} segments, ${first} to ${last}`,
     ...gaps.map(({ from, to, missing }) => {
-      const which = from === to ? from : `${from} to ${to}, ${missing} ${what}`
-      return `MISSING ${counts === 'entries' && from === to ? 'entry ' : ''}${which}`
+      const range = from === to ? from : `${from} to ${to}, ${missing} ${unit}`
+      return `MISSING ${counts === 'entries' && from === to ? 'entry ' : ''}${range}`
     }),
   ]
 }
@@ -177,7 +177,7 @@ function withArchive(use: (opened: OpenedArchive, values: OptionValues) => Promi
     } catch (error) {
       if (!controller.signal.aborted) throw error
       const exitCode = 128 + signalNumber
-      output.failure({ ...createFailure('CANCELLED', `stopped before ${archive} was finished`), exitCode })
+      output.failure({ ...createFailure('CANCELLED', `the operation on ${archive} was interrupted`), exitCode })
       return exitCode
     } finally {
       store?.close()

@@ -33,7 +33,7 @@ export async function runDoctor(context: CommandContext, only: readonly string[]
   return withServices(context, async (services, config) => {
     const results = DOCTOR_AREAS.filter((area) => only.includes(area)).map(async (area) => {
       const recorder = createDoctorRecorder(area)
-      await recorder.guard(area, 'examination', () => AREA_CHECKS[area](config, recorder, services))
+      await recorder.guard(area, 'checks', () => AREA_CHECKS[area](config, recorder, services))
       return recorder.all
     })
     return (await Promise.all(results)).flat()

@@ -16,24 +16,24 @@ export async function checkConfig(config: Config, recorder: DoctorRecorder): Pro
   const { sources, repositories, failoverGroups, encryption, signing } = config
   const count = (section: object, name: string) => `${Object.keys(section).length} ${name}`
   const shape = [count(sources, 'sources'), count(repositories, 'repositories'), count(failoverGroups, 'failover groups')]
-  recorder.pass('holdfast.yaml', 'shape', shape.join(', '))
+  recorder.pass('holdfast.yaml', 'structure', shape.join(', '))
   for (const { schedule, description } of listUpcomingClockChanges(config, Date.now())) recorder.pass(schedule, 'clock change', description)
   await recorder.guard('signing', 'private key', () => checkSigningKey(signing, recorder))
   await recorder.guard('encryption', 'recipients', async () => {
     const recipients = listRecipients(encryption)
     await checkAgeKeys(recipients)
-    recorder.pass('encryption', 'recipients', `a test message could be encrypted for all ${recipients.length}`)
+    recorder.pass('encryption', 'recipients', `a test message could be encrypted for all ${recipients.length} recipients`)
   })
   await recorder.guard('encryption', 'identity', () => checkIdentity(encryption, recorder))
 }
 
 async function checkSigningKey({ keyId, privateKeyFile, publicKeys }: Config['signing'], recorder: DoctorRecorder): Promise<void> {
-  if (!privateKeyFile) return recorder.pass('signing', 'private key', 'none on this machine: it can read backups, and not create any')
+  if (!privateKeyFile) return recorder.pass('signing', 'private key', 'none on this machine: it can read backups, but cannot create them')
   const isMatch = derivePublicKey(await readKeyFile('signing key', privateKeyFile), { keyId, file: privateKeyFile }) === publicKeys[keyId]
   const detail = isMatch
     ? `${privateKeyFile} is the key "${keyId}"`
     : `${privateKeyFile} is not the private key of "${keyId}" in signing.publicKeys`
-  const next = 'correct keyId, or give the new key an id and a public key of its own'
+  const next = 'correct keyId, or add the new key to signing.publicKeys under a new ID'
   recorder.record('signing', 'private key', { ok: isMatch, detail, next })
   await checkFileMode(privateKeyFile, 'signing', recorder)
 }
@@ -59,7 +59,7 @@ async function checkFileMode(file: string, object: string, recorder: DoctorRecor
   else recorder.fail(object, 'file mode', `every user can read ${file}`, `chmod 600 ${file}`)
 }
 
-/** Configuration keys that hold secrets. A value that is not a secret reference is reported as a plaintext secret. */
+/** Configuration keys that hold secrets. Under these keys, a value that is not a secret reference is reported as a plaintext secret. */
 const SECRET_FIELDS = [
   ...['secret', 'secretAccessKey', 'password', 'replicationPassword', 'apiKey'],
   ...['token', 'restoredToken', 'unsealKeys', 'nkeySeed', 'credentials', 'routingKey'],

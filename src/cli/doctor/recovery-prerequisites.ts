@@ -10,25 +10,28 @@ import { iterateStrings } from './keys-and-secrets.ts'
 import { listRequiredTools } from './tools.ts'
 
 export interface RecoveryPrerequisite {
-  what: 'configuration' | 'key' | 'secret' | 'file' | 'repository' | 'program' | 'host' | 'service'
+  kind: 'configuration' | 'key' | 'secret' | 'file' | 'repository' | 'program' | 'host' | 'service'
   name: string
   /** The configuration key or the purpose that requires this prerequisite. */
-  where: string
+  usedBy: string
   /** True if the prerequisite is present on this machine. Undefined if its presence cannot be checked. */
-  here?: boolean
+  isPresent?: boolean
 }
 
 /** Matches configuration keys whose value is the path of a file that a worker reads. */
 const FILE_KEYS = /(File|Config)$/
-/** Configuration keys whose files are not listed as required files. The age identity has its own entry, and tokens can be recreated. */
+/**
+ * Configuration keys whose files `doctor --bare` does not list as required. The age identity is listed separately as a key, and access
+ * tokens can be recreated.
+ */
 const EXCLUDED_FILE_KEYS = ['encryption.identityFile', 'access.tokensFile']
 const SECRET_REFERENCE = /\$\{(env|file):([^}]+)\}/g
 
 /** Derives the prerequisites of a recovery from the configuration, and checks which of them exist on this machine. */
 export async function listRecoveryPrerequisites(config: Config, configFile: string): Promise<RecoveryPrerequisite[]> {
   const prerequisites: RecoveryPrerequisite[] = []
-  const add = (what: RecoveryPrerequisite['what'], name: string, where: string, here?: boolean) =>
-    prerequisites.push({ what, name, where, here })
+  const add = (kind: RecoveryPrerequisite['kind'], name: string, usedBy: string, isPresent?: boolean) =>
+    prerequisites.push({ kind, name, usedBy, isPresent })
   add('configuration', configFile, 'holdfast.yaml', true)
 
   const { identityFile, breakGlass, recipients } = config.encryption
@@ -39,8 +42,8 @@ export async function listRecoveryPrerequisites(config: Config, configFile: stri
     add('repository', describeLocation(repository), `repositories.${name}`)
 
   for (const { path, value } of iterateStrings(config)) {
-    for (const [, kind, name = ''] of value.matchAll(SECRET_REFERENCE)) {
-      if (kind === 'env') add('secret', `environment variable ${name}`, path, process.env[name] !== undefined)
+    for (const [, scheme, name = ''] of value.matchAll(SECRET_REFERENCE)) {
+      if (scheme === 'env') add('secret', `environment variable ${name}`, path, process.env[name] !== undefined)
       else add('secret', name, path, await isAccessiblePath(name))
     }
     if (FILE_KEYS.test(path) && !EXCLUDED_FILE_KEYS.includes(path)) add('file', value, path, await isAccessiblePath(value))
@@ -65,8 +68,9 @@ function describeLocation(repository: RepositoryConfig): string {
 
 /** Formats one line per prerequisite, and marks the missing ones. */
 export function formatRecoveryPrerequisites(found: readonly RecoveryPrerequisite[]): string[] {
-  const width = Math.max(...found.map(({ what }) => what.length))
-  return found.map(({ what, name, where, here }) => `${here === false ? 'MISSING ' : '        '}${what.padEnd(width)}  ${name}  (${where})`)
+  const width = Math.max(...found.map(({ kind }) => kind.length))
+  const marker = (isPresent?: boolean) => (isPresent === false ? 'MISSING' : '').padEnd(8)
+  return found.map(({ kind, name, usedBy, isPresent }) => `${marker(isPresent)}${kind.padEnd(width)}  ${name}  (${usedBy})`)
 }
 
 const COMMAND_KEYS = new Set([
@@ -75,8 +79,8 @@ const COMMAND_KEYS = new Set([
 ])
 
 /**
- * Returns the program of each user-defined command, with its configuration key as the purpose. Skips programs that contain a placeholder,
- * and entries under `checks`.
+ * Lists the programs that the user-defined commands in the configuration run. The `purpose` of each program is its configuration key. Skips
+ * program names that contain a placeholder, and everything under a `checks` key.
  */
 function findUserPrograms(value: unknown, path: string[]): RequiredProgram[] {
   const [key = '', parentKey] = path.toReversed()

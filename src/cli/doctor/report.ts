@@ -16,7 +16,7 @@ export interface DoctorCheck {
   next?: string
 }
 
-/** Collects the check results of one area. */
+/** Collects the results of one area (group of checks) of `holdfast doctor`, such as `repositories`. */
 export type DoctorRecorder = ReturnType<typeof createDoctorRecorder>
 
 /** Creates a recorder for the check results of one area. Its `all` property lists the results in the order of recording. */

@@ -51,7 +51,7 @@ export async function checkTemporal(config: Config, recorder: DoctorRecorder): P
     const client = await connectClient(config.temporal)
     try {
       await client.connection.workflowService.describeNamespace({ namespace })
-      recorder.pass(address, 'reachable', `the namespace ${namespace} answers`)
+      recorder.pass(address, 'reachable', `the namespace ${namespace} is available`)
       await recorder.guard(namespace, 'search attributes', () => checkSearchAttributes(client, namespace, recorder))
       await recorder.guard(namespace, 'schedules', () => checkSchedules(client, config, recorder))
       for (const required of listRequiredQueues(config))
@@ -64,7 +64,7 @@ export async function checkTemporal(config: Config, recorder: DoctorRecorder): P
 
 async function checkSearchAttributes(client: Client, namespace: string, recorder: DoctorRecorder): Promise<void> {
   const missing = await listMissingSearchAttributes(client)
-  if (missing.length === 0) recorder.pass(namespace, 'search attributes', 'Temporal has all of them')
+  if (missing.length === 0) recorder.pass(namespace, 'search attributes', 'all are registered')
   else recorder.fail(namespace, 'search attributes', `Temporal lacks ${missing.join(', ')}: runs that set them fail`, 'holdfast apply')
 }
 
@@ -80,5 +80,5 @@ async function checkSchedules(client: Client, config: Config, recorder: DoctorRe
 async function checkTaskQueue(client: Client, namespace: string, { queue, roles }: RequiredQueue, recorder: DoctorRecorder): Promise<void> {
   const workers = await countWorkers(client, namespace, queue)
   if (workers > 0) recorder.pass(queue, 'worker', `${workers} running`)
-  else recorder.fail(queue, 'worker', 'no worker is running for it', `start one: holdfast worker --roles ${roles}`)
+  else recorder.fail(queue, 'worker', 'no worker polls this task queue', `start one: holdfast worker --roles ${roles}`)
 }

@@ -55,9 +55,9 @@ function checkArchiveOwners(config: Config, recorder: DoctorRecorder): void {
     if (keep === undefined) continue
     const owners = listArchiveOwners(config, name)
     const object = `archives.${name}`
-    const next = 'set wal.archive of its source to it; after a restore of that source, add it to wal.earlier'
+    const next = 'name this archive in wal.archive of its source; after a restore of that source, list it in wal.earlier'
     if (owners.length > 0) recorder.pass(object, 'keep', `segments older than ${keep} are deleted with the backups of ${owners.join(', ')}`)
-    else recorder.fail(object, 'keep', 'no source uses it, so nothing is ever deleted', next)
+    else recorder.fail(object, 'keep', 'no source uses this archive, so it is never pruned', next)
   }
 }
 
@@ -69,7 +69,7 @@ const findFailoverGroup = ({ failoverGroups }: Config, name: string, source: Pos
 interface SourceCoverage {
   source: string
   params: ConnectionParams
-  /** The system identifier, which is the same for every address of a server and for its standbys. */
+  /** The PostgreSQL system identifier, which is the same for every address of a server and for its standbys. */
   server: string
   databases: string[]
   covered: string[]
@@ -120,7 +120,7 @@ interface ServerTarget {
   sameVersion: boolean
   /** Checks the server's WAL archiving and replication slots. */
   state?(): Promise<HealthCheckResult[]>
-  /** Checks the privileges of the roles. Called only on a primary. */
+  /** Checks the privileges of the database roles that Holdfast uses. Not called for a standby server. */
   roles(client: Client, recorder: DoctorRecorder): Promise<void>
 }
 
@@ -240,6 +240,6 @@ async function checkServerVersion({ object, binDir, sameVersion }: ServerTarget,
 }
 
 function recordGrants(recorder: DoctorRecorder, object: string, role: string, missing: string[]): void {
-  if (missing.length === 0) recorder.pass(object, `grants: ${role}`, 'the role has all that it needs')
-  else recorder.fail(object, `grants: ${role}`, `the role lacks ${missing.length} of them`, missing.join('\n'))
+  if (missing.length === 0) recorder.pass(object, `grants: ${role}`, 'the role has all required privileges')
+  else recorder.fail(object, `grants: ${role}`, `the role lacks ${missing.length} of the required grants`, missing.join('\n'))
 }

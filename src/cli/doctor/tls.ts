@@ -17,11 +17,14 @@ export function checkPostgresTls({ host, sslmode, encrypted }: { host: string; s
   if (!encrypted)
     return {
       detail: `the session with ${host} is not encrypted (sslmode=${sslmode})`,
-      next: 'switch on ssl in postgresql.conf and set sslmode=verify-full with sslrootcert in the connection',
+      next: 'enable ssl in postgresql.conf and set sslmode=verify-full with sslrootcert in the connection',
     }
-  if (sslmode === 'verify-full' || sslmode === 'verify-ca') return { detail: `encrypted, the server is checked (sslmode=${sslmode})` }
-  const gap = sslmode === 'require' ? 'the server is not checked' : 'it may fall back to an unencrypted connection'
-  return { detail: `encrypted now, but with sslmode=${sslmode} ${gap}`, next: 'set sslmode=verify-full with sslrootcert in the connection' }
+  if (sslmode === 'verify-full' || sslmode === 'verify-ca') return { detail: `encrypted, server is verified (sslmode=${sslmode})` }
+  const risk = sslmode === 'require' ? 'the server is unverified' : 'it may fall back to an unencrypted connection'
+  return {
+    detail: `encrypted now, but with sslmode=${sslmode} ${risk}`,
+    next: 'set sslmode=verify-full with sslrootcert in the connection',
+  }
 }
 
 /** Checks that a URL uses HTTPS or points to this machine. */
@@ -38,6 +41,6 @@ export function checkTemporalTls(address: string, tls: boolean): TlsVerdict {
   if (isLocalHost(host)) return { detail: `${address} stays on this machine` }
   return {
     detail: `${address} is not encrypted`,
-    next: 'switch on TLS in the Temporal environment profile: TEMPORAL_TLS=true, or TEMPORAL_CONFIG_FILE',
+    next: 'enable TLS in the Temporal environment profile: TEMPORAL_TLS=true, or TEMPORAL_CONFIG_FILE',
   }
 }

@@ -38,7 +38,7 @@ export async function listRequiredTools(config: Config, postgresBinDir?: string)
   const tools: RequiredProgram[] = [
     { program: 'age', purpose: 'encrypts backups' },
     { program: 'zstd', purpose: 'compresses backups' },
-    { program: 'setpriv', purpose: 'ends programs with their worker' },
+    { program: 'setpriv', purpose: 'stops child processes when their worker exits' },
   ]
   if (hasType(config.repositories, 'ssh')) tools.push({ program: 'ssh', purpose: 'reaches a repository', args: ['-V'] })
   for (const source of Object.values(config.sources))

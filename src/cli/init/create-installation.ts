@@ -70,9 +70,9 @@ export async function createInstallation(files: InitPaths, server?: DiscoveredSe
     passwordFile: password === undefined ? undefined : passwordFile,
     sources: databases.map(({ source, name }) => ({ source, database: name })),
     keepSafe: [
-      'Keep copies of these somewhere else, but not with the backups:',
+      'Keep copies of these on another machine, separate from the backups:',
       `  ${identityFile}: without it nobody can read the backups`,
-      `  the public key ${keyId}=${publicKey}: it tells your backups from forged ones`,
+      `  the public key ${keyId}=${publicKey}: it verifies the signatures of your backups`,
       `Keep ${signingKeyFile} secret: with it, backups can be forged. If it is lost, make a new one`,
     ],
     next: nextSteps(config, databases[0]?.source),
@@ -111,7 +111,7 @@ function fileExistsError(file: string): HoldfastError {
 }
 
 export interface NamedDatabase extends DiscoveredDatabase {
-  /** The name of the database's source. */
+  /** The name under which the database is listed in the `sources` section of the configuration. */
   source: string
 }
 
@@ -175,7 +175,7 @@ ${superuser ? '' : '    rolePasswords: false         # only a superuser may read
       restore: weekly            # restores the newest backup to a private instance and compares it
 #      checks:                   # your own checks of the restored database
 #        - { name: there are tables, sql: "select count(*) > 0 from pg_tables where schemaname = 'public'" }
-    freshness: 25h               # holdfast status says STALE beyond this
+    freshness: 25h               # holdfast status reports STALE if the newest backup is older
 `
 }
 
@@ -195,7 +195,7 @@ temporal:
   namespace: default
 
 repositories:
-  hot:                           # where recovery points live
+  hot:                           # stores the recovery points
     type: folder
     path: ${quoted(values.repository)}
     id: ${values.repositoryId}   # writes are refused if the folder has another ID, or none
@@ -210,7 +210,7 @@ repositories:
 encryption:
   recipients: [${values.recipient}]
   identityFile: ${quoted(values.identityFile)}   # verification and restores need it
-#  breakGlass: age1…             # a second identity for a safe; it can read everything too
+#  breakGlass: age1…             # an emergency key to keep offline; it can also decrypt all backups
 
 signing:
   keyId: ${values.keyId}
@@ -230,7 +230,7 @@ ${values.sources}
       retention: { calendar: "daily 05:00" }
     verify: { restore: weekly }
 
-#  orders-physical:              # the whole cluster by pgBackRest, including any moment in between. Without pgBackRest: engine basebackup
+#  orders-physical:              # the whole cluster by pgBackRest, with point-in-time recovery. Without pgBackRest: engine basebackup
 #    driver: postgres-physical
 #    connection: \${env:ORDERS_DSN}
 #    host: db1                   # on that host: holdfast worker --roles host:db1
@@ -241,7 +241,7 @@ ${values.sources}
 #      full:        { calendar: "Sun 02:00", retention: 90d, yearly: 7 }
 #      incremental: { calendar: "Mon-Sat 02:00", retention: 30d }
 #      walSwitch:   { calendar: "hourly" }
-#    pitrWindow: 7d              # how far back any moment can be restored: docs/retention.md
+#    pitrWindow: 7d              # how far back point-in-time recovery reaches: docs/retention.md
 
 #failoverGroups:                 # a primary and its standby: see docs/failover.md
 `

@@ -47,15 +47,15 @@ export async function findServer(options: FindServerOptions): Promise<Discovered
   let refused: unknown
   for (const endpoint of endpoints) {
     for (const user of users) {
-      const tried = { ...endpoint, ...params, user }
+      const candidate = { ...endpoint, ...params, user }
       try {
-        return await inspectServer(tried)
+        return await inspectServer(candidate)
       } catch (error) {
         if (!hasErrorCode(error, 'SOURCE_UNREACHABLE')) throw error
         const isRefusal = String(error.details?.['sqlstate'] ?? '').startsWith('28')
         // The socket file may be left over from a stopped server, so continue with the next candidate.
         if (!isRefusal && host === undefined) continue
-        refused ??= isRefusal ? loginRefusedError(error, tried) : error
+        refused ??= isRefusal ? loginRefusedError(error, candidate) : error
       }
     }
   }
@@ -108,8 +108,8 @@ function loginRefusedError(error: HoldfastError, params: ConnectionParams): Hold
   const next = onSocket
     ? `create a role that may read everything, and run holdfast init again:\n  sudo -u postgres psql -p ${port} -c ${quoteShellArg(role)}\nor name another role: ${INIT_EXAMPLE}`
     : `correct user and password: ${INIT_EXAMPLE}`
-  const why = error.message.replace(/^.*?: /, '')
-  return errors.sourceUnreachable(`The PostgreSQL server refuses the login of ${address}: ${why}`, {
+  const reason = error.message.replace(/^.*?: /, '')
+  return errors.sourceUnreachable(`The PostgreSQL server refuses the login of ${address}: ${reason}`, {
     object: address,
     cause: error,
     retryable: false,

@@ -24,17 +24,17 @@ export const holdRecords = defineAnnotation(holdSchema, holdsPrefix, ({ at }) =>
 export const keyRotationRecords = defineAnnotation(keyRotationRecordSchema, rotationsPrefix, ({ at }) => at)
 
 /**
- * Creates the `read`, `list` and `append` functions for one type of record that is attached to recovery points, such as holds. `timeOf`
- * returns the timestamp to use in a record's object key.
+ * Creates the `read`, `list` and `append` functions for one type of record that is attached to recovery points, such as holds.
+ * `getTimestamp` returns the timestamp to use in a record's object key.
  */
 function defineAnnotation<T extends PointRef>(
   schema: z.ZodType<T>,
-  prefixOf: (source: string, id: string) => string,
-  timeOf: (record: T) => string,
+  getPrefix: (source: string, id: string) => string,
+  getTimestamp: (record: T) => string,
 ) {
   async function read(context: CatalogReadContext, source: string, id: string, key: string): Promise<T> {
     const { record } = await readRecord(context, schema, key)
-    requireAnnotationKey(key, { source, id, prefix: prefixOf(source, id) }, record, timeOf(record))
+    requireAnnotationKey(key, { source, id, prefix: getPrefix(source, id) }, record, getTimestamp(record))
     return record
   }
   return {
@@ -42,15 +42,15 @@ function defineAnnotation<T extends PointRef>(
 
     /** Returns the records of a recovery point, oldest first. Throws if a record was altered, moved or signed with an unknown key. */
     async list(context: CatalogReadContext, source: string, id: string): Promise<T[]> {
-      return mapConcurrently(await listObjects(context.store, prefixOf(source, id)), ({ key }) => read(context, source, id, key))
+      return mapConcurrently(await listObjects(context.store, getPrefix(source, id)), ({ key }) => read(context, source, id, key))
     },
 
     /** Stores a record and returns its key. Idempotent. Throws NOT_FOUND if the recovery point is not published. */
     async append(context: CatalogContext, record: T): Promise<string> {
       const { source, id } = record
-      const prefix = prefixOf(source, id)
+      const prefix = getPrefix(source, id)
       if (!(await context.store.head(manifestKey(source, id)))) throw pointNotFoundError(source, id)
-      return putAnnotation(context.store, prefix, timeOf(record), signRecord(context, schema, record).bytes)
+      return putAnnotation(context.store, prefix, getTimestamp(record), signRecord(context, schema, record).bytes)
     },
   }
 }
@@ -60,9 +60,9 @@ function defineAnnotation<T extends PointRef>(
  * this check, an attacker could release a hold by copying an old release record to a newer key.
  */
 export function requireAnnotationKey(key: string, expected: PointRef & { prefix: string }, { source, id }: PointRef, at: string): void {
-  if (source !== expected.source || id !== expected.id) throw misplacedRecordError(key, `it is about ${source} ${id}`)
+  if (source !== expected.source || id !== expected.id) throw misplacedRecordError(key, `it belongs to ${source} ${id}`)
   const stem = Number.isNaN(Date.parse(at)) ? undefined : timestampedKey(expected.prefix, at).replace(/\.json$/, '')
-  if (stem === undefined || !(key === `${stem}.json` || key.startsWith(`${stem}-`))) throw misplacedRecordError(key, `it is from ${at}`)
+  if (stem === undefined || !(key === `${stem}.json` || key.startsWith(`${stem}-`))) throw misplacedRecordError(key, `its time is ${at}`)
 }
 
 /** Writes a verification, hold or key rotation record under the first free key for its timestamp. Returns that key. Idempotent. */
@@ -106,7 +106,10 @@ async function listHeaderLoaders(context: CatalogReadContext, { source, id }: Po
 
 const indexHeaders = ({ headers }: KeyRotationRecord) => new Map(headers.map(({ key, header }) => [key, header]))
 
-/** Returns the recipients that can decrypt a recovery point's own objects: the original recipients and all that key rotations added. */
+/**
+ * Returns the age recipients (public keys) that can decrypt the objects stored under a recovery point: the original recipients and all that
+ * key rotations added.
+ */
 export function listPointRecipients(
   { encryption }: Pick<Manifest, 'encryption'>,
   rotations: readonly Pick<KeyRotationRecord, 'recipients'>[],
@@ -114,7 +117,10 @@ export function listPointRecipients(
   return [...new Set([...encryption.recipients, ...rotations.flatMap(({ recipients }) => recipients)])]
 }
 
-/** Returns the recipients that can decrypt every artifact, including those shared with parents. Empty if nothing is encrypted. */
+/**
+ * Returns the age recipients (public keys) that can decrypt every artifact of a recovery point, including artifacts that it reuses from
+ * earlier recovery points. Empty if nothing is encrypted.
+ */
 export async function findCommonRecipients(context: CatalogReadContext, manifest: Manifest): Promise<string[]> {
   const encrypted = manifest.artifacts.filter(({ encryption }) => encryption === 'age')
   const owners = [...new Set(encrypted.flatMap(({ key }) => parsePointKey(key)?.id ?? []))]
@@ -125,7 +131,9 @@ export async function findCommonRecipients(context: CatalogReadContext, manifest
   return lists.length === 0 ? [] : lists.reduce((common, list) => common.filter((recipient) => list.includes(recipient)))
 }
 
-/** Returns the encrypted artifacts stored under this recovery point, excluding those shared with its parents. */
+/**
+ * Returns the encrypted artifacts stored under this recovery point, excluding the artifacts that it reuses from earlier recovery points.
+ */
 export function listOwnEncryptedArtifacts({ source, id, artifacts }: Pick<Manifest, 'source' | 'id' | 'artifacts'>): Manifest['artifacts'] {
   const own = dataPrefix(source, id)
   return artifacts.filter(({ key, encryption }) => encryption === 'age' && key.startsWith(own))

@@ -40,14 +40,14 @@ export async function appendAuditRecord(context: CatalogContext, writer: string,
     const numbers = await listKeyNumbers(context.store, prefix)
     // A damaged record must not block new ones. The chain continues after it, and `verifyAuditLog` reports the damage.
     const recent = await mapConcurrently(numbers.slice(-DEDUPLICATION_WINDOW), (number) => readLink(context, writer, number))
-    const own = recent.find(({ record }) => record && hasSameContent(record, audit))
-    if (own?.record) return own.record.number
+    const duplicate = recent.find(({ record }) => record && hasSameContent(record, audit))
+    if (duplicate?.record) return duplicate.record.number
     const number = (numbers.at(-1) ?? 0) + 1
     const record = { format: 'holdfast/v1', type: 'audit', writer, number, previous: recent.at(-1)?.digest, ...audit } as const
     const { bytes } = signRecord(context, auditRecordSchema, record)
     if ((await context.store.put(numberedKey(prefix, number), bytes, { ifAbsent: true })) === 'created') return number
   }
-  throw errors.storeConflict(`Cannot write the record of this run: other runs of ${writer} were faster ${MAX_CONFLICTS} times`, {
+  throw errors.storeConflict(`Cannot write the audit record: ${MAX_CONFLICTS} write conflicts with other runs of ${writer}`, {
     object: prefix,
     retryable: true,
     next: 'start it again',
@@ -58,7 +58,7 @@ export async function appendAuditRecord(context: CatalogContext, writer: string,
 export async function publishAuditHead(context: CatalogContext, writer: string, headStore: Store): Promise<AuditLogHead> {
   const prefix = auditLogPrefix(writer)
   const number = (await listKeyNumbers(context.store, prefix)).at(-1)
-  if (number === undefined) throw errors.notFound(`the repository has no records written by ${writer}`, { object: prefix })
+  if (number === undefined) throw errors.notFound(`the repository has no audit records written by ${writer}`, { object: prefix })
   const { record, digest } = await readRecord(context, auditRecordSchema, numberedKey(prefix, number))
   const head: AuditLogHead = { format: 'holdfast/v1', type: 'audit-head', writer, number, digest, at: record.at }
   await headStore.put(numberedKey(auditHeadsPrefix(writer), number), signRecord(context, auditHeadSchema, head).bytes, { ifAbsent: true })
@@ -79,7 +79,7 @@ export async function verifyAuditLog(context: CatalogReadContext, writer: string
     const { number: before = 0, digest } = links[index - 1] ?? {}
     if (problem) problems.push({ key, problem })
     if (number !== before + 1) problems.push({ key, problem: `the records ${before + 1} to ${number - 1} are missing` })
-    else if (record && record.previous !== digest) problems.push({ key, problem: `it does not continue the record ${before}` })
+    else if (record && record.previous !== digest) problems.push({ key, problem: `it is not chained to record ${before}` })
   }
   if (headStore) problems.push(...(await compareHeads({ store: headStore, verifier: context.verifier }, writer, links)))
   const last = links.at(-1)
@@ -117,14 +117,14 @@ async function compareHeads(heads: CatalogReadContext, writer: string, links: Ch
     const { record: head } = await readRecord(heads, auditHeadSchema, numberedKey(prefix, number))
     const key = numberedKey(auditLogPrefix(writer), head.number)
     const digest = digests.get(head.number)
-    if (digest === undefined) problems.push({ key, problem: `it is missing, although the head of ${head.at} lists it` })
-    else if (digest !== head.digest) problems.push({ key, problem: `it is not the record that the head of ${head.at} lists` })
+    if (digest === undefined) problems.push({ key, problem: `it is missing, although the audit log head of ${head.at} lists it` })
+    else if (digest !== head.digest) problems.push({ key, problem: `its digest differs from the audit log head of ${head.at}` })
   }
   return problems
 }
 
 function hasSameContent(record: AuditRecord, audit: NewAuditRecord): boolean {
-  const facts = ({ workflow, workflowId, runId, outcome, report }: NewAuditRecord) =>
+  const serializeContent = ({ workflow, workflowId, runId, outcome, report }: NewAuditRecord) =>
     canonicalBytes(JSON.parse(JSON.stringify({ workflow, workflowId, runId, outcome, report })))
-  return facts(record).equals(facts(audit))
+  return serializeContent(record).equals(serializeContent(audit))
 }

@@ -62,10 +62,10 @@ export async function discardUnpublished({ store }: CatalogContext, source: stri
   if (objects.some(isManifest)) return { deleted: [], locked: [] }
   await abortPendingUploads(store, prefix)
   const removed = await deletePointObjects(store, objects)
-  const late = await listPointObjects(store, prefix)
-  if (!late.some(isManifest)) return removed
-  const again = await deletePointObjects(store, late)
-  return { deleted: [...removed.deleted, ...again.deleted], locked: [...new Set([...removed.locked, ...again.locked])] }
+  const remaining = await listPointObjects(store, prefix)
+  if (!remaining.some(isManifest)) return removed
+  const lateDeletions = await deletePointObjects(store, remaining)
+  return { deleted: [...removed.deleted, ...lateDeletions.deleted], locked: [...new Set([...removed.locked, ...lateDeletions.locked])] }
 }
 
 /** Deletes the given objects of a recovery point, starting with the manifest. Stops if the manifest is locked. */

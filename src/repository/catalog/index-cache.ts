@@ -32,19 +32,19 @@ const KEPT_GENERATIONS = 3
 
 /**
  * Reads the newest valid generation (version) of the index. The result has no entries if no generation is valid, and always has the highest
- * existing generation number. If the cached generation `known` is still the newest, it is returned without a download.
+ * existing generation number. If the cached generation `cached` is still the newest, it is returned without a download.
  */
-export async function readGeneration(context: CatalogReadContext, known?: IndexGeneration): Promise<IndexGeneration> {
+export async function readGeneration(context: CatalogReadContext, cached?: IndexGeneration): Promise<IndexGeneration> {
   const numbers = await listKeyNumbers(context.store, indexPrefix)
   const newest = numbers.at(-1) ?? 0
-  if (known?.number === newest) return known
+  if (cached?.number === newest) return cached
   const problems: CatalogProblem[] = []
   for (const number of numbers.slice(-KEPT_GENERATIONS).reverse()) {
     const key = numberedKey(indexPrefix, number)
     try {
       const { record } = await readRecord(context, generationSchema, key)
       if (record.number === number) return { number: newest, entries: record.entries, problems }
-      problems.push({ key, code: 'INTEGRITY', message: `${key} is generation ${record.number}` })
+      problems.push({ key, code: 'INTEGRITY', message: `${key} is stored under the wrong key: it is index generation ${record.number}` })
     } catch (error) {
       // The index is optional. Report the problem and fall back to an older generation or the manifests.
       if (!isIntegrityError(error) && !hasErrorCode(error, 'NOT_FOUND')) throw error

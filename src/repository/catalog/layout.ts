@@ -13,7 +13,7 @@ const NUMBER_WIDTH = 12
 export function sourcePrefix(source: string): string {
   if (!NAME_PATTERN.test(source) || RESERVED_NAMES.includes(source)) {
     throw errors.inputInvalid(
-      `"${source}" cannot be the name of a source: use lower case letters, digits, "-" and "_", and none of ${RESERVED_NAMES.join(', ')}`,
+      `"${source}" is not a valid source name: use lower case letters, digits, "-" and "_", and none of ${RESERVED_NAMES.join(', ')}`,
       { object: source },
     )
   }
@@ -23,7 +23,7 @@ export function sourcePrefix(source: string): string {
 /** Returns the key prefix of all objects of a recovery point. */
 export function pointPrefix(source: string, id: string): string {
   const prefix = sourcePrefix(source)
-  if (!parsePointId(id)) throw errors.inputInvalid(`"${id}" is not the id of a recovery point, like 20251018_214530_manual`, { object: id })
+  if (!parsePointId(id)) throw errors.inputInvalid(`"${id}" is not a recovery point ID, such as 20251018_214530_manual`, { object: id })
   return `${prefix}${id}/`
 }
 
@@ -101,7 +101,7 @@ export const isManifest = ({ kind }: PointKey): boolean => kind === 'manifest'
 
 function requireWriterName(writer: string): string {
   if (NAME_PATTERN.test(writer)) return writer
-  throw errors.inputInvalid(`"${writer}" cannot be the name of a writer of records: use lower case letters, digits, "-" and "_"`, {
+  throw errors.inputInvalid(`"${writer}" is not a valid audit log writer name: use lower case letters, digits, "-" and "_"`, {
     object: writer,
   })
 }

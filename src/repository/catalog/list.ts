@@ -43,7 +43,7 @@ interface PointReadResult extends Pick<ListedPoint, 'name' | 'fingerprint'> {
   problems: CatalogProblem[]
 }
 
-/** The number of missing or outdated entries that the index may have before it is rewritten. */
+/** The number of missing or outdated entries that the index of recovery point summaries may have before it is rewritten. */
 const MAX_INDEX_DRIFT = 16
 
 /** Lists the recovery points of one source, or of all sources. If a signing key is available, also updates the repository's index. */
@@ -78,7 +78,10 @@ export async function listCatalog(context: CatalogContext, source?: string, cach
   return { points, problems: [...generation.problems, ...results.flatMap(({ problems }) => problems)] }
 }
 
-/** Rewrites the index if too many of its entries are missing or outdated. `valid` has the entries to keep, and `added` the new entries. */
+/**
+ * Rewrites the index (the stored cache of recovery point summaries) if too many entries are missing or outdated. The new index consists of
+ * the existing entries in `valid` and the new entries in `added`.
+ */
 async function updateIndex(context: CatalogContext, current: IndexGeneration, valid: IndexEntry[], added: IndexEntry[]) {
   const outdated = current.entries.length - valid.length
   if (!context.signer || added.length + outdated <= MAX_INDEX_DRIFT) return undefined
@@ -150,7 +153,8 @@ function selectIndexableEntries(read: PointReadResult[]): IndexEntry[] {
 
 function toSortedSummaries(entries: IndexEntry[]): PointSummary[] {
   const points = entries.map(({ summary }) => summary)
-  // The hold of the shrink guard depends on other recovery points, so it is not stored in the index.
+  // If a source suddenly shrinks, an earlier recovery point is held automatically. That hold depends on other recovery points, so it is
+  // computed here and not stored in the index.
   const shrinkHolds = new Set([...Map.groupBy(points, ({ source }) => source).values()].map(findShrinkHold))
   return points
     .map((point) => (shrinkHolds.has(point) ? { ...point, held: true } : point))

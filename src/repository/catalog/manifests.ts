@@ -15,13 +15,13 @@ export interface PublishedManifest {
 
 export interface PublishOptions {
   /**
-   * A check that runs just before the manifest is written. It must throw if this attempt is stale, because a cleanup may be deleting the
-   * attempt's objects.
+   * A check that runs just before the manifest is written. The check must throw if this activity attempt is stale (timed out or replaced by
+   * a retry), because a cleanup may be deleting the attempt's objects.
    */
   requireCurrent?(): Promise<void>
   /**
-   * Returns true if the backup run was abandoned. In that case, a missing ID reservation means that the backup was discarded, and not that
-   * another attempt published it.
+   * Returns true if the backup run was abandoned. The result distinguishes the two reasons why the marker that reserves the recovery point
+   * ID can be missing: the backup was discarded (true), or another attempt published it (false).
    */
   givenUp?(): Promise<boolean>
 }
@@ -60,19 +60,19 @@ export async function writeManifest(store: Store, manifest: Manifest, bytes: Buf
   const key = manifestKey(manifest.source, manifest.id)
   const mismatches = await describeMismatches(store, manifest)
   if (mismatches) {
-    const message = `Cannot publish ${key}: the objects in the repository are not those that it names: ${mismatches}`
+    const message = `Cannot publish ${key}: the stored objects do not match the manifest: ${mismatches}`
     throw errors.integrity(message, { object: key, next })
   }
   await requireCurrent?.()
   if ((await store.put(key, bytes, { ifAbsent: true })) === 'exists') return false
 
-  const loss = (await describeMismatches(store, manifest)) || (await describeLostReservation(store, manifest, givenUp))
-  if (!loss) return true
+  const damage = (await describeMismatches(store, manifest)) || (await describeLostReservation(store, manifest, givenUp))
+  if (!damage) return true
   const isLocked = (await store.delete(key)) === 'locked'
-  const state = isLocked ? 'it is locked and could not be withdrawn' : 'it was withdrawn'
-  throw errors.integrity(`the objects of ${key} were removed while it was published, and ${state}: ${loss}`, {
+  const state = isLocked ? 'the manifest is locked and could not be deleted' : 'the manifest was deleted'
+  throw errors.integrity(`the objects of ${key} were deleted during publication, and ${state}: ${damage}`, {
     object: key,
-    next: isLocked ? `do not restore ${manifest.id}; delete it when its lock has ended` : next,
+    next: isLocked ? `do not restore ${manifest.id}; delete it after its object lock expires` : next,
   })
 }
 
@@ -90,13 +90,16 @@ export function pointNotFoundError(source: string, id: string, cause?: unknown):
   return errors.notFound(`${source} has no recovery point ${id}`, { object: id, next: `holdfast point list ${source}`, cause })
 }
 
-/** Throws INTEGRITY if a part is listed twice, or if an artifact lies outside this recovery point and its declared parents. */
+/**
+ * Throws INTEGRITY if a manifest lists an artifact name twice, or refers to an object that belongs neither to its own recovery point nor to
+ * a declared parent (an earlier recovery point whose data it reuses).
+ */
 function checkArtifactKeys({ source, id, artifacts, parents }: Manifest, key: string): void {
-  const below = [id, ...parents].map((point) => dataPrefix(source, point))
+  const allowedPrefixes = [id, ...parents].map((point) => dataPrefix(source, point))
   const parts = new Set<string>()
   for (const artifact of artifacts) {
-    if (!below.some((prefix) => artifact.key.startsWith(prefix)))
-      throw misplacedRecordError(key, `its part ${artifact.part} refers to ${artifact.key}, outside ${below.join(', ')}`)
+    if (!allowedPrefixes.some((prefix) => artifact.key.startsWith(prefix)))
+      throw misplacedRecordError(key, `its part ${artifact.part} refers to ${artifact.key}, outside ${allowedPrefixes.join(', ')}`)
     if (parts.has(artifact.part)) throw misplacedRecordError(key, `it lists the part ${artifact.part} twice`)
     parts.add(artifact.part)
   }
@@ -107,9 +110,9 @@ function checkArtifactKeys({ source, id, artifacts, parents }: Manifest, key: st
  * match. Throws STORE_CONFLICT otherwise.
  */
 async function readOwnManifest(context: CatalogContext, manifest: Manifest, key: string): Promise<PublishedManifest> {
-  const conflict = (reason: string) => errors.storeConflict(`Cannot write ${key}: ${reason}; it was kept`, { object: key })
+  const conflict = (reason: string) => errors.storeConflict(`Cannot write ${key}: ${reason}; it was not overwritten`, { object: key })
   const existing = await readRecord(context, manifestSchema, key).catch(ignoreErrorCodes('NOT_FOUND'))
-  if (!existing) throw conflict('another manifest was written there at the same time')
+  if (!existing) throw conflict('another manifest was written to this key concurrently')
   const { record, digest } = existing
   if (fingerprintRun(record) === fingerprintRun(manifest)) return { manifest: record, digest, key }
   throw conflict(`it holds the manifest of another run (${record.workflowId}, ${record.runId})`)
@@ -120,8 +123,9 @@ function fingerprintRun({ workflowId, runId, artifacts, reference }: Manifest): 
 }
 
 /**
- * Detects that a backup was discarded, from the missing reservation of its ID. Applies only to backups without artifacts, whose data is
- * stored by an external backup engine. Returns a description of the problem, or an empty string.
+ * Checks whether a backup was discarded, by testing if the marker that reserves its ID is missing. This check is needed only if an external
+ * engine such as pgBackRest stores the data, because the backup then has no artifacts whose absence would reveal the discard. Returns a
+ * description of the problem, or an empty string.
  */
 async function describeLostReservation(store: Store, { source, id, artifacts }: Manifest, givenUp: PublishOptions['givenUp']) {
   const reservation = reservationKey(source, id)
@@ -131,8 +135,8 @@ async function describeLostReservation(store: Store, { source, id, artifacts }: 
 
 /** Describes the stored objects that differ from the manifest. Returns an empty string if all match. */
 async function describeMismatches(store: Store, manifest: Manifest): Promise<string> {
-  const wrong = (await checkStoredObjects(store, manifest)).filter(({ ok }) => !ok)
-  return wrong.map(({ name, expected, actual }) => `${name}: ${actual} instead of ${expected}`).join('; ')
+  const mismatches = (await checkStoredObjects(store, manifest)).filter(({ ok }) => !ok)
+  return mismatches.map(({ name, expected, actual }) => `${name}: ${actual} instead of ${expected}`).join('; ')
 }
 
 /**
@@ -144,10 +148,10 @@ export async function checkStoredObjects(
   { artifacts }: Pick<Manifest, 'artifacts'>,
 ): Promise<VerificationCheck[]> {
   return mapConcurrently(artifacts, async ({ key, storedBytes, storeChecksum }) => {
-    const found = await store.head(key)
-    const canCompareCrc = storeChecksum !== undefined && found?.crc32 !== undefined
+    const stored = await store.head(key)
+    const canCompareCrc = storeChecksum !== undefined && stored?.crc32 !== undefined
     const expected = `${storedBytes} bytes${canCompareCrc ? `, crc32 ${storeChecksum.value}` : ''}`
-    const actual = found ? `${found.size} bytes${canCompareCrc ? `, crc32 ${found.crc32}` : ''}` : 'no object'
+    const actual = stored ? `${stored.size} bytes${canCompareCrc ? `, crc32 ${stored.crc32}` : ''}` : 'no object'
     return { name: key, ok: expected === actual, expected, actual }
   })
 }

@@ -41,8 +41,8 @@ export async function sweepOrphans(context: CatalogContext, source: string, opti
  * Deletes the data that failed or stale attempts of a backup left behind: objects that the manifest does not list, or all objects if no
  * manifest exists. Does nothing while the backup's ID is reserved, because the backup is then still running.
  *
- * A stale attempt can keep writing long after its run has ended. Therefore, both the run (after publishing) and each attempt (after its
- * last write) call this function, and the later call cleans up.
+ * A stale attempt (one that Temporal has timed out) can keep writing long after its run has ended. Therefore, both the run (after
+ * publishing) and each attempt (after its last write) call this function, and the later call cleans up.
  */
 export async function deleteAttemptLeftovers(context: CatalogContext, source: string, id: string): Promise<DeletionResult> {
   const { store } = context

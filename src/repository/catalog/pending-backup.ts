@@ -29,7 +29,7 @@ export async function reserveId(context: CatalogContext, source: string, kind: P
     if (!(await isIdInUse(store, pointPrefix(source, id), key))) return id
     await store.delete(key)
   }
-  throw errors.busy(`Cannot name the recovery point: ${MAX_IDS_PER_SECOND} others of ${source} began in the same second`, {
+  throw errors.busy(`Cannot reserve a recovery point ID: ${MAX_IDS_PER_SECOND} other backups of ${source} began in the same second`, {
     object: source,
     next: 'start it again',
   })
@@ -81,13 +81,13 @@ export async function writeStagedBackup(store: Store, ref: BackupAttempt, staged
 export async function readStagedBackup(store: Store, ref: BackupAttempt & { digest: string }): Promise<StagedBackup> {
   const key = stagedKey(ref)
   if (!(await store.head(key)))
-    throw errors.notFound(`Cannot publish ${ref.id}: what was captured is no longer in the repository`, {
+    throw errors.notFound(`Cannot publish ${ref.id}: the staged backup is no longer in the repository`, {
       object: key,
       next: 'start the backup again',
     })
   const bytes = await readObject(store, key)
   if (blake3Hex(bytes) !== ref.digest)
-    throw errors.integrity(`${key} was changed after it was captured`, {
+    throw errors.integrity(`${key} was changed after the backup wrote it`, {
       object: key,
       next: 'find out who else writes to the repository, then start the backup again',
     })

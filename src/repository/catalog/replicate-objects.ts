@@ -51,7 +51,7 @@ export async function replicateObjects(
   const sent: ReplicationTotals = { objects: 0, bytes: 0 }
   const totalBytes = artifacts.reduce((sum, { storedBytes }) => sum + storedBytes, 0)
   let done = 0
-  const reportProgress = (bytes: number) => options.onProgress?.({ phase: 'copy', bytes: done + bytes, totalBytes })
+  const reportProgress = (bytes: number) => options.onProgress?.({ phase: 'replicate', bytes: done + bytes, totalBytes })
   const send = async (artifact: Artifact) => {
     if (await replicateObject(from, to, artifact, { ...options, onStored: ({ bytes }) => reportProgress(bytes) })) {
       sent.objects += 1
@@ -105,9 +105,9 @@ async function keepIfIntact(to: Store, artifact: Artifact, options: ReplicateObj
   if (!found) return false
   if (await matchesArtifact(to, artifact, found, options)) return true
   if ((await to.delete(artifact.key)) !== 'locked') return false
-  throw errors.objectLocked(`Cannot copy ${artifact.key} to ${to.name}: a different object is there, and it is locked`, {
+  throw errors.objectLocked(`Cannot replicate ${artifact.key} to ${to.name}: a different, locked object exists at this key`, {
     object: artifact.key,
-    next: 'wait until its lock ends; until then, restore from another repository',
+    next: 'wait until the object lock expires; until then, restore from another repository',
   })
 }
 

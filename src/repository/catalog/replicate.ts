@@ -42,12 +42,12 @@ export async function replicatePoint(
   if (blake3Hex(bytes) !== digest) throw misplacedRecordError(key, 'it was changed while it was read')
   if (manifest.reference)
     throw errors.inputInvalid(
-      `Cannot copy ${id}: its data is in a repository of ${manifest.reference.engine}, which Holdfast does not copy`,
+      `Cannot replicate ${id}: its data is in a repository of ${manifest.reference.engine}, which Holdfast does not replicate`,
       { object: id, next: `configure a second repository in ${manifest.reference.engine} itself` },
     )
   for (const parent of manifest.parents)
     if (!(await to.head(manifestKey(source, parent))))
-      throw errors.notFound(`Cannot copy ${id}: it needs ${parent}, and ${to.name} has no copy of that`, {
+      throw errors.notFound(`Cannot replicate ${id}: it depends on ${parent}, which has no replica in ${to.name}`, {
         object: parent,
         next: `holdfast point replicate ${source}`,
       })
@@ -63,7 +63,7 @@ export async function replicatePoint(
   const isPublished = (object: string) => !object.startsWith(dataPrefix(source, id))
   const sent = await replicateObjects(from.store, to, manifest.artifacts, { ...options, isPublished })
   const problems = await replicateOwnAnnotations()
-  const isCreated = await writeManifest(to, manifest, bytes, { requireCurrent: options.requireCurrent, next: 'start the copy again' })
+  const isCreated = await writeManifest(to, manifest, bytes, { requireCurrent: options.requireCurrent, next: 'replicate it again' })
   if (!isCreated && !(await readObject(to, key)).equals(bytes)) throw manifestConflictError(to, key)
   return { id, ...sent, problems }
 }
@@ -76,7 +76,7 @@ async function hasSameManifest(to: Store, key: string, bytes: Buffer): Promise<b
 }
 
 const manifestConflictError = (to: Store, key: string) =>
-  errors.storeConflict(`Cannot write ${key} to ${to.name}: a different manifest is there; it was kept`, { object: key })
+  errors.storeConflict(`Cannot write ${key} to ${to.name}: a different manifest already exists, and was kept`, { object: key })
 
 /**
  * Compares the recovery points of a source with their replicas in another store, using only the object listings.
@@ -147,7 +147,7 @@ async function copyAnnotations(from: CatalogReadContext, to: Store, point: Point
     requireAnnotationKey(key, { ...point, prefix }, record, at)
     if (record.manifestDigest !== undefined && record.manifestDigest !== point.digest)
       throw misplacedRecordError(key, 'it belongs to another manifest')
-    // The result of a restore applies to every replica. The other depths test only one repository.
+    // A test restore is valid for every replica. Verifications at depth `list` or `read` test only one repository, and are not replicated.
     if (record.depth === undefined || isRestoreDepth(record.depth)) await putAnnotation(to, prefix, at, bytes)
   }
   await mapConcurrently(keys, (key) => readOrReport(problems, key, () => copy(key)))

@@ -46,7 +46,7 @@ export async function selectBasePoint(catalog: Catalog, store: StoreReader, back
   if (damage) {
     const reason = `${damage.name}: ${damage.actual} instead of ${damage.expected}`
     return {
-      warning: `everything was stored again, because ${base.id} is damaged (${reason}). Check it: holdfast verify ${source} ${base.id}`,
+      warning: `no existing data was reused, because ${base.id} is damaged (${reason}). Check it: holdfast verify ${source} ${base.id}`,
     }
   }
   const objects = [...found.values()]
@@ -54,8 +54,8 @@ export async function selectBasePoint(catalog: Catalog, store: StoreReader, back
   if (incremental) return { base }
   // The lock on a reused object would expire before the locks of the new recovery point.
   const isLocked = objects.some((object) => object?.retainUntil !== undefined)
-  const hasSameReaders = base.encryption.recipients.toSorted().join() === recipients.toSorted().join()
-  return hasSameReaders && !isLocked ? { base } : {}
+  const hasSameRecipients = base.encryption.recipients.toSorted().join() === recipients.toSorted().join()
+  return hasSameRecipients && !isLocked ? { base } : {}
 }
 
 /** Returns the newest recovery point as the base for an incremental backup. Returns undefined if that recovery point may be damaged. */

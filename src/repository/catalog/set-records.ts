@@ -15,7 +15,7 @@ export const formatSetId = (set: string, at: Date): string =>
 
 function setRecordKey(id: string): string {
   if (SET_ID_PATTERN.test(id)) return `${SETS_PREFIX}${id}.json`
-  throw errors.inputInvalid(`"${id}" is not the id of a recovery set, like 20251018_214530_everything`, { object: id })
+  throw errors.inputInvalid(`"${id}" is not a valid recovery set ID, such as 20251018_214530_everything`, { object: id })
 }
 
 /** Stores a recovery set record. Idempotent within a run. Throws STORE_CONFLICT if another run has used the ID. */

@@ -4,7 +4,7 @@ import { errors, HoldfastError, messageOf, hasErrorCode, isIntegrityError } from
 import { readObject, type StoreReader, type Store } from '../stores/store.ts'
 import { blake3Hex, canonicalBytes, type Signer, type Verifier } from './signing.ts'
 
-/** The store and keys of a repository. */
+/** The object store of a repository, and the keys that sign and verify its records. */
 export interface CatalogContext {
   store: Store
   /** Signs new records. If the signer is absent, every operation that needs a signature throws. */
@@ -72,8 +72,8 @@ export function parseSignedRecord<T>(verifier: Verifier, schema: z.ZodType<T>, k
   verifier.verify(json, key)
   const parsed = schema.safeParse(json)
   if (!parsed.success) {
-    const where = parsed.error.issues.map(({ path, message }) => `${path.join('.')}: ${message}`).join('; ')
-    throw errors.integrity(`Cannot read ${key}: its signature is valid, but it is not a record of this kind: ${where}`, {
+    const issues = parsed.error.issues.map(({ path, message }) => `${path.join('.')}: ${message}`).join('; ')
+    throw errors.integrity(`Cannot read ${key}: its signature is valid, but it does not match the expected schema: ${issues}`, {
       object: key,
       next: 'use the version of Holdfast that wrote it',
     })
@@ -105,7 +105,7 @@ export async function readOrReport<T>(problems: CatalogProblem[], key: string, r
 
 /** Creates the INTEGRITY error for a record whose content does not match its key. */
 export function misplacedRecordError(key: string, reason: string): HoldfastError {
-  return errors.integrity(`${key} is in the wrong place: ${reason}`, { object: key })
+  return errors.integrity(`${key} is an invalid record: ${reason}`, { object: key })
 }
 
 function parseJsonObject(key: string, bytes: Buffer): object {

@@ -58,8 +58,7 @@ export function createVerifier(publicKeys: Record<string, string>): Verifier {
       if (!signature.success) throw invalidSignatureError(object, 'it has no signature')
       const { keyId, value } = signature.data
       const key = keys.get(keyId)
-      if (!key)
-        throw invalidSignatureError(object, `it is signed with the key "${keyId}", which is not among the public keys that were given`)
+      if (!key) throw invalidSignatureError(object, `it is signed with the key "${keyId}", which is not among the trusted public keys`)
       const unsigned = withoutSignature(record)
       const isSigned = (bytes: Buffer) => verify(null, bytes, key, Buffer.from(value, 'base64'))
       // Fast path: a record parsed from canonical JSON is already in canonical order, and canonicalizing it again takes 20 times as long.
@@ -111,7 +110,7 @@ function parsePublicKey(keyId: string, raw: string): KeyObject {
   const bytes = Buffer.from(raw, 'base64')
   if (bytes.length !== 32) {
     const message = `the public signing key "${keyId}" is not an ed25519 key in base64: it has ${bytes.length} bytes instead of 32`
-    const next = 'copy it from signing.publicKeys of the worker that signs: 44 characters, the last of them "="'
+    const next = 'copy it from signing.publicKeys of the worker that signs: 44 characters, ending with "="'
     throw errors.configInvalid(message, { object: keyId, next })
   }
   return createPublicKey({ key: Buffer.concat([SPKI_PREFIX, bytes]), format: 'der', type: 'spki' })
@@ -133,7 +132,7 @@ function withoutSignature(record: object): object {
  */
 export function canonicalBytes(record: unknown): Buffer {
   const text = canonicalize(record)
-  if (text === undefined) throw new TypeError('a record is JSON: objects, arrays, strings, finite numbers, true, false, null')
+  if (text === undefined) throw new TypeError('a record must be JSON: objects, arrays, strings, finite numbers, true, false, null')
   return Buffer.from(text)
 }
 

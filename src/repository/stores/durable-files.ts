@@ -19,10 +19,10 @@ export async function writeSynced(path: string, body: Buffer | string, mode: num
 
 /** Replaces a file atomically and durably, through the temporary file `<path>.new`. */
 export async function writeDurably(path: string, text: string, mode = 0o600): Promise<void> {
-  const fresh = `${path}.new`
-  await rm(fresh, { force: true })
-  await writeSynced(fresh, text, mode, 'wx')
-  await renameDurably(fresh, path)
+  const tempPath = `${path}.new`
+  await rm(tempPath, { force: true })
+  await writeSynced(tempPath, text, mode, 'wx')
+  await renameDurably(tempPath, path)
 }
 
 /** Renames a file or directory and calls fsync on both parent directories. */

@@ -34,7 +34,7 @@ export async function createFolderStore(path: string): Promise<Store> {
   const name = `folder:${root}`
   const mountHint = 'mount the disk that holds it. To create a new repository: holdfast repository init <name>'
   await stat(root).catch(failedTo('open', root, mountHint))
-  const pathOf = (key: string) => {
+  const toFilePath = (key: string) => {
     validateObjectKey(key)
     return join(root, key)
   }
@@ -45,25 +45,25 @@ export async function createFolderStore(path: string): Promise<Store> {
     list: (prefix) => walkFolder(root, prefix.slice(0, prefix.lastIndexOf('/') + 1), prefix),
 
     async head(key) {
-      const stats = await stat(pathOf(key)).catch(ifMissing(undefined)).catch(failedTo('read', key))
+      const stats = await stat(toFilePath(key)).catch(ifMissing(undefined)).catch(failedTo('read', key))
       return stats?.isFile() ? { key, size: stats.size, modified: stats.mtime } : undefined
     },
 
     async get(key, { signal, start = 0 } = {}) {
-      const file = await open(pathOf(key)).catch(ifMissing(undefined)).catch(failedTo('read', key))
+      const file = await open(toFilePath(key)).catch(ifMissing(undefined)).catch(failedTo('read', key))
       if (!file) throw objectNotFoundError(name, key)
       if ((await file.stat()).isFile()) return createReadStream('', { fd: file, start, signal, highWaterMark: 256 * 1024 })
       await file.close()
       throw objectNotFoundError(name, key)
     },
 
-    put: async (key, body, { ifAbsent }) => putFile(root, pathOf(key), body, ifAbsent).catch(failedTo('write', key)),
-    startUpload: async (key) => startUpload(root, name, key, pathOf(key)),
+    put: async (key, body, { ifAbsent }) => putFile(root, toFilePath(key), body, ifAbsent).catch(failedTo('write', key)),
+    startUpload: async (key) => startUpload(root, name, key, toFilePath(key)),
     pendingUploads: (prefix) => listPendingUploads(root, prefix),
     abortUpload: ({ id }) => abortUpload(root, id),
 
     async delete(key) {
-      const target = pathOf(key)
+      const target = toFilePath(key)
       const isDeleted = await rm(target)
         .then(() => true, ifMissing(false))
         .catch(failedTo('delete', key))
@@ -149,9 +149,9 @@ async function readSortedEntries(root: string, below: string): Promise<{ key: st
 async function findFiles(root: string, below: string): Promise<ObjectInfo[] | undefined> {
   const args = [`./${below}`, '-ignore_readdir_race', '-path', `./${STAGING_DIR}`, '-prune', '-o', '-type', 'f', '-printf', '%s %T@ %p\\0']
   const command = { program: 'find', args, cwd: root, env: { LC_ALL: 'C' } }
-  const answer = await run(command, { maxOutputBytes: MAX_FIND_OUTPUT_BYTES }).catch(() => undefined)
-  if (!answer || answer.truncated) return undefined
-  return answer.stdout
+  const result = await run(command, { maxOutputBytes: MAX_FIND_OUTPUT_BYTES }).catch(() => undefined)
+  if (!result || result.truncated) return undefined
+  return result.stdout
     .split('\0')
     .slice(0, -1)
     .map(parseFindLine)
@@ -261,7 +261,7 @@ async function startUpload(root: string, store: string, key: string, target: str
   const whole = join(dir, 'whole')
   let joined: { size: number; crc32: string } | undefined
 
-  const failed = (error: unknown, action: string) =>
+  const toUploadError = (error: unknown, action: string) =>
     hasErrnoCode(error, 'ENOENT') ? uploadNotFoundError(store, key, error) : toFolderStoreError(error, action, key)
 
   return {
@@ -270,13 +270,13 @@ async function startUpload(root: string, store: string, key: string, target: str
 
     async part(number, body, signal) {
       signal?.throwIfAborted()
-      const draft = `${partFile(number)}.${randomBytes(4).toString('hex')}`
+      const tempFile = `${partFile(number)}.${randomBytes(4).toString('hex')}`
       try {
-        await writeFile(draft, body)
-        await rename(draft, partFile(number))
+        await writeFile(tempFile, body)
+        await rename(tempFile, partFile(number))
         parts.add(number)
       } catch (error) {
-        throw failed(error, `store part ${number} of`)
+        throw toUploadError(error, `store part ${number} of`)
       }
     },
 
@@ -289,7 +289,7 @@ async function startUpload(root: string, store: string, key: string, target: str
         await abortUpload(root, id)
         return { key, size, modified: mtime }
       } catch (error) {
-        throw failed(error, 'complete')
+        throw toUploadError(error, 'complete')
       }
     },
 

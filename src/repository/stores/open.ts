@@ -39,7 +39,7 @@ async function resolveS3Credentials({ bucket, accessKeyId, secretAccessKey }: Ex
   if (!accessKeyId || !secretAccessKey) {
     throw errors.configInvalid(`the repository with the bucket ${bucket} has only one of accessKeyId and secretAccessKey`, {
       object: bucket,
-      next: 'set both; or set neither, to use the environment variables of AWS',
+      next: 'set both; or set neither, to use the AWS environment variables',
     })
   }
   return { accessKeyId: await resolveSecret(accessKeyId), secretAccessKey: await resolveSecret(secretAccessKey) }

@@ -28,7 +28,7 @@ const PROBES: Probe[] = [
       await store.put(key, body, { ifAbsent: true })
       return (await readObject(store, key)).equals(body)
         ? pass('1000 bytes were written and read')
-        : fail('the store returned other data than was written')
+        : fail('the data that was read differs from the written data')
     },
   },
   {
@@ -61,10 +61,10 @@ const PROBES: Probe[] = [
     next: 'use a store that honours If-None-Match on CompleteMultipartUpload, or set "conditionalWrites: emulated" to accept a weaker check',
     async run(store, key) {
       const sent = await uploadTwoParts(store, key)
-      if (!(await readObject(store, key)).equals(sent)) return fail('the store returned other data than was uploaded')
+      if (!(await readObject(store, key)).equals(sent)) return fail('the data that was read differs from the uploaded data')
       return (await isRefused(uploadTwoParts(store, key), 'STORE_CONFLICT'))
         ? pass('two parts became one object; a second upload to its key was refused')
-        : fail('a second upload to the same key was completed over the first')
+        : fail('a second upload to the same key overwrote the first')
     },
   },
   {
@@ -83,12 +83,12 @@ const PROBES: Probe[] = [
     next: 'without checksums, --depth list compares only sizes: verify with --depth read',
     async run(store, key) {
       const sent = await uploadTwoParts(store, key)
-      const kept = (await store.head(key))?.crc32
-      if (kept === undefined)
+      const crc32 = (await store.head(key))?.crc32
+      if (crc32 === undefined)
         return /^(folder|ssh):/.test(store.name)
           ? pass('a folder has no checksums, so --depth list compares only sizes')
           : fail('the store keeps no CRC32 of whole objects')
-      return kept === computeCrc32(sent) ? pass('the store keeps the CRC32 of whole objects') : fail('the store returns a wrong CRC32')
+      return crc32 === computeCrc32(sent) ? pass('the store keeps the CRC32 of whole objects') : fail('the store returns a wrong CRC32')
     },
   },
   {
@@ -97,10 +97,10 @@ const PROBES: Probe[] = [
     async run(store, key) {
       await store.put(key, Buffer.from('x'), { ifAbsent: true })
       const outcome = await store.delete(key)
-      if (outcome === 'locked') return pass('objects are locked until their lock ends')
+      if (outcome === 'locked') return pass('object lock protects objects from deletion until it expires')
       return outcome === 'deleted' && !(await store.head(key))
         ? pass('an object was deleted')
-        : fail(`delete answered "${outcome}"; recovery points could not expire`)
+        : fail(`delete returned "${outcome}", so recovery points could not be pruned`)
     },
   },
 ]
@@ -123,7 +123,7 @@ export async function probeStore(store: Store): Promise<HealthCheckResult[]> {
     for await (const { key } of store.list(`${folder}/`)) await store.delete(key)
     await abortPendingUploads(store, `${folder}/`)
   } catch (error) {
-    checks.push({ name: 'store: tidy up', ok: false, detail: messageOf(error), next: `delete what is below ${folder}` })
+    checks.push({ name: 'store: cleanup', ok: false, detail: messageOf(error), next: `delete the objects below ${folder}` })
   }
   return checks
 }

@@ -93,9 +93,9 @@ function resumeOnFailure(first: Readable, reopen: (offset: number) => Promise<Re
   let offset = 0
 
   async function* bytes(): AsyncIterable<Buffer> {
-    for (let lost = false; ; lost = true) {
+    for (let isResuming = false; ; isResuming = true) {
       try {
-        if (lost) current = await reopen(offset)
+        if (isResuming) current = await reopen(offset)
         for await (const chunk of current as AsyncIterable<Buffer>) {
           backoff.progressed()
           offset += chunk.length

@@ -18,9 +18,10 @@ export interface S3Context {
    */
   checksCreateOnly: boolean
   name: string
-  full(key: string): string
+  /** Prepends the repository's prefix to an object key. */
+  fullKey(key: string): string
   head(key: string): Promise<ObjectInfo | undefined>
-  problem(error: unknown, action: string, key: string): unknown
+  toError(error: unknown, action: string, key: string): unknown
 }
 
 export interface S3Options {
@@ -123,41 +124,41 @@ export function toS3StoreError(error: unknown, store: string, action: string, ke
   if (error instanceof HoldfastError) return error
   const { name, message, status, network } = parseS3Error(error)
   if (name === 'AbortError') return error
-  const what = `Cannot ${action} ${key} in ${store}: ${status ? `${status} ` : ''}${name}${message && message !== name ? `: ${message}` : ''}`
+  const text = `Cannot ${action} ${key} in ${store}: ${status ? `${status} ` : ''}${name}${message && message !== name ? `: ${message}` : ''}`
   const options = { object: key, cause: error }
   if (CLOCK_SKEW_ERRORS.has(name))
-    return errors.storeDenied(what, { ...options, next: 'correct the clock of the worker: the store rejects requests with a wrong time' })
-  if (name === 'NoSuchBucket') return errors.notFound(what, { ...options, next: 'create the bucket, or correct repositories.*.bucket' })
-  if (name === 'InvalidObjectState') return errors.pointArchived(what, options)
-  if (status === 401 || status === 403) return errors.storeDenied(what, options)
+    return errors.storeDenied(text, { ...options, next: 'correct the clock of the worker: the store rejects requests with a wrong time' })
+  if (name === 'NoSuchBucket') return errors.notFound(text, { ...options, next: 'create the bucket, or correct repositories.*.bucket' })
+  if (name === 'InvalidObjectState') return errors.pointArchived(text, options)
+  if (status === 401 || status === 403) return errors.storeDenied(text, options)
   if (status === 404) return objectNotFoundError(store, key, error)
-  if (status === 409 && name !== 'BucketNotEmpty') return errors.storeUnreachable(what, options)
-  if (status === 501) return errors.storeUnsupported(what, options)
+  if (status === 409 && name !== 'BucketNotEmpty') return errors.storeUnreachable(text, options)
+  if (status === 501) return errors.storeUnsupported(text, options)
   if (name === 'CredentialsProviderError')
-    return errors.storeDenied(what, {
+    return errors.storeDenied(text, {
       ...options,
-      next: 'set accessKeyId and secretAccessKey in holdfast.yaml, or the environment variables of AWS',
+      next: 'set accessKeyId and secretAccessKey in holdfast.yaml, or set the AWS environment variables',
     })
   if (network && TLS_ERROR_CODE.test(network))
-    return errors.storeUnreachable(what, {
+    return errors.storeUnreachable(text, {
       ...options,
       retryable: false,
-      next: 'set caFile to the certificate of the authority that signed the one of the endpoint',
+      next: 'set caFile to the CA certificate that signed the certificate of the endpoint',
     })
   // Retry if no response arrived, a 200 response failed midway, or the status asks for a retry.
   const retryable = status === undefined || status === 200 || TRANSIENT_STATUSES.has(status)
-  return errors.storeUnreachable(what, { ...options, retryable })
+  return errors.storeUnreachable(text, { ...options, retryable })
 }
 
 /** An optional S3 feature that compatible stores may lack. */
 interface S3Feature {
   description: string
-  /** The setting of the repository that turns the feature off. */
+  /** The repository setting that disables this S3 feature, such as `checksums: false`. */
   setting: string
   isEnabled(options: S3Options): boolean
-  /** Matches the names of the SDK's input fields that use the feature. */
+  /** Matches the names of the AWS SDK request fields that depend on this S3 feature. */
   fields: RegExp
-  /** Matches a server's error text that refers to the feature. */
+  /** Matches the error messages in which an S3 server mentions this optional feature. */
   mention: RegExp
 }
 
@@ -218,9 +219,9 @@ export function applyFeatureSettings(client: S3Client, options: S3Options, store
 
 function omitFields(input: CommandInput, features: S3Feature[]): CommandInput {
   if (features.length === 0) return input
-  const kept = Object.fromEntries(Object.entries(input).filter(([field]) => !features.some(({ fields }) => fields.test(field))))
-  const { Parts } = (kept['MultipartUpload'] ?? {}) as { Parts?: CommandInput[] }
-  return Parts ? { ...kept, MultipartUpload: { Parts: Parts.map((part) => omitFields(part, features)) } } : kept
+  const remaining = Object.fromEntries(Object.entries(input).filter(([field]) => !features.some(({ fields }) => fields.test(field))))
+  const { Parts } = (remaining['MultipartUpload'] ?? {}) as { Parts?: CommandInput[] }
+  return Parts ? { ...remaining, MultipartUpload: { Parts: Parts.map((part) => omitFields(part, features)) } } : remaining
 }
 
 /**
@@ -241,14 +242,14 @@ function findRejectedFeatures(error: unknown, commandName: string, input: Comman
 }
 
 export async function headS3Object(
-  { client, bucket, full, problem }: Pick<S3Context, 'client' | 'bucket' | 'full' | 'problem'>,
+  { client, bucket, fullKey, toError }: Pick<S3Context, 'client' | 'bucket' | 'fullKey' | 'toError'>,
   key: string,
 ): Promise<HeadObjectCommandOutput | undefined> {
   try {
-    return await client.send(new HeadObjectCommand({ Bucket: bucket, Key: full(key), ChecksumMode: 'ENABLED' }))
+    return await client.send(new HeadObjectCommand({ Bucket: bucket, Key: fullKey(key), ChecksumMode: 'ENABLED' }))
   } catch (error) {
     if (parseS3Error(error).status === 404) return undefined
-    throw problem(error, 'check', key)
+    throw toError(error, 'check', key)
   }
 }
 

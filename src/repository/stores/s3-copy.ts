@@ -70,8 +70,8 @@ export function copyInParts(copy: MultipartCopyOptions): Promise<CompleteMultipa
       const PartNumber = parts.length + 1
       const to = Math.min(from + step, size)
       const command = new UploadPartCopyCommand({ ...upload, ...source, PartNumber, CopySourceRange: `bytes=${from}-${to - 1}` })
-      const answer = await call(`copy part ${PartNumber} of`, () => client.send(command, { abortSignal: signal }))
-      const { ETag, ChecksumCRC32 } = answer.CopyPartResult ?? {}
+      const response = await call(`copy part ${PartNumber} of`, () => client.send(command, { abortSignal: signal }))
+      const { ETag, ChecksumCRC32 } = response.CopyPartResult ?? {}
       parts.push({ PartNumber, ETag, ...(ChecksumCRC32 && { ChecksumCRC32 }) })
       onBytes?.(to - from)
     }

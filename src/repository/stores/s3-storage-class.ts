@@ -29,7 +29,7 @@ interface ClassChange {
 }
 
 export function createS3StorageClasses(context: S3Context, partBytes = PART_BYTES): StorageClassOperations {
-  const { client, bucket, full, problem } = context
+  const { client, bucket, fullKey, toError } = context
   return {
     async moveTo(key, storageClass, signal) {
       const found = await headS3Object(context, key)
@@ -41,13 +41,13 @@ export function createS3StorageClasses(context: S3Context, partBytes = PART_BYTE
       // The locked version would remain next to the copy and still be billed.
       if (isLocked(found)) return 'locked'
       // The cast allows storage classes that are newer than the SDK's types.
-      const copying = { key, found, StorageClass: storageClass as 'STANDARD', partBytes, signal }
-      await ((found.ContentLength ?? 0) > partBytes ? copyParts : copyWhole)(context, copying).catch((error: unknown) => {
-        throw signal?.aborted ? signal.reason : problem(error, `move to ${storageClass}`, key)
+      const change = { key, found, StorageClass: storageClass as 'STANDARD', partBytes, signal }
+      await ((found.ContentLength ?? 0) > partBytes ? copyParts : copyWhole)(context, change).catch((error: unknown) => {
+        throw signal?.aborted ? signal.reason : toError(error, `move to ${storageClass}`, key)
       })
-      const now = await headS3Object(context, key)
-      requireUnchangedContent(context, toObjectInfo(key, found), now && toObjectInfo(key, now))
-      if (now) await deleteReplacedVersions(context, key, now, found.VersionId)
+      const head = await headS3Object(context, key)
+      requireUnchangedContent(context, toObjectInfo(key, found), head && toObjectInfo(key, head))
+      if (head) await deleteReplacedVersions(context, key, head, found.VersionId)
       return 'moved'
     },
 
@@ -56,10 +56,10 @@ export function createS3StorageClasses(context: S3Context, partBytes = PART_BYTE
       if (!found || toObjectInfo(key, found).retrieve !== 'none') return
       const RestoreRequest = { Days: days, GlacierJobParameters: { Tier: tier as 'Standard' } }
       try {
-        await client.send(new RestoreObjectCommand({ Bucket: bucket, Key: full(key), RestoreRequest }))
+        await client.send(new RestoreObjectCommand({ Bucket: bucket, Key: fullKey(key), RestoreRequest }))
       } catch (error) {
         // Another caller may have requested the retrieval since the HEAD request.
-        if (parseS3Error(error).name !== 'RestoreAlreadyInProgress') throw problem(error, 'retrieve', key)
+        if (parseS3Error(error).name !== 'RestoreAlreadyInProgress') throw toError(error, 'retrieve', key)
       }
     },
   }
@@ -69,8 +69,8 @@ async function copyWhole(context: S3Context, { key, found, StorageClass, signal 
   await context.client.send(
     new CopyObjectCommand({
       Bucket: context.bucket,
-      Key: context.full(key),
-      CopySource: formatCopySource(context.bucket, context.full(key)),
+      Key: context.fullKey(key),
+      CopySource: formatCopySource(context.bucket, context.fullKey(key)),
       CopySourceIfMatch: found.ETag,
       MetadataDirective: 'COPY',
       ChecksumAlgorithm: 'CRC32',
@@ -81,16 +81,16 @@ async function copyWhole(context: S3Context, { key, found, StorageClass, signal 
 }
 
 async function copyParts(context: S3Context, { key, found, StorageClass, partBytes, signal }: ClassChange): Promise<void> {
-  const { client, bucket, full } = context
+  const { client, bucket, fullKey } = context
   const { ContentType, Metadata, ContentLength: size = 0, ETag } = found
   const { crc32 } = toObjectInfo(key, found)
   await abortStaleUploads(context, key)
-  const kept = { ...(ContentType && { ContentType }), ...(Metadata && { Metadata }) }
+  const metadata = { ...(ContentType && { ContentType }), ...(Metadata && { Metadata }) }
   const checksum = { ChecksumType: 'FULL_OBJECT' } as const
   await copyInParts({
     client,
-    create: { Bucket: bucket, Key: full(key), ...kept, ...checksum, ChecksumAlgorithm: 'CRC32', StorageClass },
-    source: { CopySource: formatCopySource(bucket, full(key)), CopySourceIfMatch: ETag },
+    create: { Bucket: bucket, Key: fullKey(key), ...metadata, ...checksum, ChecksumAlgorithm: 'CRC32', StorageClass },
+    source: { CopySource: formatCopySource(bucket, fullKey(key)), CopySourceIfMatch: ETag },
     size,
     partBytes,
     complete: { ...checksum, MpuObjectSize: size, ...(crc32 !== undefined && { ChecksumCRC32: crc32 }) },
@@ -102,20 +102,23 @@ async function copyParts(context: S3Context, { key, found, StorageClass, partByt
  * Aborts the multipart uploads that killed attempts left for this key. This is safe, because no other writer uploads to an existing
  * artifact.
  */
-async function abortStaleUploads({ client, bucket, full }: S3Context, key: string): Promise<void> {
-  const { Uploads = [] } = await client.send(new ListMultipartUploadsCommand({ Bucket: bucket, Prefix: full(key) }))
+async function abortStaleUploads({ client, bucket, fullKey }: S3Context, key: string): Promise<void> {
+  const { Uploads = [] } = await client.send(new ListMultipartUploadsCommand({ Bucket: bucket, Prefix: fullKey(key) }))
   for (const { Key, UploadId } of Uploads)
-    if (Key === full(key)) await client.send(new AbortMultipartUploadCommand({ Bucket: bucket, Key, UploadId }))
+    if (Key === fullKey(key)) await client.send(new AbortMultipartUploadCommand({ Bucket: bucket, Key, UploadId }))
 }
 
-/** Throws INTEGRITY if the copy differs from the original. Call it before deleting the previous version. */
-function requireUnchangedContent({ name }: S3Context, was: ObjectInfo, is: ObjectInfo | undefined): void {
-  const { key } = was
-  const canCompareCrc = was.crc32 !== undefined && is?.crc32 !== undefined
-  if (is && is.size === was.size && (!canCompareCrc || is.crc32 === was.crc32)) return
+/**
+ * Throws INTEGRITY if a change of storage class altered the size or checksum of an object. Call this function before deleting the previous
+ * version.
+ */
+function requireUnchangedContent({ name }: S3Context, before: ObjectInfo, after: ObjectInfo | undefined): void {
+  const { key } = before
+  const canCompareCrc = before.crc32 !== undefined && after?.crc32 !== undefined
+  if (after && after.size === before.size && (!canCompareCrc || after.crc32 === before.crc32)) return
   const describe = (info?: ObjectInfo) => (info ? `${info.size} bytes${canCompareCrc ? `, crc32 ${info.crc32}` : ''}` : 'no object')
   throw errors.integrity(
-    `${key} in ${name} changed when its storage class was changed: it had ${describe(was)}, and now has ${describe(is)}`,
+    `${key} in ${name} changed when its storage class was changed: it had ${describe(before)}, and now has ${describe(after)}`,
     { object: key },
   )
 }
@@ -124,25 +127,25 @@ function requireUnchangedContent({ name }: S3Context, was: ObjectInfo, is: Objec
  * Deletes the old versions of an object after a change of storage class in a versioned bucket. Only the version that this attempt copied
  * and versions with the same checksum are deleted. Any other version may be the intact original of an overwritten object.
  */
-async function deleteReplacedVersions(context: S3Context, key: string, now: HeadObjectCommandOutput, copied?: string): Promise<void> {
-  if (now.VersionId === undefined) return
-  const { client, full, problem } = context
-  const object = { Bucket: context.bucket, Key: full(key) }
+async function deleteReplacedVersions(context: S3Context, key: string, head: HeadObjectCommandOutput, copied?: string): Promise<void> {
+  if (head.VersionId === undefined) return
+  const { client, fullKey, toError } = context
+  const object = { Bucket: context.bucket, Key: fullKey(key) }
   try {
     const { Versions = [] } = await client.send(new ListObjectVersionsCommand({ Bucket: object.Bucket, Prefix: object.Key }))
     const own = Versions.filter(({ Key }) => Key === object.Key)
-    const current = own.findIndex(({ VersionId }) => VersionId === now.VersionId)
+    const current = own.findIndex(({ VersionId }) => VersionId === head.VersionId)
     // S3 lists versions newest first. Versions newer than ours belong to a concurrent attempt.
     for (const { VersionId, Size } of current < 0 ? [] : own.slice(current + 1)) {
-      if (Size !== now.ContentLength || VersionId === undefined) continue
+      if (Size !== head.ContentLength || VersionId === undefined) continue
       const version = { ...object, VersionId }
       if (VersionId !== copied) {
         const { crc32 } = toObjectInfo(key, await client.send(new HeadObjectCommand({ ...version, ChecksumMode: 'ENABLED' })))
-        if (crc32 === undefined || crc32 !== toObjectInfo(key, now).crc32) continue
+        if (crc32 === undefined || crc32 !== toObjectInfo(key, head).crc32) continue
       }
       await client.send(new DeleteObjectCommand(version))
     }
   } catch (error) {
-    throw problem(error, 'remove the version that was replaced of', key)
+    throw toError(error, 'delete the replaced version of', key)
   }
 }

@@ -26,28 +26,28 @@ const ABORT_RECHECK_MS = 100
 
 export async function startS3Upload(context: S3Context, key: string): Promise<MultipartUpload> {
   validateObjectKey(key)
-  const { client, bucket, full, problem, storageClass } = context
+  const { client, bucket, fullKey, toError, storageClass } = context
   try {
     const { UploadId } = await client.send(
       new CreateMultipartUploadCommand({
         Bucket: bucket,
-        Key: full(key),
+        Key: fullKey(key),
         ChecksumAlgorithm: 'CRC32',
         ChecksumType: 'FULL_OBJECT',
         ...(storageClass ? { StorageClass: storageClass as 'STANDARD' } : {}),
       }),
     )
-    if (!UploadId) throw errors.storeUnsupported(`${context.name} started an upload of ${key} without an id`, { object: key })
+    if (!UploadId) throw errors.storeUnsupported(`${context.name} returned no upload ID for ${key}`, { object: key })
     return createS3Upload(context, key, UploadId)
   } catch (error) {
-    throw problem(error, 'start an upload of', key)
+    throw toError(error, 'start an upload of', key)
   }
 }
 
 function createS3Upload(context: S3Context, key: string, id: string): MultipartUpload {
-  const { client, bucket, full, hasUnsignedParts } = context
+  const { client, bucket, fullKey, hasUnsignedParts } = context
   const parts = new Map<number, CompletedPart>()
-  const at = { Bucket: bucket, Key: full(key), UploadId: id }
+  const at = { Bucket: bucket, Key: fullKey(key), UploadId: id }
   /**
    * Returns true if a part failed because its multipart upload no longer exists. In that case a server may close the connection before its
    * error response arrives, so a separate ListParts request checks the upload.
@@ -71,7 +71,7 @@ function createS3Upload(context: S3Context, key: string, id: string): MultipartU
         parts.set(number, { ETag, ChecksumCRC32: crc })
       } catch (error) {
         if (isUploadMissing(error) || (await isDisconnectFromMissingUpload(error))) throw uploadNotFoundError(context.name, key, error)
-        throw context.problem(error, `write part ${number} of`, key)
+        throw context.toError(error, `write part ${number} of`, key)
       }
     },
 
@@ -84,10 +84,10 @@ function createS3Upload(context: S3Context, key: string, id: string): MultipartU
       } catch (error) {
         throw toCompletionError(context, key, error)
       }
-      const kept = await context.head(key)
-      if (!kept || kept.size !== whole.size || (kept.crc32 && kept.crc32 !== whole.crc32))
-        throw uploadMismatchError(key, { size: kept?.size ?? 0, crc32: kept?.crc32 }, whole)
-      return kept
+      const stored = await context.head(key)
+      if (!stored || stored.size !== whole.size || (stored.crc32 && stored.crc32 !== whole.crc32))
+        throw uploadMismatchError(key, { size: stored?.size ?? 0, crc32: stored?.crc32 }, whole)
+      return stored
     },
 
     abort: () => abortS3Upload(context, key, id),
@@ -112,7 +112,7 @@ function toCompletionError(context: S3Context, key: string, error: unknown): unk
   const retryable = { object: key, cause: error, retryable: true }
   if (status === 412) return objectExistsError(key, error)
   if (status === 409) {
-    return errors.storeConflict(`Cannot finish the upload of ${key}: ${context.name} reports another write to it at the same time`, {
+    return errors.storeConflict(`Cannot finish the upload of ${key}: ${context.name} reports a concurrent write to the same key`, {
       ...retryable,
       next: 'start the run again',
     })
@@ -124,14 +124,14 @@ function toCompletionError(context: S3Context, key: string, error: unknown): unk
       next: 'nothing was published; start the backup again',
     })
   }
-  return context.problem(error, 'complete the upload of', key)
+  return context.toError(error, 'complete the upload of', key)
 }
 
 /**
  * Aborts a multipart upload. Repeats the abort until the store no longer lists the upload, because a part in flight can revive the upload.
  */
-export async function abortS3Upload({ client, bucket, full, problem }: S3Context, key: string, id: string): Promise<void> {
-  const at = { Bucket: bucket, Key: full(key), UploadId: id }
+export async function abortS3Upload({ client, bucket, fullKey, toError }: S3Context, key: string, id: string): Promise<void> {
+  const at = { Bucket: bucket, Key: fullKey(key), UploadId: id }
   // SeaweedFS 4.18 answers ListParts for a missing upload with an empty list instead of an error.
   const isListed = async () => {
     const { Uploads = [] } = await client.send(new ListMultipartUploadsCommand({ Bucket: bucket, Prefix: at.Key }))
@@ -139,7 +139,7 @@ export async function abortS3Upload({ client, bucket, full, problem }: S3Context
   }
   for (let attempt = 1; ; attempt++) {
     await client.send(new AbortMultipartUploadCommand(at)).catch((error: unknown) => {
-      if (parseS3Error(error).status !== 404) throw problem(error, 'abort the upload of', key)
+      if (parseS3Error(error).status !== 404) throw toError(error, 'abort the upload of', key)
     })
     await delay(ABORT_RECHECK_MS * attempt)
     // If listing is not permitted, the orphan sweep cleans up any remainder.

@@ -31,9 +31,9 @@ const MIN_PART_BYTES = 5 * 1024 * 1024
 
 export function createS3Store(options: S3Options): Store {
   const context = createS3Context(options)
-  const { client, bucket, name, full, problem } = context
-  const at = (key: string) => ({ Bucket: bucket, Key: full(key) })
-  const relative = (key: string) => key.slice(full('').length)
+  const { client, bucket, name, fullKey, toError } = context
+  const at = (key: string) => ({ Bucket: bucket, Key: fullKey(key) })
+  const relative = (key: string) => key.slice(fullKey('').length)
 
   return {
     name,
@@ -44,9 +44,9 @@ export function createS3Store(options: S3Options): Store {
       let ContinuationToken: string | undefined
       do {
         const page = await client
-          .send(new ListObjectsV2Command({ Bucket: bucket, Prefix: full(prefix), ContinuationToken }))
+          .send(new ListObjectsV2Command({ Bucket: bucket, Prefix: fullKey(prefix), ContinuationToken }))
           .catch((error: unknown) => {
-            throw problem(error, 'list', prefix)
+            throw toError(error, 'list', prefix)
           })
         for (const { Key = '', Size = 0, LastModified, StorageClass } of page.Contents ?? [])
           yield { key: relative(Key), size: Size, modified: LastModified ?? new Date(0), ...toStorageClassField(StorageClass) }
@@ -59,12 +59,12 @@ export function createS3Store(options: S3Options): Store {
         const Range = start ? `bytes=${start}-` : undefined
         const { Body, ContentLength } = await client.send(new GetObjectCommand({ ...at(key), Range }), { abortSignal: signal })
         return enforceContentLength(Body as Readable, ContentLength, (error) =>
-          signal?.aborted ? signal.reason : problem(error, 'read', key),
+          signal?.aborted ? signal.reason : toError(error, 'read', key),
         )
       } catch (error) {
         // 416 means that a resumed download started at the end of the object, so no bytes remain.
         if (parseS3Error(error).status === 416) return new PassThrough().end()
-        throw problem(error, 'read', key)
+        throw toError(error, 'read', key)
       }
     },
 
@@ -80,7 +80,7 @@ export function createS3Store(options: S3Options): Store {
         return isEmulated && (await isOverwritten(context, key, body, ETag)) ? 'exists' : 'created'
       } catch (error) {
         if (ifAbsent && parseS3Error(error).status === 412) return 'exists'
-        throw problem(error, 'write', key)
+        throw toError(error, 'write', key)
       }
     },
 
@@ -90,9 +90,9 @@ export function createS3Store(options: S3Options): Store {
       let marker: { KeyMarker?: string; UploadIdMarker?: string } | undefined = {}
       while (marker) {
         const page: ListMultipartUploadsCommandOutput = await client
-          .send(new ListMultipartUploadsCommand({ Bucket: bucket, Prefix: full(prefix), ...marker }))
+          .send(new ListMultipartUploadsCommand({ Bucket: bucket, Prefix: fullKey(prefix), ...marker }))
           .catch((error: unknown) => {
-            throw problem(error, 'list the uploads of', prefix)
+            throw toError(error, 'list the uploads of', prefix)
           })
         // SeaweedFS 4.18 omits the start time. Treat such an upload as new, because it may still be running and must not be swept.
         for (const { Key = '', UploadId = '', Initiated } of page.Uploads ?? [])
@@ -112,21 +112,21 @@ export function createS3Store(options: S3Options): Store {
 function createS3Context(options: S3Options): S3Context {
   const client = createS3Client(options)
   const prefix = options.prefix.replace(/^\/+|\/+$/g, '')
-  const full = (key: string) => (prefix ? `${prefix}/${key}` : key)
+  const fullKey = (key: string) => (prefix ? `${prefix}/${key}` : key)
   const name = `s3://${options.bucket}${prefix ? `/${prefix}` : ''}`
   applyFeatureSettings(client, options, name)
-  const problem: S3Context['problem'] = (error, action, key) => toS3StoreError(error, name, action, key)
+  const toError: S3Context['toError'] = (error, action, key) => toS3StoreError(error, name, action, key)
   const head = async (key: string): Promise<ObjectInfo | undefined> => {
-    const found = await headS3Object({ client, bucket: options.bucket, full, problem }, key)
+    const found = await headS3Object({ client, bucket: options.bucket, fullKey, toError }, key)
     return found && toObjectInfo(key, found)
   }
   const { bucket, storageClass } = options
   const checksCreateOnly = options.conditionalWrites !== 'native'
-  return { client, bucket, storageClass, hasUnsignedParts: hasUnsignedParts(options), checksCreateOnly, name, full, head, problem }
+  return { client, bucket, storageClass, hasUnsignedParts: hasUnsignedParts(options), checksCreateOnly, name, fullKey, head, toError }
 }
 
 /** Returns a stream that fails if the body's length differs from the announced Content-Length. */
-function enforceContentLength(body: Readable, announced: number | undefined, problem: (error: unknown) => unknown): Readable {
+function enforceContentLength(body: Readable, announced: number | undefined, toError: (error: unknown) => unknown): Readable {
   let received = 0
   const checked = new Transform({
     highWaterMark: 1024 * 1024,
@@ -135,11 +135,11 @@ function enforceContentLength(body: Readable, announced: number | undefined, pro
       done(null, chunk)
     },
     flush(done) {
-      const short = announced !== undefined && received !== announced
-      done(short ? (problem(new Error(`the connection ended after ${received} of ${announced} bytes`)) as Error) : null)
+      const isTruncated = announced !== undefined && received !== announced
+      done(isTruncated ? (toError(new Error(`the connection ended after ${received} of ${announced} bytes`)) as Error) : null)
     },
   })
-  body.once('error', (error) => checked.destroy(problem(error) as Error))
+  body.once('error', (error) => checked.destroy(toError(error) as Error))
   checked.once('close', () => body.destroy())
   return body.pipe(checked)
 }
@@ -153,12 +153,12 @@ async function deleteCurrentVersion(context: S3Context, key: string): Promise<'d
   if (!found) return 'absent'
   if (isLocked(found)) return 'locked'
   try {
-    await context.client.send(new DeleteObjectCommand({ Bucket: context.bucket, Key: context.full(key), VersionId: found.VersionId }))
+    await context.client.send(new DeleteObjectCommand({ Bucket: context.bucket, Key: context.fullKey(key), VersionId: found.VersionId }))
     return 'deleted'
   } catch (error) {
-    const now = await headS3Object(context, key)
-    if (now && isLocked(now)) return 'locked'
-    throw context.problem(error, 'delete', key)
+    const current = await headS3Object(context, key)
+    if (current && isLocked(current)) return 'locked'
+    throw context.toError(error, 'delete', key)
   }
 }
 
@@ -167,16 +167,16 @@ async function isOverwritten(context: S3Context, key: string, body: Buffer, etag
   const found = await headWithoutChecksum(context, key)
   if (!found || (etag !== undefined && found.ETag === etag)) return false
   // Proxies can change the form of an ETag, so compare the content to be sure.
-  const { Body } = await context.client.send(new GetObjectCommand({ Bucket: context.bucket, Key: context.full(key) }))
+  const { Body } = await context.client.send(new GetObjectCommand({ Bucket: context.bucket, Key: context.fullKey(key) }))
   return !body.equals((await Body?.transformToByteArray()) ?? Buffer.alloc(0))
 }
 
 /**
  * Sends a HEAD request without the checksum header. Some stores reject that header, and a HEAD response has no body to explain the error.
  */
-function headWithoutChecksum({ client, bucket, full, problem }: S3Context, key: string) {
-  return client.send(new HeadObjectCommand({ Bucket: bucket, Key: full(key) })).catch((error: unknown) => {
+function headWithoutChecksum({ client, bucket, fullKey, toError }: S3Context, key: string) {
+  return client.send(new HeadObjectCommand({ Bucket: bucket, Key: fullKey(key) })).catch((error: unknown) => {
     if (parseS3Error(error).status === 404) return undefined
-    throw problem(error, 'write', key)
+    throw toError(error, 'write', key)
   })
 }

@@ -109,7 +109,7 @@ function buildSshArgs({ port, user, identityFile, knownHostsFile }: SshRepositor
 async function openMaster(config: SshRepositoryConfig, name: string, onLost: () => void): Promise<ControlMaster> {
   const dir = await mkdtemp(join(tmpdir(), 'holdfast-ssh-'))
   const [socket, logFile] = [join(dir, 's'), join(dir, 'log')]
-  const forget = () => rm(dir, { recursive: true, force: true })
+  const removeSocketDir = () => rm(dir, { recursive: true, force: true })
   let daemon: Daemon | undefined
   let [ready, ended] = [false, false]
   try {
@@ -118,7 +118,7 @@ async function openMaster(config: SshRepositoryConfig, name: string, onLost: () 
     void daemon.exited.then(() => {
       ended = true
       onLost()
-      if (ready) return forget()
+      if (ready) return removeSocketDir()
     })
     const what = `ssh to ${config.host}`
     await until(() => ended || existsSync(socket), { timeoutMs: 2 * CONNECT_SECONDS * 1000, everyMs: 10, what })
@@ -128,8 +128,8 @@ async function openMaster(config: SshRepositoryConfig, name: string, onLost: () 
     return { socket, stop: () => stop() }
   } catch (error) {
     await daemon?.stop()
-    await forget()
-    throw hasErrorCode(error, 'PROCESS_TIMEOUT') ? connectionError(name, 'it does not answer', error) : error
+    await removeSocketDir()
+    throw hasErrorCode(error, 'PROCESS_TIMEOUT') ? connectionError(name, 'the connection timed out', error) : error
   }
 }
 
@@ -148,7 +148,7 @@ function connectionError(name: string, reason: string, cause?: unknown): Holdfas
 }
 
 function missingRootError({ path, host }: SshRepositoryConfig, name: string): HoldfastError {
-  return errors.storeUnreachable(`Cannot open ${name}: the folder ${path} does not exist on ${host}, or may not be entered`, {
+  return errors.storeUnreachable(`Cannot open ${name}: the folder ${path} does not exist on ${host}, or is not accessible`, {
     object: path,
     retryable: false,
     next: 'create the folder on that host, or mount its disk',

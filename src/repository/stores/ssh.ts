@@ -121,8 +121,8 @@ async function openRemoteFile(ssh: SshConnection, key: string, { signal, start =
 export const sha256 = (body: Buffer): string => createHash('sha256').update(body).digest('hex')
 
 /** Parses the output of `stat`: the size in bytes and the modification time in seconds. */
-function parseStatOutput(key: string, printed: string): ObjectInfo {
-  const [size, modified] = printed.trim().split(' ').map(Number)
+function parseStatOutput(key: string, output: string): ObjectInfo {
+  const [size, modified] = output.trim().split(' ').map(Number)
   return { key, size: size ?? 0, modified: new Date((modified ?? 0) * 1000) }
 }
 

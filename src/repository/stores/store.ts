@@ -76,7 +76,7 @@ export interface StorageClassOperations {
    */
   moveTo(key: string, storageClass: string, signal?: AbortSignal): Promise<'moved' | 'there' | 'locked' | 'absent'>
   /** Requests the retrieval of an archived object. Does nothing if it was already requested or is unnecessary. */
-  retrieve(key: string, how: RetrievalRequest): Promise<void>
+  retrieve(key: string, request: RetrievalRequest): Promise<void>
 }
 
 /** Read and write access to the objects of one repository. Call `close` to release its connections. */
@@ -168,7 +168,7 @@ export function validateObjectKey(key: string): void {
 
 /** Returns the reason why `validateObjectKey` rejects the key, or undefined if the key is valid. */
 export function findKeyProblem(key: string): string | undefined {
-  if (key === '' || key.length > MAX_KEY_LENGTH) return `has ${key.length} characters; 1 to ${MAX_KEY_LENGTH} are possible`
+  if (key === '' || key.length > MAX_KEY_LENGTH) return `has ${key.length} characters; it must have 1 to ${MAX_KEY_LENGTH}`
   if (!/^[\x20-\x7e]+$/.test(key) || key.includes('\\')) return 'has characters other than printable ASCII'
   const segments = key.split('/')
   if (segments.some((segment) => segment === '')) return 'has an empty segment'
@@ -198,7 +198,7 @@ export function uploadNotFoundError(store: string, key: string, cause?: unknown)
 }
 
 export function objectExistsError(key: string, cause?: unknown): HoldfastError {
-  return errors.storeConflict(`Cannot write ${key}: the repository already has an object there; it was kept`, { object: key, cause })
+  return errors.storeConflict(`Cannot write ${key}: an object already exists at this key, and was kept`, { object: key, cause })
 }
 
 /** Creates the error for an upload whose stored size or CRC32 differs from the data that was sent. */

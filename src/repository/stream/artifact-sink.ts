@@ -11,7 +11,7 @@ import { progressWatchdog } from '../../process/watchdog.ts'
 import { type BandwidthLimiter, uploadStream } from './upload.ts'
 import { run } from '../../process/run.ts'
 
-/** Stores the parts of a backup. The pipeline compresses, encrypts, digests and uploads each part. */
+/** Stores each part of a backup, such as a dump or a file archive, as one compressed and encrypted object (an artifact). */
 export interface ArtifactSink {
   /**
    * Stores the output of a pipeline of programs, but only if all programs exit with 0. `onStderr` receives their stderr even on success.

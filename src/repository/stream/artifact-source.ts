@@ -53,9 +53,9 @@ export function createArtifactSource(options: ArtifactSourceOptions): ArtifactSo
 
 /** Pipes the plaintext through the commands and returns the first 64 chunks of the last command's output. */
 async function pipeToCommands(options: ArtifactSourceOptions, artifact: Artifact, into: Command[]): Promise<string> {
-  const printed: Buffer[] = []
-  for await (const chunk of await startReadPipeline(options, artifact, into)) if (printed.length < 64) printed.push(chunk)
-  return Buffer.concat(printed).toString('utf8')
+  const output: Buffer[] = []
+  for await (const chunk of await startReadPipeline(options, artifact, into)) if (output.length < 64) output.push(chunk)
+  return Buffer.concat(output).toString('utf8')
 }
 
 /** Downloads an artifact and pipes it through decryption, decompression and the commands `into`. Returns the output of the last program. */
@@ -115,9 +115,9 @@ async function diagnoseFailure(options: ArtifactSourceOptions, artifact: Artifac
 }
 
 async function findCorruption(options: ArtifactSourceOptions, artifact: Artifact): Promise<unknown> {
-  const again = downloadArtifact(options.store, artifact, { signal: options.signal })
+  const download = downloadArtifact(options.store, artifact, { signal: options.signal })
   try {
-    for await (const chunk of again.stream) void chunk
+    for await (const chunk of download.stream) void chunk
     return undefined
   } catch (error) {
     return error
@@ -145,16 +145,16 @@ const DAMAGED_PAYLOAD = /failed to decrypt and authenticate payload/
 function classifyStageErrors(artifact: Artifact, error: HoldfastError): HoldfastError {
   const stages = (error.details['stages'] ?? []) as StageExit[]
   const allStderr = stages.map(({ stderr }) => stderr).join('\n')
-  const about = { object: artifact.key, cause: error }
-  if (WRONG_KEY_PATTERN.test(allStderr)) return errors.keyWrong(`Cannot decrypt ${artifact.key} with this age identity`, about)
-  if (/No space left on device/.test(allStderr)) return errors.spaceShort(`the disk is full: ${artifact.key} could not be written`, about)
+  const context = { object: artifact.key, cause: error }
+  if (WRONG_KEY_PATTERN.test(allStderr)) return errors.keyWrong(`Cannot decrypt ${artifact.key} with this age identity`, context)
+  if (/No space left on device/.test(allStderr)) return errors.spaceShort(`the disk is full: ${artifact.key} could not be written`, context)
   const decodeStages = stages.filter(({ command }) => /^(age|zstd) -/.test(command))
   // A process that was killed from outside does not indicate corruption.
   if (decodeStages.some(({ ended }) => /was ended by (?!SIGPIPE|SIGTERM)/.test(ended))) return error
   const broken = decodeStages.find(isPrimaryFailure)
   if (!broken) return attributeToFailedStage(stages, error)
   const details = { isDamaged: DAMAGED_PAYLOAD.test(broken.stderr) }
-  return errors.integrity(`Cannot decrypt or unpack ${artifact.key}: ${broken.stderr}`, { ...about, details })
+  return errors.integrity(`Cannot decrypt or unpack ${artifact.key}: ${broken.stderr}`, { ...context, details })
 }
 
 function isPrimaryFailure({ ended, stderr }: StageExit): boolean {
@@ -196,8 +196,7 @@ export async function checkDecryptable(
     return 'whole'
   }
   // The first chunk shows that the key is correct, and age has authenticated it. A verification checks the rest.
-  const stream = await createArtifactSource(options).read(artifact)
-  for await (const _ of stream) break
+  for await (const _ of await createArtifactSource(options).read(artifact)) break
   return 'beginning'
 }
 
@@ -208,6 +207,6 @@ export async function checkDecryptable(
  * @throws INTEGRITY, KEY_WRONG, KEY_MISSING or a store error.
  */
 export async function readAndDiscardArtifact(store: StoreReader, artifact: Artifact, options: Omit<ArtifactSourceOptions, 'store'>) {
-  const printed = await pipeToCommands({ ...options, store }, artifact, [{ program: 'wc', args: ['-c'] }])
-  return { storedBytes: artifact.storedBytes, plainBytes: Number(printed) }
+  const output = await pipeToCommands({ ...options, store }, artifact, [{ program: 'wc', args: ['-c'] }])
+  return { storedBytes: artifact.storedBytes, plainBytes: Number(output) }
 }

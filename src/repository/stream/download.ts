@@ -80,7 +80,7 @@ async function* readWithResume(store: StoreReader, artifact: Artifact, { signal,
       failures += 1
       if (failures > resumes) {
         throw errors.storeUnreachable(
-          `the download of ${artifact.key} broke off ${failures} times, last after ${at} of ${artifact.storedBytes} bytes: ${messageOf(error)}`,
+          `the download of ${artifact.key} was interrupted ${failures} times, last after ${at} of ${artifact.storedBytes} bytes: ${messageOf(error)}`,
           { object: artifact.key, cause: error },
         )
       }

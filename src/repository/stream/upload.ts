@@ -52,7 +52,7 @@ function createPartUploader(store: Store, key: string, options: UploadOptions) {
   const failed = new AbortController()
   const signal = options.signal ? AbortSignal.any([options.signal, failed.signal]) : failed.signal
   const inFlight = new Set<Promise<void>>()
-  const spare: Buffer[] = []
+  const freeBuffers: Buffer[] = []
   const stored = { bytes: 0, parts: 0 }
   let upload: MultipartUpload | undefined
   let failure: unknown
@@ -60,20 +60,20 @@ function createPartUploader(store: Store, key: string, options: UploadOptions) {
   let filled = 0
   let buffer: Buffer | undefined
 
-  const sizeOf = (part: number) => getPartSize(part, store.minPartBytes, options.firstPartBytes)
+  const getBufferSize = (part: number) => getPartSize(part, store.minPartBytes, options.firstPartBytes)
 
   // Allocate outside Node's buffer pool and reuse the buffers, because the garbage collector frees them too slowly.
-  const bufferFor = (part: number): Buffer => {
-    const bytes = sizeOf(part)
-    if (spare[0] && spare[0].length !== bytes) spare.length = 0
-    return spare.pop() ?? Buffer.allocUnsafeSlow(bytes)
+  const acquireBuffer = (part: number): Buffer => {
+    const bytes = getBufferSize(part)
+    if (freeBuffers[0] && freeBuffers[0].length !== bytes) freeBuffers.length = 0
+    return freeBuffers.pop() ?? Buffer.allocUnsafeSlow(bytes)
   }
 
   const send = async (part: number, whole: Buffer, bytes: number): Promise<void> => {
     try {
       await options.bandwidth?.take(bytes, signal)
       await upload?.part(part, whole.subarray(0, bytes), signal)
-      if (whole.length === sizeOf(number)) spare.push(whole)
+      if (whole.length === getBufferSize(number)) freeBuffers.push(whole)
       stored.bytes += bytes
       stored.parts += 1
       options.onStored?.({ ...stored })
@@ -100,7 +100,7 @@ function createPartUploader(store: Store, key: string, options: UploadOptions) {
       for (let at = 0; at < chunk.length; ) {
         // Flush a full buffer only when more data follows, so that a stream that fits in one part needs only one request.
         if (buffer && filled === buffer.length) await flush()
-        buffer ??= bufferFor(number)
+        buffer ??= acquireBuffer(number)
         const taken = Math.min(chunk.length - at, buffer.length - filled)
         chunk.copy(buffer, filled, at, at + taken)
         filled += taken
@@ -131,7 +131,7 @@ async function putSinglePart(store: Store, key: string, body: Buffer, options: U
   await options.bandwidth?.take(body.length, options.signal)
   options.signal?.throwIfAborted()
   if ((await store.put(key, body, { ifAbsent: true })) === 'exists') {
-    throw errors.storeConflict(`Cannot upload ${key}: the repository already has a different object there`, { object: key })
+    throw errors.storeConflict(`Cannot upload ${key}: a different object already exists at this key`, { object: key })
   }
   options.onStored?.({ bytes: body.length, parts: 1 })
   return (await store.head(key))?.crc32
@@ -174,8 +174,8 @@ const MAX_IN_FLIGHT_BYTES = 64 * MIB
 const MAX_PARTS_IN_FLIGHT = 4
 
 /** Returns the size in bytes of a part, numbered from 1. Sizes grow every 500 parts, so that 10,000 parts hold about 0.8 TiB. */
-export function getPartSize(number: number, least = 0, first = FIRST_PART_BYTES): number {
-  return Math.max(least, first * (1 + Math.floor((number - 1) / 500)))
+export function getPartSize(number: number, minBytes = 0, first = FIRST_PART_BYTES): number {
+  return Math.max(minBytes, first * (1 + Math.floor((number - 1) / 500)))
 }
 
 /** Returns how many parts of this size may be uploaded concurrently. */

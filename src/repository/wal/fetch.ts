@@ -76,9 +76,9 @@ async function writeVerifiedFile(archive: FetchableWalArchive, { artifact }: Wal
 
 /** Removes the temporary files of killed fetches. Keeps those whose process is still running. */
 async function removeStaleTempFiles(destination: string): Promise<void> {
-  const begin = `${basename(destination)}${TEMP_FILE_INFIX}`
+  const tempPrefix = `${basename(destination)}${TEMP_FILE_INFIX}`
   for (const entry of await readdir(dirname(destination)).catch(() => [])) {
-    const pid = entry.startsWith(begin) ? Number.parseInt(entry.slice(begin.length), 10) : undefined
+    const pid = entry.startsWith(tempPrefix) ? Number.parseInt(entry.slice(tempPrefix.length), 10) : undefined
     if (pid !== undefined && !processExists(pid)) await rm(join(dirname(destination), entry), { force: true })
   }
 }

@@ -63,8 +63,8 @@ export function detectSeries(all: readonly string[], names?: string): { series: 
     unread = unread.filter((name) => !taken.has(name))
   }
   if (names !== undefined) take(groupByForm(all, createPatternParser(names)))
-  for (const guess of [parseRangeName, createCounterParser('hexadecimal', HEX), createCounterParser('decimal', DECIMAL)])
-    take(groupByForm(unread, guess).filter(isSequence))
+  for (const parser of [parseRangeName, createCounterParser('hexadecimal', HEX), createCounterParser('decimal', DECIMAL)])
+    take(groupByForm(unread, parser).filter(isSequence))
   return { series, unread }
 }
 
@@ -76,7 +76,7 @@ type ParsedName = EntryRange & {
   suffix: string
   form: string
 }
-/** Parsed file names that share a pattern, in ascending order. Never empty. */
+/** The parsed names of WAL files that differ only in their sequence number, in ascending order. Never empty. */
 type NameGroup = (ParsedName & { name: string })[]
 
 function groupByForm(all: readonly string[], parse: (name: string) => ParsedName | undefined): NameGroup[] {
@@ -92,9 +92,9 @@ function groupByForm(all: readonly string[], parse: (name: string) => ParsedName
  * predecessor. Unrelated numbers, such as timestamps, fail this test.
  */
 function isSequence(members: NameGroup): boolean {
-  const [one] = members
-  if (one?.counts === 'hexadecimal') {
-    if (!members.some(({ digits }) => /[a-f]/i.test(digits)) || members.some(({ digits }) => digits.length !== one.digits.length))
+  const [sample] = members
+  if (sample?.counts === 'hexadecimal') {
+    if (!members.some(({ digits }) => /[a-f]/i.test(digits)) || members.some(({ digits }) => digits.length !== sample.digits.length))
       return false
   }
   // Dates appear consecutive, but would show a false gap at the end of each month.

@@ -38,7 +38,7 @@ export function parseWalName(name: string): WalName {
   if (name.length > MAX_NAME_LENGTH || name.includes('/') || findKeyProblem(name)) {
     throw errors.inputInvalid(`Cannot archive a file named ${JSON.stringify(name)}`, {
       object: name,
-      next: `use 1 to ${MAX_NAME_LENGTH} printable ASCII characters without "/" and "\\", and not "." as the first one`,
+      next: `use 1 to ${MAX_NAME_LENGTH} printable ASCII characters without "/" and "\\", and do not start with "."`,
     })
   }
   const [kind] = NAME_PATTERNS.find(([, form]) => form.test(name)) ?? ['other' as const]

@@ -65,8 +65,8 @@ export async function summarizeWalArchive(
 ): Promise<WalArchiveSummary> {
   const { files, unrecorded } = await listWalFiles(archive)
   const unreadable = records ? await findDamagedRecords(archive, getFileNames(files), signal) : []
-  const lost = new Set(unreadable.map(({ name }) => name))
-  const readable = files.filter(({ name }) => !lost.has(name))
+  const damagedNames = new Set(unreadable.map(({ name }) => name))
+  const readable = files.filter(({ name }) => !damagedNames.has(name))
   const segments = files.filter(isSegment)
   const wal = await readPostgresArchive(archive, files, readable)
   const otherNames = getFileNames(files).filter((name) => parseWalName(name).kind === 'other')
@@ -85,8 +85,8 @@ export async function summarizeWalArchive(
 }
 
 /**
- * Returns the segment size, segments and timeline histories of a PostgreSQL WAL archive, for recovery planning. `readable` is the subset of
- * `files` whose signed records may be read.
+ * Returns the segment size, segments and timeline histories of a PostgreSQL WAL archive, for recovery planning. Only the signed records of
+ * the files in `readable` are read, so that the caller can exclude damaged records.
  */
 export async function readPostgresArchive(
   archive: ReadableWalArchive,
@@ -114,7 +114,7 @@ const isSegment = ({ name }: ArchivedWalFile): boolean => parseWalName(name).kin
 
 function findNewestArchiveTime(files: readonly ArchivedWalFile[]): string | null {
   const times = files.map(({ archivedAt }) => archivedAt.getTime())
-  return times.length === 0 ? null : new Date(times.reduce((one, other) => Math.max(one, other))).toISOString()
+  return times.length === 0 ? null : new Date(times.reduce((a, b) => Math.max(a, b))).toISOString()
 }
 
 /**

@@ -25,7 +25,7 @@ export function selectWalFilesBefore(files: readonly ArchivedWalFile[], oldest: 
   if (!files.some(({ name }) => name === segment))
     throw errors.notFound(`Cannot prune ${archive}: it does not have ${segment}, the oldest segment to keep`, {
       object: segment,
-      next: `see what it has: holdfast wal list ${archive}`,
+      next: `list its segments: holdfast wal list ${archive}`,
     })
   return files
     .flatMap((file) => {

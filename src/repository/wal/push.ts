@@ -46,8 +46,8 @@ const estimateMaxStoredBytes = (bytes: number): number => bytes + Math.ceil(byte
 /**
  * Archives a WAL file, and resolves once its data and its signed record are durable in the store. Idempotent.
  *
- * Never deletes the data of another attempt, because that attempt may still replace the record if the store ignores `If-None-Match`. The
- * data of a killed attempt is pruned together with the segment.
+ * Data that a concurrent attempt uploaded is never deleted. If the store ignores `If-None-Match`, that attempt may still overwrite the
+ * record so that the record refers to its data. The data of a killed attempt is pruned together with the segment.
  *
  * @throws STORE_CONFLICT if different content is archived under the same name. That content is kept.
  * @throws INPUT_INVALID if the file is unreadable, is a truncated segment, or changes during the push.
@@ -57,7 +57,7 @@ export async function pushWal(archive: WritableWalArchive, path: string, signal?
   // Check the ID first, so that a file found in the wrong repository does not count as archived.
   await archive.store.checkId?.()
   const file = await open(path).catch((error: unknown) => {
-    const next = 'give the path that the database passes: %p in archive_command of PostgreSQL, relative to its data directory'
+    const next = 'pass the path that the database provides: %p in archive_command of PostgreSQL, relative to its data directory'
     throw errors.inputInvalid(`Cannot read ${path}: ${messageOf(error)}`, { object: path, next, cause: error })
   })
   try {
@@ -153,7 +153,7 @@ async function storeContent(job: PushJob): Promise<{ artifact: WalRecord['artifa
 async function compareWithWinner(job: PushJob, cause?: unknown): Promise<PushOutcome> {
   const outcome = await compareWithArchived(job)
   if (outcome) return outcome
-  throw cause ?? errors.storeConflict(`the record of ${job.name.name} was removed again`, { object: job.name.name })
+  throw cause ?? errors.storeConflict(`a concurrent operation deleted the record of ${job.name.name}`, { object: job.name.name })
 }
 
 /**
@@ -188,11 +188,11 @@ async function compareWithArchived(job: PushJob): Promise<PushOutcome | undefine
  * GiB, so that recovery never receives a truncated segment.
  */
 async function validateWalFileSize(file: FileHandle, path: string, { kind }: WalName): Promise<number> {
-  const found = await file.stat()
+  const stats = await file.stat()
   const isSegment = kind === 'segment' || kind === 'partial'
-  const whole = !isSegment || (found.size >= MIB && found.size <= 1024 * MIB && Number.isInteger(Math.log2(found.size)))
-  if (found.isFile() && whole) return found.size
-  const problem = found.isFile() ? `is not a whole WAL segment: it has ${found.size} bytes` : 'is not a file'
+  const hasValidSize = !isSegment || (stats.size >= MIB && stats.size <= 1024 * MIB && Number.isInteger(Math.log2(stats.size)))
+  if (stats.isFile() && hasValidSize) return stats.size
+  const problem = stats.isFile() ? `is not a whole WAL segment: it has ${stats.size} bytes` : 'is not a file'
   throw errors.inputInvalid(`${path} ${problem}`, { object: path, next: 'archive whole segments only' })
 }
 

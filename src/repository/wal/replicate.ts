@@ -30,7 +30,7 @@ export async function replicateWal(from: ReadableWalArchive, to: Store, names: r
         unusable.push({ name, message: error.message })
       }
     })
-    options.onProgress?.({ phase: `copy ${from.archive}`, bytes: done.bytes, parts: done.segments })
+    options.onProgress?.({ phase: `replicate ${from.archive}`, bytes: done.bytes, parts: done.segments })
   }
   return { ...done, unusable }
 }
@@ -40,5 +40,5 @@ async function replicateWalFile(from: ReadableWalArchive, to: Store, name: strin
   const { record, bytes } = await readWalRecord(from, parseWalName(name))
   await replicateObjects(from.store, to, [record.artifact], { ...options, onProgress: undefined })
   if (await putOnce(to, key, bytes)) return record.artifact.storedBytes
-  throw errors.storeConflict(`Cannot copy ${name} to ${to.name}: a different record is at ${key}; it was kept`, { object: key })
+  throw errors.storeConflict(`Cannot replicate ${name} to ${to.name}: a different record exists at ${key}`, { object: key })
 }

@@ -1,4 +1,7 @@
-/** The MCP tools that create, verify and list backups. Tool and field names follow an external specification (Meridian's plan). */
+/**
+ * The MCP tools that create, verify and list backups. Tool and field names follow an external specification (the backup plan of the
+ * Meridian project).
+ */
 import { z } from 'zod'
 import { POINT_KINDS } from '../../contract/queues-and-roles.ts'
 import type { WorkflowInput } from '../../contract/inputs.ts'

@@ -21,7 +21,7 @@ const requestFields = {
   pending: z
     .object({ why: z.string(), confirm_on_page: z.string().optional(), confirm_by_command: z.string() })
     .optional()
-    .describe('a person has to confirm it first; tell them'),
+    .describe('a person must confirm the request first; tell the user'),
 }
 
 /** Registers `backup.restore` and `backup.delete`. */

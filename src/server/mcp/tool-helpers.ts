@@ -1,4 +1,4 @@
-/** Helpers that the MCP tools share: structured results, actionable errors, and runs that outlast a request. */
+/** Shared helpers that register MCP tools, format their errors, and start workflows that may run longer than an MCP request. */
 import type { McpServer, ToolAnnotations } from '@modelcontextprotocol/server'
 import { z } from 'zod'
 import type { Config } from '../../config/schema.ts'
@@ -22,7 +22,7 @@ export interface McpContext extends Omit<WebContext, 'state'> {
 interface Tool<Input extends z.ZodRawShape> {
   description: string
   input: Input
-  /** Defaults to any object. */
+  /** The schema of the tool's result. By default, any object is accepted. */
   output?: z.ZodObject
   annotations?: ToolAnnotations
   /** The tool's action as a verb phrase for the permission error, such as `take a backup`. If set, the tool requires the operator role. */
@@ -30,7 +30,7 @@ interface Tool<Input extends z.ZodRawShape> {
   handle(input: z.output<z.ZodObject<Input>>): Promise<object>
 }
 
-/** Registers a tool. */
+/** Registers a tool with the MCP server under the given name. */
 export type AddTool = <Input extends z.ZodRawShape>(name: string, tool: Tool<Input>) => void
 
 /**
@@ -52,7 +52,7 @@ export function createToolRegistrar(server: McpServer, person: Principal): AddTo
   }
 }
 
-/** The annotations of a tool that changes nothing. */
+/** The MCP annotations that mark a tool as read-only. */
 export const READ_ONLY = { readOnlyHint: true }
 
 /** The schema of the optional `source` parameter of MCP tools. {@link resolveSourceName} supplies the default. */
@@ -67,8 +67,8 @@ export function resolveSourceName({ sources }: Config, source: string | undefine
   const names = Object.keys(sources)
   const found = source ?? (names.length === 1 ? names[0] : undefined)
   if (found !== undefined && Object.hasOwn(sources, found)) return found
-  const problem = found === undefined ? 'Name the source: there are several' : `There is no source ${found}`
-  throw errors.notFound(problem, { next: `give "source": one of ${names.join(', ') || 'none, because none is configured'}` })
+  const problem = found === undefined ? 'Specify a source, because several are configured' : `There is no source ${found}`
+  throw errors.notFound(problem, { next: `set "source" to one of ${names.join(', ') || 'none, because none is configured'}` })
 }
 
 /** The longest time that a tool waits for a run. MCP clients time out after one minute, so tools must respond earlier. */

@@ -83,17 +83,17 @@ export const DAY_LABELS: Record<DayState, string> = {
 
 export function sizeChart({ sizes }: Pick<SourceOverview, 'sizes'>): string {
   if (sizes.length < 2) return ''
-  const most = Math.max(...sizes, 1)
-  const points = sizes.map((bytes, at) => `${Math.round((at * 100) / (sizes.length - 1))},${Math.round(19 - (bytes * 17) / most)}`)
+  const maxBytes = Math.max(...sizes, 1)
+  const points = sizes.map((bytes, at) => `${Math.round((at * 100) / (sizes.length - 1))},${Math.round(19 - (bytes * 17) / maxBytes)}`)
   return html`<svg class="sizes" viewBox="0 0 100 20" preserveAspectRatio="none" aria-hidden="true"><polyline points="${points.join(' ')}"/></svg>
-<p class="quiet legend">Size of the last ${sizes.length} recovery points, at most ${formatBytes(most)}</p>`
+<p class="quiet legend">Size of the last ${sizes.length} recovery points, at most ${formatBytes(maxBytes)}</p>`
 }
 
 const OUTCOME_LABELS: Record<RunListing['outcome'], string> = {
   running: 'running',
-  waiting: 'waits for a person',
+  waiting: 'is waiting for an operator',
   success: 'succeeded',
-  degraded: 'done, something is missing',
+  degraded: 'finished, incomplete',
   failed: 'failed',
   cancelled: 'cancelled',
   skipped: 'skipped',
@@ -102,11 +102,11 @@ const OUTCOME_LABELS: Record<RunListing['outcome'], string> = {
 export function runTable(runs: readonly RunListing[], now: number, { label = 'Runs', none = 'No recent runs.' } = {}): string {
   if (runs.length === 0) return html`<p class="quiet">${none}</p>`
   const rows = runs.map(({ workflowId, type, subject, startedAt, endedAt, outcome }) => {
-    const took = formatDuration((Date.parse(endedAt ?? new Date(now).toISOString()) - Date.parse(startedAt)) / 1000)
+    const duration = formatDuration((Date.parse(endedAt ?? new Date(now).toISOString()) - Date.parse(startedAt)) / 1000)
     const link = html`<a href="${runPagePath(workflowId)}">${runName({ type, subject })}</a>`
-    return [html`<b class="outcome ${outcome}">${OUTCOME_LABELS[outcome]}</b>`, link, renderTime(startedAt), took]
+    return [html`<b class="outcome ${outcome}">${OUTCOME_LABELS[outcome]}</b>`, link, renderTime(startedAt), duration]
   })
-  return renderTable(label, ['Outcome', 'Run', 'Started', 'Took'], rows)
+  return renderTable(label, ['Outcome', 'Run', 'Started', 'Duration'], rows)
 }
 
 /** Renders an ISO 8601 time in the server's time zone. */
@@ -133,8 +133,8 @@ export function renderPage({ title, at = new Date().toISOString(), person, event
 
 const renderCurrentUser = ({ name, role, by }: Principal): string => {
   if (by === 'local') return html`<span class="quiet">Read only</span>`
-  const who = html`<span class="quiet">${name}, ${role}</span>`
-  return by === 'proxy' ? who : html`<form method="post" action="/sign-out">!${who} <button class="plain">Sign out</button></form>`
+  const user = html`<span class="quiet">${name}, ${role}</span>`
+  return by === 'proxy' ? user : html`<form method="post" action="/sign-out">!${user} <button class="plain">Sign out</button></form>`
 }
 
 /** Sends a rendered page. */

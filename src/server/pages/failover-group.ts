@@ -11,13 +11,13 @@ import { figureList, renderPage, runTable } from './components.ts'
 
 const MODES = [
   ['planned', 'Planned: both sites are up, and nothing is lost'],
-  ['unplanned', 'Unplanned: the primary has failed. The run says first how much would be lost'],
+  ['unplanned', 'Unplanned: the primary has failed. The run first shows the expected data loss'],
 ] as const
 
 export function groupFigures(group: GroupOverview): string {
   const { checked, lastSwitch } = group
   const { primary = 'unknown', standby = 'unknown', isChecked } = getCurrentSites(group)
-  const approvals = lastSwitch?.approvals ? lastSwitch.approvals.join(', ') || 'nobody: none was needed' : 'unknown'
+  const approvals = lastSwitch?.approvals ? lastSwitch.approvals.join(', ') || 'no approval was required' : 'unknown'
   const switchLink =
     lastSwitch &&
     html`<a href="${runPagePath(lastSwitch.workflowId)}">${runName({ type: lastSwitch.type })}, ${formatLocalTime(lastSwitch.startedAt)}</a>`
@@ -48,26 +48,26 @@ export function failingChecks(group: GroupOverview): string[] {
   const { failedCheck, checked } = group
   if (failedCheck)
     return [
-      html`<p class="problem">Nobody knows whether a failover would work: <a href="${runPagePath(failedCheck.workflowId)}">why the check failed</a></p>`,
+      html`<p class="problem">Failover readiness is unknown: <a href="${runPagePath(failedCheck.workflowId)}">why the check failed</a></p>`,
     ]
   if (!checked || !getCurrentSites(group).isChecked) return []
   return checked.failing.map(({ name, detail }) => html`<p class="problem">${name}: ${detail}</p>`)
 }
 
 /** Renders the complete page of a failover group. */
-export function groupPage(overview: Overview, group: GroupOverview, act: FormContext): string {
+export function groupPage(overview: Overview, group: GroupOverview, context: FormContext): string {
   const { group: name } = group
   const reason = inputField('reason', 'Reason', { required: true, hint: 'For the audit log.' })
   const acceptLoss = checkbox('acceptLoss', 'Continue even if the standby is too far behind, or its lag is unknown')
-  const failover = startForm(act, 'failover', 'Fail over', { group: name }, radioGroup('mode', 'Kind', MODES) + reason + acceptLoss)
-  const failback = startForm(act, 'failback', 'Fail back', { group: name }, inputField('reason', 'Reason', { required: true }))
-  const switchForms = html`<h2>Make the other site the primary</h2><section class="card"><p>The run shows its plan first. Somebody else approves it, if the configuration requires that.</p>!${failover}</section>
-<h2>Move back after a failover</h2><section class="card">!${failback}</section>`
+  const failover = startForm(context, 'failover', 'Fail over', { group: name }, radioGroup('mode', 'Kind', MODES) + reason + acceptLoss)
+  const failback = startForm(context, 'failback', 'Fail back', { group: name }, inputField('reason', 'Reason', { required: true }))
+  const switchForms = html`<h2>Make the other site the primary</h2><section class="card"><p>The run shows its plan first. A second person must approve the plan, if the configuration requires that.</p>!${failover}</section>
+<h2>Fail back to the original site</h2><section class="card">!${failback}</section>`
   const runs = overview.runs.filter(({ subject }) => subject === name).slice(0, 20)
   const main = html`<h1>${name}</h1><p>!${groupBadge(group)}</p><section class="card">!${groupFigures(group)}
 !${failingChecks(group)}
-!${startForm(act, 'evaluateReadiness', 'Run the checks now', { group: name })}</section>
+!${startForm(context, 'evaluateReadiness', 'Run the checks now', { group: name })}</section>
 !${failover && switchForms}
 <h2>Runs</h2>!${runTable(runs, Date.parse(overview.at))}`
-  return renderPage({ title: name, at: overview.at, person: act.person, events: getEventsUrl(overview) }, main)
+  return renderPage({ title: name, at: overview.at, person: context.person, events: getEventsUrl(overview) }, main)
 }

@@ -33,7 +33,7 @@ export function startForm(
 export interface UpdateButton {
   update: UpdateName
   button: string
-  /** A form value that only this button submits. */
+  /** An additional form field that is submitted only if the user clicks this button. */
   field?: readonly [name: string, value: string]
 }
 

@@ -14,7 +14,7 @@ export interface RestorePageData {
   points: readonly PointSummary[]
   /** A description of the parts of a recovery point that can be restored individually. Absent if the driver cannot restore parts. */
   partsHint?: string
-  /** True if tables can be restored and copied back. */
+  /** True if individual tables can be restored and then copied into the live database. */
   hasTables?: boolean
   /** The point-in-time recovery windows, if the source archives WAL. */
   windows?: RecoveryWindows | undefined
@@ -29,33 +29,33 @@ const RESTORE_TARGETS = [
 ] as const
 
 /** Renders the complete restore page. The forms appear only for users who may start a restore. */
-export function restorePage(restorable: RestorePageData, act: FormContext): string {
+export function restorePage(restorable: RestorePageData, context: FormContext): string {
   const { source, points, windows, windowProblem } = restorable
   const main = html`<h1>Restore ${source}</h1>
-!${canRestore(act) ? '' : html`<p class="note">Restoring needs the role operator. The command is: holdfast restore ${source}</p>`}
-!${points.length === 0 ? html`<p>There is no recovery point yet.</p>` : renderTimeline(points, windows, Date.parse(act.once))}
-!${renderRestoreForm(restorable, act)}!${windows ? renderPitrForm(source, windows, act) : ''}
-!${windowProblem === undefined ? '' : html`<p class="note">The moments in between are unknown: ${windowProblem}</p>`}`
-  return renderPage({ title: `Restore ${source}`, at: act.once, person: act.person }, main)
+!${canRestore(context) ? '' : html`<p class="note">Restoring needs the role operator. The command is: holdfast restore ${source}</p>`}
+!${points.length === 0 ? html`<p>There is no recovery point yet.</p>` : renderTimeline(points, windows, Date.parse(context.once))}
+!${renderRestoreForm(restorable, context)}!${windows ? renderPitrForm(source, windows, context) : ''}
+!${windowProblem === undefined ? '' : html`<p class="note">The point-in-time recovery windows are unknown: ${windowProblem}</p>`}`
+  return renderPage({ title: `Restore ${source}`, at: context.once, person: context.person }, main)
 }
 
-const canRestore = (act: FormContext): boolean => hasRole(act.person, roleToStart('restore'))
+const canRestore = (context: FormContext): boolean => hasRole(context.person, roleToStart('restore'))
 
-function renderRestoreForm({ source, points, partsHint, hasTables }: RestorePageData, act: FormContext): string {
-  if (points.length === 0 || !canRestore(act)) return ''
+function renderRestoreForm({ source, points, partsHint, hasTables }: RestorePageData, context: FormContext): string {
+  if (points.length === 0 || !canRestore(context)) return ''
   const verified = points.find(({ verified }) => verified)
   const offered = [...(verified ? [verified] : []), ...points.filter((point) => point !== verified)].slice(0, MAX_POINTS_OFFERED)
   const choices = offered.map((point) => [point.id, pointLabel(point)] as const)
-  const fields = [radioGroup('recoveryPoint', 'From when', choices)]
-  if (partsHint) fields.push(inputField('parts[]', 'What', { hint: `${partsHint}, separated by commas. Empty: everything.` }))
+  const fields = [radioGroup('recoveryPoint', 'Recovery point', choices)]
+  if (partsHint) fields.push(inputField('parts[]', 'Parts', { hint: `${partsHint}, separated by commas. Default: everything.` }))
   else if (hasTables) fields.push(tablesField())
-  fields.push(radioGroup('target', 'Where to', RESTORE_TARGETS))
-  return html`<h2>Restore a recovery point</h2><section class="card">!${startForm(act, 'restore', 'Restore', { source }, fields.join(''))}</section>`
+  fields.push(radioGroup('target', 'Target', RESTORE_TARGETS))
+  return html`<h2>Restore a recovery point</h2><section class="card">!${startForm(context, 'restore', 'Restore', { source }, fields.join(''))}</section>`
 }
 
 const tablesField = (): string =>
-  inputField('tables[]', 'What', {
-    hint: 'Tables like public.orders, separated by commas. You see what would change before you copy them back. Empty: everything.',
+  inputField('tables[]', 'Tables', {
+    hint: 'Tables like public.orders, separated by commas. You see what would change before you copy them back. Default: everything.',
   })
 
 const POINT_STATE_LABELS = { verified: 'verified', failed: 'VERIFICATION FAILED', backup: 'not verified' }
@@ -69,7 +69,7 @@ const pointLabel = (point: PointSummary): string =>
   `${formatLocalTime(point.createdAt)}, ${POINT_STATE_LABELS[getPointState(point)]}, ${formatBytes(point.sizeBytes)}`
 
 /** Renders the form for point-in-time recovery, with the available windows. */
-function renderPitrForm(source: string, { windows, gaps }: RecoveryWindows, act: FormContext): string {
+function renderPitrForm(source: string, { windows, gaps }: RecoveryWindows, context: FormContext): string {
   const continuous = windows.filter(({ alone }) => !alone)
   if (continuous.length === 0) return ''
   const isForked = new Set(continuous.map((window) => window.timeline)).size > 1
@@ -78,11 +78,11 @@ function renderPitrForm(source: string, { windows, gaps }: RecoveryWindows, act:
       html`<li>${formatLocalTime(from.time, 'seconds')} to ${formatLocalTime(to.time, 'seconds')}${isForked ? `, on timeline ${number}` : ''}</li>`,
   )
   const missing = gaps.filter(({ expired }) => !expired).length
-  const when = inputField('target.time', 'From when', { type: 'datetime-local', required: true, hint: 'A moment before the mistake.' })
-  return html`<h2>Restore any moment</h2><section class="card"><p>To a new instance. The live system is not touched. Every moment of these can be restored:</p><ul>!${lines}</ul>
+  const timeField = inputField('target.time', 'Target time', { type: 'datetime-local', required: true, hint: 'A time before the mistake.' })
+  return html`<h2>Point-in-time recovery</h2><section class="card"><p>To a new instance. The live system is not touched. You can restore to any time in these windows:</p><ul>!${lines}</ul>
 !${isForked ? html`<p class="quiet">Each failover and each restore in place begins a new timeline.</p>` : ''}
-!${missing === 0 ? '' : html`<p class="problem">The log has ${plural(missing, 'gap')}. Moments in a gap cannot be restored.</p>`}
-!${startForm(act, 'pointInTimeRecovery', 'Restore this moment', { source }, when + tablesField())}</section>`
+!${missing === 0 ? '' : html`<p class="problem">The WAL has ${plural(missing, 'gap')}. Times in a gap cannot be restored.</p>`}
+!${startForm(context, 'pointInTimeRecovery', 'Restore to this time', { source }, timeField + tablesField())}</section>`
 }
 
 const TIMELINE_WIDTH = 1000
@@ -98,15 +98,15 @@ function renderTimeline(points: readonly PointSummary[], windows: RecoveryWindow
   if (!Number.isFinite(first) || first >= now) return ''
   const x = (at: number) => Math.round(((at - first) * (TIMELINE_WIDTH - 12)) / (now - first)) + 6
   const covered = spans.map(([from, to]) => {
-    const title = `Every moment from ${formatLocalTime(from)} to ${formatLocalTime(to)}`
+    const title = `Recovery window from ${formatLocalTime(from)} to ${formatLocalTime(to)}`
     return html`<path class="verified" d="M${x(from)} ${TIMELINE_Y}H${Math.max(x(to), x(from) + 2)}"><title>${title}</title></path>`
   })
   const marks = points.map(
     (point) =>
       html`<path class="${getPointState(point)} point" d="M${x(Date.parse(point.createdAt))} 4V32"><title>${formatLocalTime(point.createdAt)}</title></path>`,
   )
-  const every = spans.length > 0 ? `, and every moment of ${plural(spans.length, 'period')}` : ''
-  const words = `${plural(points.length, 'recovery point')} since ${formatLocalTime(first)}${every}`
-  return html`<svg class="timeline" viewBox="0 0 ${TIMELINE_WIDTH} ${TIMELINE_HEIGHT}" preserveAspectRatio="none" role="img" aria-label="${words}">!${covered}!${marks}</svg>
+  const windowsNote = spans.length > 0 ? `, and ${plural(spans.length, 'recovery window')}` : ''
+  const ariaLabel = `${plural(points.length, 'recovery point')} since ${formatLocalTime(first)}${windowsNote}`
+  return html`<svg class="timeline" viewBox="0 0 ${TIMELINE_WIDTH} ${TIMELINE_HEIGHT}" preserveAspectRatio="none" role="img" aria-label="${ariaLabel}">!${covered}!${marks}</svg>
 <p class="quiet ends"><span>${formatLocalTime(first)}</span><span>now</span></p>`
 }

@@ -18,31 +18,31 @@ const STATUS_PHRASES: Record<string, string> = {
   FAILED: 'has failed',
   CANCELLED: 'was cancelled',
   TERMINATED: 'was terminated',
-  TIMED_OUT: 'took too long and was ended',
+  TIMED_OUT: 'timed out',
 }
 
 /** Renders the complete page of a run. `temporalUi` is the URL of the run in the Temporal UI. */
-export function runPage(run: RunDescription, act: FormContext, temporalUi?: string): string {
+export function runPage(run: RunDescription, context: FormContext, temporalUi?: string): string {
   const { workflowId, type, startedAt, endedAt, view, viewProblem, progress = [], result } = run
   const at = new Date().toISOString()
-  const took = formatDuration((Date.parse(endedAt ?? at) - Date.parse(startedAt)) / 1000)
+  const duration = formatDuration((Date.parse(endedAt ?? at) - Date.parse(startedAt)) / 1000)
   const progressLines = progress.map(formatProgress).filter(Boolean)
-  const main = html`<h1>${formatRunHeadline(run)}</h1><p class="quiet">${describeWorkflowType(type)}. Started ${formatLocalTime(startedAt)}, ${endedAt === undefined ? `${took} ago` : `took ${took}`}</p>
-!${view && endedAt === undefined ? renderPendingDecision(workflowId, view, act) : ''}!${renderFailure(run, act)}
-!${renderCopyBackForm(result, act)}!${formatWorkflowResult(type, result).map(renderResultLine)}!${renderDiscardForm(result, act)}
+  const main = html`<h1>${formatRunHeadline(run)}</h1><p class="quiet">${describeWorkflowType(type)}. Started ${formatLocalTime(startedAt)}, ${endedAt === undefined ? `${duration} ago` : `took ${duration}`}</p>
+!${view && endedAt === undefined ? renderPendingDecision(workflowId, view, context) : ''}!${renderFailure(run, context)}
+!${renderCopyBackForm(result, context)}!${formatWorkflowResult(type, result).map(renderResultLine)}!${renderDiscardForm(result, context)}
 !${view && view.steps.length > 0 ? stepTable(view.steps) : ''}!${progressLines.map((line) => html`<p>${line}</p>`)}
-!${endedAt === undefined && !view ? html`<p class="note">Its steps are unknown, because no worker answers: ${viewProblem ?? ''}</p>` : ''}
+!${endedAt === undefined && !view ? html`<p class="note">The steps of this run are unknown, because no worker responds: ${viewProblem ?? ''}</p>` : ''}
 !${view && view.log.length > 0 ? renderActionLog(view.log) : ''}
-<h2>Elsewhere</h2><p>!${commandSnippet(`holdfast run ${endedAt === undefined ? 'follow' : 'show'} ${quoteShellArg(workflowId)}`)}!${temporalUi === undefined ? '' : html` <a href="${temporalUi}">This run in the Temporal UI</a>`}</p>`
+<h2>More details</h2><p>!${commandSnippet(`holdfast run ${endedAt === undefined ? 'follow' : 'show'} ${quoteShellArg(workflowId)}`)}!${temporalUi === undefined ? '' : html` <a href="${temporalUi}">This run in the Temporal UI</a>`}</p>`
   const events = endedAt === undefined ? `${runApiPath(workflowId)}/events` : undefined
-  return renderPage({ title: formatRunHeadline(run), at, person: act.person, events }, main)
+  return renderPage({ title: formatRunHeadline(run), at, person: context.person, events }, main)
 }
 
 function formatRunHeadline({ type, status, input, result, view, failure }: RunDescription): string {
   const name = runName({ type, subject: (input?.['source'] ?? input?.['group'] ?? input?.['set'])?.toString() })
   if (failure?.fingerprint !== undefined) return `${name}: nothing has changed yet`
-  if (status === 'RUNNING' && (view?.awaiting !== undefined || isAskingForApproval(view))) return `${name} waits for a person`
-  if ((result as { outcome?: string } | undefined)?.outcome === 'degraded') return `${name} is done, with something missing`
+  if (status === 'RUNNING' && (view?.awaiting !== undefined || isAskingForApproval(view))) return `${name} is waiting for an operator`
+  if ((result as { outcome?: string } | undefined)?.outcome === 'degraded') return `${name} finished, but is incomplete`
   return `${name} ${STATUS_PHRASES[status] ?? status}`
 }
 
@@ -53,14 +53,14 @@ const isAskingForApproval = (view: View | undefined): boolean =>
   view?.phase === 'approval' && view.plan !== undefined && view.plan.approvals.length < view.plan.needed
 
 const BUTTONS: Partial<Record<UpdateName, string>> = {
-  resume: 'Go on',
-  abort: 'Abort, and undo what was done',
-  retryStep: 'Try the step again',
-  skipStep: 'Go on without the step',
-  attestFenced: 'Attest that the old side accepts no writes',
+  resume: 'Resume',
+  abort: 'Abort and roll back',
+  retryStep: 'Retry the step',
+  skipStep: 'Skip the step',
+  attestFenced: 'Attest that the old primary site accepts no writes',
 }
 
-function renderPendingDecision(run: string, view: View, act: FormContext): string {
+function renderPendingDecision(run: string, view: View, context: FormContext): string {
   const { plan, awaiting } = view
   const lines = awaiting ? [`${awaiting.what}: ${awaiting.why}`] : []
   const buttons: UpdateButton[] = []
@@ -75,23 +75,23 @@ function renderPendingDecision(run: string, view: View, act: FormContext): strin
   // `attestFenced` gets a separate form, because only that update needs a second person's token.
   const { attest = [], other = [] } = Object.groupBy(buttons, ({ update }) => (update === 'attestFenced' ? 'attest' : 'other'))
   const secondToken = inputField('secondToken', "The second person's token", { type: 'password', required: true })
-  const forms = [updateForm(act, run, other), updateForm(act, run, attest, secondToken)]
-  return html`<section class="waiting"><h2>Somebody has to decide</h2><ul>!${lines.map((line) => html`<li>${line}</li>`)}</ul>!${forms}</section>`
+  const forms = [updateForm(context, run, other), updateForm(context, run, attest, secondToken)]
+  return html`<section class="waiting"><h2>Decision required</h2><ul>!${lines.map((line) => html`<li>${line}</li>`)}</ul>!${forms}</section>`
 }
 
 /**
  * Renders the error of a failed run. A restore in place or a deletion that lacks confirmation fails with a description of its effect. In
  * that case, renders that description and a confirmation form.
  */
-function renderFailure({ type, input, failure }: RunDescription, act: FormContext): string {
+function renderFailure({ type, input, failure }: RunDescription, context: FormContext): string {
   if (!failure) return ''
   const { code, message, next, fingerprint: confirm } = failure
   const hint = renderNextStep(next)
   if (confirm === undefined || !input)
     return html`<section class="waiting"><p class="problem">${message}</p>!${hint}<p class="quiet">${code}</p></section>`
   const button = type === 'deleteRecoveryPoint' ? 'Yes, delete it' : 'Yes, replace it'
-  const form = startForm(act, type as WorkflowType, button, { ...toFormFields(input), confirm })
-  return html`<section class="waiting confirm"><h2>Confirm it, or leave it</h2>!${message.split('\n').map((line) => html`<p>${line}</p>`)}!${form || hint}</section>`
+  const form = startForm(context, type as WorkflowType, button, { ...toFormFields(input), confirm })
+  return html`<section class="waiting confirm"><h2>Confirmation required</h2>!${message.split('\n').map((line) => html`<p>${line}</p>`)}!${form || hint}</section>`
 }
 
 /** Converts the input of a run to form fields, without `requestedBy`. */
@@ -102,21 +102,21 @@ const toFormFields = ({ requestedBy: _, ...input }: Record<string, unknown>): Re
  * Renders the form that copies restored tables into the live database. The form appears above the result, because the restore has succeeded
  * but the live database does not have the rows yet.
  */
-function renderCopyBackForm(result: unknown, act: FormContext): string {
+function renderCopyBackForm(result: unknown, context: FormContext): string {
   const { source, instance, tables = [] } = (result ?? {}) as Partial<RestoreReport>
   const names = listTablesToCopyBack(tables)
   if (source === undefined || instance === undefined || names.length === 0) return ''
   const lines = tables.flatMap(({ name, changes = [] }) => changes.map((change) => html`<li><b>${name}</b>: ${change}</li>`))
   const into = names.length === 1 ? inputField('into', 'Or name a new table for all rows', { hint: 'Optional, like orders_before.' }) : ''
-  const form = startForm(act, 'copyBack', 'Copy back to the live database', { source, instance, tables: JSON.stringify(names) }, into)
+  const form = startForm(context, 'copyBack', 'Copy back to the live database', { source, instance, tables: JSON.stringify(names) }, into)
   return html`<section class="waiting confirm"><h2>This run has not changed the live database</h2><ul>!${lines}</ul>!${form}</section>`
 }
 
 /** Renders the button that removes a restored instance, which otherwise keeps running. */
-function renderDiscardForm(result: unknown, act: FormContext): string {
+function renderDiscardForm(result: unknown, context: FormContext): string {
   const { source, instance, target } = (result ?? {}) as Partial<RestoreReport>
   if (source === undefined || instance === undefined || target === 'in-place') return ''
-  return startForm(act, 'discardInstance', 'Discard the new instance', { source, instance })
+  return startForm(context, 'discardInstance', 'Discard the new instance', { source, instance })
 }
 
 /** Renders one line of a run's result. A command in the line, as in `connect: psql …`, can be selected with one click. */
@@ -130,11 +130,11 @@ function stepTable(steps: View['steps']): string {
     const duration = seconds === undefined ? '' : formatDuration(seconds)
     return [html`${name}`, html`<b class="outcome ${status}">${status}</b>`, duration, html`${detail}`]
   })
-  return renderTable('Steps', ['Step', 'State', 'Took', 'Details'], rows)
+  return renderTable('Steps', ['Step', 'State', 'Duration', 'Details'], rows)
 }
 
 const renderActionLog = (log: View['log']): string =>
-  html`<h2>Who decided what</h2><ul>!${log.map(
+  html`<h2>Operator actions</h2><ul>!${log.map(
     ({ at, actor, action, reason, refused }) =>
       html`<li>${formatLocalTime(at)}: ${actor}, ${action}: ${reason}${refused === undefined ? '' : ` (refused: ${refused})`}</li>`,
   )}</ul>`

@@ -22,34 +22,34 @@ import {
 const MAX_RUNS_SHOWN = 20
 
 /** Renders the complete page of a source. `omissions` lists the data that the newest backup left out. */
-export function sourcePage(overview: Overview, source: SourceOverview, act: FormContext, omissions: readonly Omission[] = []): string {
+export function sourcePage(overview: Overview, source: SourceOverview, context: FormContext, omissions: readonly Omission[] = []): string {
   const now = Date.parse(overview.at)
   const { source: name, driver, health, reasons, days, points } = source
   const main = html`<h1>${name}</h1><p>!${healthBadge(health)} <span class="quiet">${driver}, ${plural(points, 'recovery point')}</span></p>
-!${renderReasons(reasons, act)}!${renderActions(source, act)}
+!${renderReasons(reasons, context)}!${renderActions(source, context)}
 <section class="card">!${sourceFigures(source, now)}!${sizeChart(source)}</section>!${omissionSection(omissions)}
 <h2>Last three months</h2>!${dayCalendar(days, now)}
 <p class="legend quiet">!${(['verified', 'backup', 'failed', 'none'] as const).map((state) => html`<i class="${state}"></i> ${DAY_LABELS[state]} `)}</p>
 <h2>Runs</h2>!${runTable(overview.runs.filter(({ subject }) => subject === name).slice(0, MAX_RUNS_SHOWN), now)}`
-  return renderPage({ title: name, at: overview.at, person: act.person, events: getEventsUrl(overview) }, main)
+  return renderPage({ title: name, at: overview.at, person: context.person, events: getEventsUrl(overview) }, main)
 }
 
 function omissionSection(omissions: readonly Omission[]): string {
   if (omissions.length === 0) return ''
   const items = omissions.map((omission) => {
     const { reason, next } = omission
-    const why = isDegrading(omission) ? html`<b class="outcome degraded">${reason}</b>` : html`<span class="quiet">${reason}</span>`
-    return html`<p>${omittedNames(omission)}<br>!${why}!${next === undefined ? '' : html`<br><span class="quiet">${next}.</span>`}</p>`
+    const reasonHtml = isDegrading(omission) ? html`<b class="outcome degraded">${reason}</b>` : html`<span class="quiet">${reason}</span>`
+    return html`<p>${omittedNames(omission)}<br>!${reasonHtml}!${next === undefined ? '' : html`<br><span class="quiet">${next}.</span>`}</p>`
   })
   return html`<h2>Left out of the newest backup</h2><section class="card">!${items}</section>`
 }
 
 /** Renders action buttons, or the equivalent commands if the user lacks the role. */
-function renderActions({ source, newest, reasons }: SourceOverview, act: FormContext): string {
-  const backUp = startForm(act, 'backup', 'Back up now', { source })
+function renderActions({ source, newest, reasons }: SourceOverview, context: FormContext): string {
+  const backUp = startForm(context, 'backup', 'Back up now', { source })
   if (backUp === '')
     return html`<p class="actions">!${[`holdfast backup ${source}`, `holdfast restore ${source}`, `holdfast point list ${source}`].map(commandSnippet)}</p>`
-  const verify = newest === undefined ? '' : startForm(act, 'verifyRestore', 'Verify the newest', { source, recoveryPoint: newest })
+  const verify = newest === undefined ? '' : startForm(context, 'verifyRestore', 'Verify the newest', { source, recoveryPoint: newest })
   const restore = newest === undefined ? '' : html`<a class="button" href="/sources/${encodeURIComponent(source)}/restore">Restore</a>`
   // Omit the backup button if the first reason already shows it.
   return html`<div class="actions">!${restore}!${reasons[0]?.remedy?.type === 'backup' ? '' : backUp}!${verify}</div>`
@@ -71,20 +71,23 @@ export function sourceFigures(source: SourceOverview, now: number): string {
   ])
 }
 
-/** Renders a value followed by its objective, and highlights the value if it misses the objective. */
+/**
+ * Renders a measured data loss or restore time followed by its recovery objective (RPO or RTO), and highlights the value if it misses the
+ * objective.
+ */
 function renderWithObjective(value: string, objective: number | undefined, isMissed: boolean): string {
   if (objective === undefined) return value
-  return html`!${isMissed ? html`<b class="over">${value}</b>` : value} <span class="quiet">(goal ${formatDuration(objective)})</span>`
+  return html`!${isMissed ? html`<b class="over">${value}</b>` : value} <span class="quiet">(objective ${formatDuration(objective)})</span>`
 }
 
 /**
  * Renders one line per health problem, with the command that fixes it. The most severe problem has a button instead, if the user may start
  * the fix.
  */
-export function renderReasons(reasons: readonly HealthReason[], act: FormContext): string[] {
+export function renderReasons(reasons: readonly HealthReason[], context: FormContext): string[] {
   return reasons.map(({ text, detail, command: next, remedy }, index) => {
     const label = remedy?.type === 'backup' ? 'Back up now' : 'Verify now'
-    const button = remedy && index === 0 ? startForm(act, remedy.type, label, remedy.input) : ''
+    const button = remedy && index === 0 ? startForm(context, remedy.type, label, remedy.input) : ''
     const sentence = detail === undefined ? `${text}.` : `${text}: ${detail}`
     return html`<div class="problem"><span>${sentence}</span> !${button === '' ? commandSnippet(next) : button}</div>`
   })

@@ -51,7 +51,7 @@ export async function startRun(
     // A concurrent request with the same idempotency key may have started the run.
     const same = idempotency && (await findIdempotentRun(client, workflowId, idempotency))
     if (same) return same
-    throw errors.busy(`Cannot start ${workflowId}: it already runs`, {
+    throw errors.busy(`Cannot start ${workflowId}: it is already running`, {
       object: workflowId,
       next: `holdfast run follow ${quoteShellArg(workflowId)}`,
       cause: error,
@@ -162,5 +162,5 @@ export async function cancelRun(client: Client, run: string): Promise<void> {
  */
 export function requireHoldfastRun(type: string, workflowId: string): void {
   if (Object.hasOwn(WORKFLOWS, type)) return
-  throw errors.notFound(`${workflowId} is not a run of Holdfast`, { object: workflowId, next: 'holdfast status' })
+  throw errors.notFound(`${workflowId} is not a Holdfast run`, { object: workflowId, next: 'holdfast status' })
 }

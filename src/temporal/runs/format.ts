@@ -46,17 +46,17 @@ function formatBackupResult(result: BackupResult): Lines {
     ...omissionLines(omissions),
     ...notes.map((note) => `note: ${note}`),
     verification && `Verification (${verification.depth}): ${verification.ok ? 'passed' : 'FAILED'}`,
-    replicas.length > 0 ? `Copied to ${replicas.join(', ')}` : undefined,
+    replicas.length > 0 ? `Replicated to ${replicas.join(', ')}` : undefined,
     ...formatPruned(pruned),
   ]
 }
 
-/** Returns one line per deleted recovery point, and one for deleted WAL or log segments. */
+/** Returns one line per deleted recovery point, and one for the deleted WAL segments. */
 export function formatPruned(pruned: readonly PruneSummary[] = []): string[] {
   return pruned.flatMap(({ repository, recoveryPoints, segments }) => {
     const location = repository === undefined ? '' : ` in ${repository}`
     const lines = recoveryPoints.map(({ id, reason }) => `Pruned ${id}${location}: ${reason}`)
-    return segments > 0 ? [...lines, `Pruned ${plural(segments, 'log segment')}${location}`] : lines
+    return segments > 0 ? [...lines, `Pruned ${plural(segments, 'WAL segment')}${location}`] : lines
   })
 }
 
@@ -98,7 +98,7 @@ function formatRestoredTables({ source, instance, tables = [] }: Pick<RestoreRep
   ]
 }
 
-/** Returns the names of the restored tables that have a preview of the changes from copying them into the live database. */
+/** Returns the names of the restored tables to offer for copying into the live database: those whose preview lists at least one change. */
 export const listTablesToCopyBack = (tables: readonly RestoredTable[] = []): string[] =>
   tables.filter(({ changes }) => changes?.length).map(({ name }) => name)
 
@@ -137,7 +137,7 @@ const DISPLAY_NAMES: Record<string, string> = {
   backupSet: 'Backup of the set',
   checkKeys: 'Key check',
   copyBack: 'Copy-back',
-  replicate: 'Copy',
+  replicate: 'Replication',
   discardInstance: 'Removal of an instance',
   evaluateReadiness: 'Readiness check',
   pointInTimeRecovery: 'Point-in-time recovery',
@@ -185,10 +185,10 @@ const formatRebuildMethod = ({ method, methodReason, seconds }: Pick<StandbyRepo
   `by ${method}${methodReason ? ` (${methodReason})` : ''}, in ${seconds.toFixed(1)} s`
 
 const formatOldDataDir = (site: string, kept: string | undefined): string | undefined =>
-  kept && `the old data of ${site} is kept in ${kept}: delete it when nobody needs it`
+  kept && `the old data of ${site} is kept in ${kept}: delete it when it is no longer needed`
 
 const formatLostWrites = (lost: LostWrites): string[] => [
-  lost.known ? `${lost.transactions} transactions existed only on the old primary` : `Holdfast cannot tell what was lost: ${lost.why}`,
+  lost.known ? `${lost.transactions} transactions existed only on the old primary` : `The lost writes could not be determined: ${lost.why}`,
   ...lost.tables.map(({ name, rows, deletes }) => `  ${name}: ${rows} rows, ${deletes} deletes`),
   ...lost.exported.map((key) => `  exported ${key}`),
   ...(lost.warnings ?? []).map((warning) => `  not exported: ${warning}`),

@@ -60,7 +60,7 @@ describe('the audit log chain', () => {
     store.overwrite(key(2), canonicalBytes({ ...(await json(2)), outcome: 'failed' }))
     expect(await problems()).toMatchObject([
       { key: key(2), problem: expect.stringContaining('changed after it was signed') },
-      { key: key(3), problem: expect.stringContaining('does not continue') },
+      { key: key(3), problem: expect.stringContaining('is not chained to record') },
     ])
   })
 
@@ -70,7 +70,7 @@ describe('the audit log chain', () => {
     store.overwrite(key(2), canonicalBytes(stranger.sign(second)))
     expect((await problems()).map((problem) => problem.key)).toContain(key(2))
     store.overwrite(key(2), canonicalBytes(signer.sign({ ...second, outcome: 'failed' })))
-    expect(await problems()).toMatchObject([{ key: key(3), problem: expect.stringContaining('does not continue') }])
+    expect(await problems()).toMatchObject([{ key: key(3), problem: expect.stringContaining('is not chained to record') }])
   })
 
   it('detects a gap, a missing first record and a record stored under the wrong number', async () => {
@@ -90,7 +90,9 @@ describe('the audit log chain', () => {
     for (const number of [3, 4]) await store.delete(key(number))
     for (const run of [13, 14]) await catalog.appendAuditRecord(WRITER, audit(run))
     expect(await problems()).toEqual([])
-    expect(await problems(elsewhere)).toMatchObject([{ key: key(4), problem: expect.stringContaining('not the record that') }])
+    expect(await problems(elsewhere)).toMatchObject([
+      { key: key(4), problem: expect.stringContaining('digest differs from the audit log head') },
+    ])
   })
 
   it('detects truncation by comparing with an externally stored head', async () => {

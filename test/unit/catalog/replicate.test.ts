@@ -254,7 +254,7 @@ describe('replicating annotations', () => {
       ifAbsent: true,
     })
     const { problems } = await copy()
-    expect(problems).toEqual([expect.stringContaining('it is from'), expect.stringContaining('changed after it was signed')])
+    expect(problems).toEqual([expect.stringContaining('its time is'), expect.stringContaining('changed after it was signed')])
     expect(await catalogOn(there).listVerifications('orders', ID)).toEqual([])
   })
 

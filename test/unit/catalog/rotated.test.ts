@@ -141,7 +141,7 @@ describe('an untrusted key rotation record', () => {
     await store.put(elsewhere.replace('20260102', '20270102'), Buffer.from(await text(elsewhere)), { ifAbsent: true })
     await expect(catalog.listKeyRotations('orders', ID)).rejects.toMatchObject({
       code: 'INTEGRITY',
-      message: expect.stringContaining('it is from 2026'),
+      message: expect.stringContaining('its time is 2026'),
     })
   })
 })

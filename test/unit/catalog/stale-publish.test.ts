@@ -56,7 +56,7 @@ describe('a manifest that is written after its objects were discarded', () => {
     await expect(catalogOn(discardBeforeManifestWrite()).publishManifest(manifest)).rejects.toMatchObject({
       code: 'INTEGRITY',
       object: KEY,
-      message: expect.stringMatching(/it was withdrawn: .*database.*no object/),
+      message: expect.stringMatching(/the manifest was deleted: .*database.*no object/),
     })
     expect(await store.head(KEY)).toBeUndefined()
     expect(await catalogOn(store).listPoints('orders')).toEqual([])
@@ -66,7 +66,7 @@ describe('a manifest that is written after its objects were discarded', () => {
     store.locked.add(KEY)
     await expect(catalogOn(discardBeforeManifestWrite()).publishManifest(manifest)).rejects.toMatchObject({
       code: 'INTEGRITY',
-      message: expect.stringContaining('could not be withdrawn'),
+      message: expect.stringContaining('could not be deleted'),
       next: expect.stringContaining(`do not restore ${ID}`),
     })
   })

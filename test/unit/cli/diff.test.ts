@@ -118,7 +118,7 @@ it.each([
     const { code, stdout } = await holdfast('point', 'diff', 'conf')
     expect(code).toBe(0)
     expect(stdout).toMatch(new RegExp(`^Restoring ${ID} over ${root()} on \\S+: 1 added, 1 changed, 1 removed, 1 the same\n`))
-    expect(stdout).toMatch(/^warning: hot: .*; the copy in dr is used$/m)
+    expect(stdout).toMatch(/^warning: hot: .*; the replica in dr is used$/m)
     expect((await holdfast('point', 'diff', 'conf', ID, '--repository', 'hot')).code).not.toBe(0)
   } finally {
     await rm(hot(), { recursive: true, force: true })
@@ -132,7 +132,7 @@ it('compares two recovery points from different repositories', async () => {
   expect(JSON.parse(stdout)).toMatchObject({
     from: OLD,
     to: ID,
-    warnings: [expect.stringContaining(`no recovery point ${OLD}; the copy in dr`)],
+    warnings: [expect.stringContaining(`no recovery point ${OLD}; the replica in dr`)],
   })
   expect((await holdfast('point', 'diff', 'conf', OLD, ID, '--repository', 'dr')).stdout).not.toContain('warning')
 })

@@ -44,12 +44,12 @@ describe('holdfast notify --test', () => {
   it('reports the result of each channel, and exits with 3 if one failed', async () => {
     const { code, stdout } = await notify('--test')
     expect(stdout.trim().split('\n').sort()).toEqual([
-      expect.stringMatching(/^FAILED {2}chat: 127\.0\.0\.1:\d+ answers with status 404: no_service$/),
+      expect.stringMatching(/^FAILED {2}chat: 127\.0\.0\.1:\d+ responded with status 404: no_service$/),
       'sent    ops',
       'sent    pager',
     ])
     expect(code).toBe(3)
-    expect(headerOf(mail.mails[0] ?? '', 'Subject')).toBe('[P4] Test message of Holdfast')
+    expect(headerOf(mail.mails[0] ?? '', 'Subject')).toBe('[P4] Holdfast test message')
   })
 
   it('resolves the test incident that it triggers', async () => {

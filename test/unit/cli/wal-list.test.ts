@@ -64,7 +64,7 @@ it('reports gaps in numbered names with exit code 3, and states that unnumbered 
   const { code, stdout } = await list()
   expect(code).toBe(3)
   expect(stdout.split('\n').filter(Boolean)).toEqual([
-    '*-*.wal: counted by their entries, 2 segments, 1-100.wal to 101-200.wal',
+    '*-*.wal: counted by entry number, 2 segments, 1-100.wal to 101-200.wal',
     'seg-*: counted in decimal, 3 segments, seg-001 to seg-004',
     'MISSING seg-003',
     '1 files without numbers in their names: Holdfast cannot tell whether any are missing',

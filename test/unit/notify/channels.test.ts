@@ -72,7 +72,7 @@ describe('e-mail', () => {
 
   it('reports a rejected recipient and sends to the others, and fails with MESSAGE_REFUSED if all are rejected', async () => {
     const some = channel().replace('it@', 'nobody@')
-    expect(await through(some)).toContain('does not take mail for nobody@example.com')
+    expect(await through(some)).toContain('rejected the recipients nobody@example.com')
     expect(mail.mails).toHaveLength(1)
     await expect(through(some.replace('ops@', 'nobody2@'))).rejects.toMatchObject({ code: 'MESSAGE_REFUSED' })
   })
@@ -99,7 +99,7 @@ describe('Slack', () => {
     const first = await posted(channel())
     const second = await posted(channel(), later)
     expect(first?.body.text).toMatch(/^\[P2\] orders: the last backup failed\n\norders: the last backup failed: the bucket/)
-    expect(second?.body.text).toMatch(/^Over: \[P2\] orders/)
+    expect(second?.body.text).toMatch(/^Resolved: \[P2\] orders/)
     for (const one of [first, second]) expect(one?.body.text).toContain('Incident source/orders abc123')
   })
 
@@ -199,7 +199,7 @@ describe('a receiver on a private network', () => {
   it.each(['169.254.169.254', '[::ffff:169.254.169.254]', '[fe80::1]', '[fd00:ec2::254]', '100.100.100.200'])(
     'is always rejected at the link-local or cloud metadata address %s',
     async (host) => {
-      await expect(to(`http://${host}/latest/meta-data`, true)).rejects.toMatchObject(refused('another receiver'))
+      await expect(to(`http://${host}/latest/meta-data`, true)).rejects.toMatchObject(refused('a different receiver'))
     },
   )
 

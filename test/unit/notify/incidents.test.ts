@@ -20,7 +20,7 @@ describe('a source whose backup failed', () => {
       kind: 'failing',
       text: {
         what: 'orders: the last backup failed: the disk is full.',
-        meaning: expect.stringContaining('it could be restored as it was on'),
+        meaning: expect.stringContaining('The newest verified recovery point is from'),
         commands: ['holdfast run show x'],
         path: 'sources/orders',
         owner: 'Ana',
@@ -109,10 +109,10 @@ describe('a failover', () => {
   const failover = (more = {}) =>
     runOf('failover', { workflowId: 'failover/shop', subject: 'shop', endedAt: undefined, outcome: 'running', ...more } as object)
   const told = (more: object, groups = [group], reasons = new Map<string, string>()) =>
-    groupIncidents(overviewOf({ groups, runs: [failover(more)] }), config, reasons).map(({ customers, state, over, text }) => [
+    groupIncidents(overviewOf({ groups, runs: [failover(more)] }), config, reasons).map(({ customers, state, endedAt, text }) => [
       customers ? 'customers' : 'operators',
       state,
-      over,
+      endedAt,
       text.what,
     ])
 
@@ -151,7 +151,7 @@ describe('a failover', () => {
       config,
       new Map(),
     )
-    expect(refused).toMatchObject([{ over: AT, quiet: true }])
+    expect(refused).toMatchObject([{ endedAt: AT, isQuiet: true }])
   })
 
   it('that failed midway remains an incident until a readiness check finds a primary', () => {
@@ -161,7 +161,7 @@ describe('a failover', () => {
       ['customers', 'interrupted'],
     ])
     const checked = { at: AT, ready: true, primary: 'east', standby: 'west', lag: '0', maxLagBytes: 0, failing: [] }
-    expect(told(stuck, [{ ...group, checked }]).map(([who, , over]) => [who, over])).toEqual([['operators', minutesLater(-1)]])
+    expect(told(stuck, [{ ...group, checked }]).map(([who, , endedAt]) => [who, endedAt])).toEqual([['operators', minutesLater(-1)]])
   })
 })
 

@@ -43,7 +43,7 @@ it('a shrink is reported once, however many backups follow', () => {
 it('the message about a shrink names the held recovery point, and not the verified backup of the emptied source', () => {
   const { ids, sent } = backUpAndNotify([1000, 1000, 0])
   expect(sent[0]?.meaning).toContain(`restore ${ids[1]}`)
-  expect(sent[0]?.meaning).not.toContain('could be restored as it was')
+  expect(sent[0]?.meaning).not.toContain('newest verified recovery point is from')
 })
 
 it('a change between pgBackRest and pg_basebackup is not a shrink', () => {

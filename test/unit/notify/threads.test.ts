@@ -46,9 +46,9 @@ describe('an incident', () => {
     const { look } = simulateNotifier()
     const never = { ...well, points: 0, verified: undefined }
     expect(look(0, { waiting: [waiting] })).toEqual([
-      'mail opened Restore of orders waits for a person',
-      'chat opened Restore of orders waits for a person',
-      'pager opened Restore of orders waits for a person',
+      'mail opened Restore of orders is waiting for an operator',
+      'chat opened Restore of orders is waiting for an operator',
+      'pager opened Restore of orders is waiting for an operator',
     ])
     expect(look(1, { waiting: [waiting] })).toEqual([])
 
@@ -58,7 +58,7 @@ describe('an incident', () => {
 
     const third = simulateNotifier()
     expect([0, 59].flatMap((at) => third.look(at, { sources: [never] }))).toEqual([])
-    expect(third.look(60, { sources: [never] })).toEqual(['mail opened orders: it was never backed up'])
+    expect(third.look(60, { sources: [never] })).toEqual(['mail opened orders: no backup was ever taken'])
   })
 
   it('is not sent if it ends before its delay', () => {
@@ -118,19 +118,22 @@ describe('a channel that is down', () => {
     const { look } = simulateNotifier()
     expect(look(0, { waiting: [waiting] }, { down: ['mail'] })).toHaveLength(2)
     expect(look(1, { waiting: [waiting] }, { down: ['mail'] })).toEqual([])
-    expect(look(16, { waiting: [waiting] }, { down: ['mail'] })).toEqual(['chat opened Messages do not reach mail'])
+    expect(look(16, { waiting: [waiting] }, { down: ['mail'] })).toEqual(['chat opened Messages cannot be delivered to mail'])
     expect(look(17, { waiting: [waiting] })).toEqual([
-      'mail opened Restore of orders waits for a person',
-      'mail opened Messages do not reach mail',
+      'mail opened Restore of orders is waiting for an operator',
+      'mail opened Messages cannot be delivered to mail',
     ])
-    expect(look(18, { waiting: [waiting] })).toEqual(['mail ended Messages do not reach mail', 'chat ended Messages do not reach mail'])
+    expect(look(18, { waiting: [waiting] })).toEqual([
+      'mail ended Messages cannot be delivered to mail',
+      'chat ended Messages cannot be delivered to mail',
+    ])
   })
 
   it('receives one closing message for an incident that ended during the outage', () => {
     const { look } = simulateNotifier()
     look(0, { waiting: [waiting] }, { down: ['mail'] })
     expect(look(1, {}, { down: ['mail'] })).toHaveLength(2)
-    expect(look(2, {})).toContain('mail ended Restore of orders waits for a person')
+    expect(look(2, {})).toContain('mail ended Restore of orders is waiting for an operator')
     expect(look(3, {}).filter((one) => one.includes('Restore'))).toEqual([])
   })
 })

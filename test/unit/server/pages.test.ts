@@ -29,7 +29,7 @@ describe('the restore page', () => {
     const database = restorePage({ source: 'orders', points: [point], hasTables: true, windows }, act)
     expect(database).not.toContain('name="parts[]"')
     expect(database).toContain('name="target.time"')
-    expect(database).toContain('The log has 1 gap.')
+    expect(database).toContain('The WAL has 1 gap.')
   })
 
   it('converts form fields to workflow input', () => {
@@ -86,7 +86,7 @@ it('escapes shell substitutions in a database name in printed commands', () => {
 })
 
 it('does not treat lock workflows or workflows of other applications as Holdfast runs', () => {
-  for (const type of ['resourceLock', 'shipOrder']) expect(() => requireHoldfastRun(type, 'x')).toThrow('x is not a run of Holdfast')
+  for (const type of ['resourceLock', 'shipOrder']) expect(() => requireHoldfastRun(type, 'x')).toThrow('x is not a Holdfast run')
   expect(() => requireHoldfastRun('backup', 'x')).not.toThrow()
 })
 

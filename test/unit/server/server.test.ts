@@ -19,7 +19,7 @@ describe('the overview page', () => {
   it('starts with the overall status, followed by the problem and the command to run', async () => {
     const { body, headers } = await get('/')
     expect(body).toMatch(
-      /<h1 class="ill">1 of 1 source needs attention\.<\/h1>[\s\S]*It was never backed up[\s\S]*holdfast backup orders --verify full/,
+      /<h1 class="ill">1 of 1 source needs attention\.<\/h1>[\s\S]*No backup was ever taken[\s\S]*holdfast backup orders --verify full/,
     )
     expect(headers['content-security-policy']).toContain("default-src 'none'")
   })

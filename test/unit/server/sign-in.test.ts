@@ -131,7 +131,7 @@ describe('roles', () => {
       headers: bearer(ana),
       payload,
     })
-    expect([status, problem().detail]).toEqual([401, expect.stringContaining('not that of a person')])
+    expect([status, problem().detail]).toEqual([401, expect.stringContaining('belongs to an agent')])
   })
 
   it('a viewer sees the command, and an operator sees a button', async () => {

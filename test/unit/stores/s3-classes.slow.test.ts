@@ -130,7 +130,13 @@ it('keeps a newer version that a concurrent attempt wrote during the move', asyn
     if ((await versionsOf('two-tries')).length === 2) newer = await overwrite('two-tries', Key, 'an artifact', 'GLACIER')
   }
   const client = betweenHeadAndListing(seen)
-  const context = { client, bucket: 'two-tries', full: (key: string) => `kept here/${key}`, name: 's3', problem: (error: unknown) => error }
+  const context = {
+    client,
+    bucket: 'two-tries',
+    fullKey: (key: string) => `kept here/${key}`,
+    name: 's3',
+    toError: (error: unknown) => error,
+  }
   expect(await createS3StorageClasses(context as unknown as S3Context).moveTo(KEY, 'GLACIER')).toBe('moved')
   const [current, copy, ...more] = await versionsOf('two-tries')
   expect([current?.VersionId, copy?.StorageClass, more]).toEqual([newer, 'GLACIER', []])
