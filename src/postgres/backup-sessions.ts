@@ -1,6 +1,6 @@
 /**
  * Server-side helpers for the backups of both PostgreSQL drivers. Names backup sessions, so that a retry can terminate the sessions of a
- * killed worker. Also records the WAL position when several sources are backed up together as a recovery set.
+ * killed worker. Also records the current WAL position, which is used when several sources are backed up together.
  */
 import { hash } from 'node:crypto'
 import { queryRows, queryValue, withClient } from './client.ts'

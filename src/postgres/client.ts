@@ -48,7 +48,7 @@ export async function connect(connection: string, options: ConnectOptions = {}):
       options.signal?.throwIfAborted()
       await client.connect()
       if (await beginSession(client, config.connectionTimeoutMillis)) return client
-      throw new Error('the server was not given the options of the session')
+      throw new Error('the session options did not reach the server')
     } catch (error) {
       // Destroy the socket. `end()` would wait for the server, which may be unresponsive.
       stop()
@@ -57,12 +57,12 @@ export async function connect(connection: string, options: ConnectOptions = {}):
       throw connectionError(server, error)
     }
   }
-  throw connectionError(server, new Error('no way to connect'))
+  throw connectionError(server, new Error('no TLS mode to try'))
 }
 
 /**
- * Registers a session with the watchdog that detects stalled activities. Each answered query counts as progress. After a stall the watchdog
- * closes the socket, which rejects pending queries.
+ * Registers a database session with the watchdog that aborts a Temporal activity if it makes no progress. Each answered query counts as
+ * progress. After a stall the watchdog closes the socket, which rejects pending queries.
  */
 function watchClient(client: Client, server: string): void {
   const watchdog = currentWatchdog()
@@ -146,11 +146,11 @@ async function listTlsOptions(params: ConnectionParams): Promise<TlsOptions[]> {
   const file = async (word: string) => (params[word] ? await readFile(params[word], 'utf8') : undefined)
   const [ca, cert, key] = await Promise.all([file('sslrootcert'), file('sslcert'), file('sslkey')])
   const base = { ca, cert, key, servername: params['hostaddr'] && params['host'] }
-  const named = { ...base, rejectUnauthorized: true }
-  const signed = { ...named, checkServerIdentity: () => undefined }
-  if (mode === 'verify-full') return [named]
-  if (mode === 'verify-ca') return [signed]
-  const any = ca ? signed : { ...base, rejectUnauthorized: false }
+  const verifyFull = { ...base, rejectUnauthorized: true }
+  const verifyCa = { ...verifyFull, checkServerIdentity: () => undefined }
+  if (mode === 'verify-full') return [verifyFull]
+  if (mode === 'verify-ca') return [verifyCa]
+  const any = ca ? verifyCa : { ...base, rejectUnauthorized: false }
   return mode === 'require' ? [any] : [any, false]
 }
 
@@ -171,13 +171,13 @@ function connectionError(server: string, cause: unknown): HoldfastError {
   const code = noPassword ? '28P01' : ((cause as { code?: string }).code ?? '')
   const reason = noPassword ? 'the server needs a password, and the connection has none' : messageOf(cause) || code
   // SQLSTATE class 28 is an authorization failure and 3D000 is an unknown database. A retry fixes neither.
-  const final = code.startsWith('28') || code === '3D000'
+  const isPermanent = code.startsWith('28') || code === '3D000'
   return errors.sourceUnreachable(`Cannot connect to ${server}: ${reason}`, {
     object: server,
     cause,
-    retryable: !final,
+    retryable: !isPermanent,
     details: code ? { sqlstate: code } : {},
-    next: final
+    next: isPermanent
       ? 'check the user, password and database name in the connection'
       : 'check that the server is running and that this machine can reach it',
   })
@@ -198,6 +198,6 @@ function poolerError(server: string, cause: unknown): HoldfastError {
   return errors.sourceUnfit(`${server} is reached through a connection pooler such as PgBouncer: ${messageOf(cause)}`, {
     object: server,
     cause,
-    next: 'connect to PostgreSQL itself: set host and port of the connection to those of the server',
+    next: "connect directly to PostgreSQL: put the server's host and port in the connection string",
   })
 }

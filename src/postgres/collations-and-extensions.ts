@@ -15,18 +15,20 @@ import { findBinDir, parseMajorVersion } from './programs.ts'
  * use.
  */
 export async function checkCollations(client: Client): Promise<SourcePreflightCheck> {
-  const noted = await client.query(`select from pg_attribute where attrelid = 'pg_database'::regclass and attname = 'datcollversion'`)
+  const versionColumn = await client.query(
+    `select from pg_attribute where attrelid = 'pg_database'::regclass and attname = 'datcollversion'`,
+  )
   const databases = `select format('database %I', datname), 'collation version', datcollversion, pg_database_collation_actual_version(oid)
     from pg_database where datallowconn union all`
   const { rows } = await client.query<{ object: string; version: string; recorded: string; installed: string }>(
-    `select * from (${noted.rowCount ? databases : ''}
+    `select * from (${versionColumn.rowCount ? databases : ''}
        select format('collation %I.%I', nspname, collname), 'version', collversion, pg_collation_actual_version(c.oid)
        from pg_collation c join pg_namespace n on n.oid = collnamespace
        where c.oid in (select attcollation from pg_attribute join pg_class i on i.oid = attrelid where relkind = 'i' and i.oid >= 16384)
      ) as collations (object, version, recorded, installed) where recorded <> installed order by 1`,
   )
-  if (rows.length === 0) return warningCheck('collations', true, 'indexes on text were made with the collation versions of this machine')
-  const changed = rows.map(({ object, recorded, installed }) => `${object} has ${recorded}, and the machine ${installed}`).join('; ')
+  if (rows.length === 0) return warningCheck('collations', true, 'text indexes match the installed collation versions')
+  const changed = rows.map(({ object, recorded, installed }) => `${object} has ${recorded}, but ${installed} is installed`).join('; ')
   const refresh = rows.map(({ object, version }) => `alter ${object} refresh ${version};`).join(' ')
   const detail = `indexes on text may be in the wrong order, so that queries miss rows: the collation version changed (${changed})`
   return warningCheck('collations', false, detail, `in each of these databases run: reindex database; ${refresh}`)
@@ -38,7 +40,7 @@ export async function checkCollations(client: Client): Promise<SourcePreflightCh
  */
 export async function listCollationWarnings(client: Client): Promise<string[]> {
   const { ok, detail, next } = await checkCollations(client)
-  return ok ? [] : [`${detail}. To mend it, ${next}`]
+  return ok ? [] : [`${detail}. To fix this, ${next}`]
 }
 
 /**
@@ -60,7 +62,7 @@ export async function checkExtensions(
   const detail =
     missing.length === 0
       ? 'the worker has all extensions of the database'
-      : `the worker does not have ${missing.join(', ')}: a restore here lacks what needs ${pronoun}`
+      : `the worker does not have ${missing.join(', ')}: objects that need ${pronoun} cannot be restored here`
   const next = `install ${noun} for PostgreSQL ${major} on the worker; apt-cache search postgresql-${major} lists them`
   return warningCheck('extensions', missing.length === 0, detail, next)
 }
@@ -77,13 +79,13 @@ export async function checkClusterExtensions(
   const programs = binDir ?? (await findBinDir({ version, server: true }).catch(() => undefined))
   if (programs === undefined) return []
   const extensions: string[] = []
-  const unread: string[] = []
+  const unreachable: string[] = []
   for (const database of await queryColumn(client, 'select datname from pg_database where datallowconn and not datistemplate'))
     await withClient(connection, { database, signal }, (other) => queryColumn(other, 'select extname from pg_extension')).then(
       (names) => extensions.push(...names),
-      () => unread.push(database),
+      () => unreachable.push(database),
     )
   const check = await checkExtensions(programs, [...new Set(extensions)], version, signal)
-  const unchecked = unread.length > 0 ? ` (cannot connect to check ${unread.join(', ')})` : ''
+  const unchecked = unreachable.length > 0 ? ` (cannot connect to check ${unreachable.join(', ')})` : ''
   return check ? [{ ...check, detail: `${check.detail}${unchecked}` }] : []
 }

@@ -94,7 +94,10 @@ function parseKeywordValues(connection: string): Record<string, string> {
     end = pair.lastIndex
   }
   if (connection.slice(end).trim() === '') return params
-  throw invalidConnectionError('the connection string is not valid', "write it as host=… port=… dbname=… user=…, values with spaces in '…'")
+  throw invalidConnectionError(
+    'the connection string is not valid',
+    'write it as host=… port=… dbname=… user=…, and quote values with spaces',
+  )
 }
 
 function invalidConnectionError(message: string, next: string): HoldfastError {

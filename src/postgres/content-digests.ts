@@ -15,7 +15,7 @@ export interface ContentOptions {
    * The kind of backup that the measurement is for. `logical` includes unlogged tables. `physical`, the default, skips unlogged tables
    * because they are empty after recovery.
    */
-  carried?: 'logical' | 'physical'
+  backupKind?: 'logical' | 'physical'
   /** Additional filter on the selected tables. */
   tables?: (relation: Relation) => boolean
   /** The level of detail: row counts only (`counts`), or also row digests (`digests`, the default). */
@@ -65,19 +65,21 @@ export async function measureContent(clients: Client | readonly Client[], option
   const selectedRelations = await listRelations(first, options.selection)
   const sequences = options.sequences === false ? [] : await listSequences(first, options.selection)
   for (const reader of readers) await reader.query(digestSettingsSql())
-  const { selection, signal, carried = 'physical', tables: filter = () => true } = options
-  const relations = selectedRelations.filter(({ populated, unlogged }) => populated && (carried === 'logical' || !unlogged)).filter(filter)
+  const { selection, signal, backupKind = 'physical', tables: filter = () => true } = options
+  const relations = selectedRelations
+    .filter(({ populated, unlogged }) => populated && (backupKind === 'logical' || !unlogged))
+    .filter(filter)
   const [tables, schema] = await Promise.all([
     measureTables(readers, relations, options),
     options.schema ? hashSchema({ ...options.schema, selection, signal }) : '',
   ])
   // pg_dump omits large objects when tables or schemas are selected.
-  const whole = !selection?.tables?.length && !selection?.schemas?.length
+  const isWholeDatabase = !selection?.tables?.length && !selection?.schemas?.length
   return {
     measure: 'sql-2',
     tables,
     sequences: await readSequenceValues(first, sequences),
-    largeObjects: whole ? await measureLargeObjects(first, options.depth) : { count: 0, digest: '' },
+    largeObjects: isWholeDatabase ? await measureLargeObjects(first, options.depth) : { count: 0, digest: '' },
     schema,
   }
 }
@@ -120,8 +122,8 @@ const CHUNK_DIGEST_SQL =
  * Returns the count and a combined digest of all large objects.
  *
  * Uses the large-object functions instead of `pg_largeobject`: only a superuser may read that catalog, and its pages can differ between
- * equal objects (a hole is restored as zeros). Only objects that fill their first chunk are opened to get their length, because each open
- * object makes opening the next one slower.
+ * equal objects (a hole is restored as zeros). Objects smaller than one chunk are read without `lo_open`, which gets slower with each
+ * object that a transaction opens.
  */
 export async function measureLargeObjects(client: Client, depth: ContentOptions['depth'] = 'digests') {
   const count = Number(await queryValue(client, 'select count(*) from pg_catalog.pg_largeobject_metadata'))
@@ -209,8 +211,8 @@ async function readSequenceValues(client: Client, sequences: readonly SequenceDe
 }
 
 /**
- * Combines an earlier and a later reading of the sequences into ranges. Each sequence keeps its earlier value. If the sequence has changed,
- * its field `until` holds the later value.
+ * Combines two readings of the same sequences into a range for each sequence. `value` is the earlier value, and `until` is the later value
+ * if it differs.
  */
 export function mergeSequenceReadings(before: Sequences, after: Sequences): Sequences {
   return Object.fromEntries(

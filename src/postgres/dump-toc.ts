@@ -8,7 +8,7 @@ import { open } from 'node:fs/promises'
 import { quoteIdentifier } from './sql.ts'
 
 export type ArchiveSection = 'pre-data' | 'data' | 'post-data'
-/** Sections by their numeric code in an archive. */
+/** Maps the numeric section codes in a pg_dump archive to section names. */
 const SECTIONS: Record<number, ArchiveSection> = { 2: 'pre-data', 3: 'data', 4: 'post-data' }
 
 /** One object or data item in the table of contents. */
@@ -46,7 +46,7 @@ export const qualifiedEntryName = ({ schema, name }: TocEntry): string => `${quo
 /** Returns the table name and column list of a COPY statement, as SQL. */
 export function parseCopyTarget(copy: string): { name: string; columns: string } {
   const [, name, columns = ''] = COPY_TARGET.exec(copy) ?? []
-  if (name === undefined) throw new Error(`the archive loads rows in an unknown way: ${copy}`)
+  if (name === undefined) throw new Error(`the archive has an unrecognized COPY statement: ${copy}`)
   return { name, columns }
 }
 
@@ -135,7 +135,7 @@ type Cursor = ReturnType<typeof createCursor>
 function createCursor(bytes: Buffer, from: number) {
   const cursor = {
     at: from,
-    /** Skips an entry's data offset field, and overwrites it if `at` is given. The flag value 2 marks a known offset. */
+    /** Advances past an entry's data offset field. If `at` is given, writes it there with pg_dump's flag `K_OFFSET_POS_SET` (2). */
     dataOffset(at: number | undefined): void {
       const start = cursor.skip(1 + OFFSET_BYTES)
       if (at === undefined) return
@@ -173,7 +173,7 @@ function readArchiveHeader(cursor: Cursor): ArchiveHeader {
   const [major, minor, , numberBytes] = [cursor.byte(), cursor.byte(), cursor.byte(), cursor.byte(), cursor.byte()]
   const format = cursor.byte()
   if (magic !== 'PGDMP' || major !== 1 || minor < 14 || numberBytes !== NUMBER_BYTES - 1)
-    throw new UnknownArchiveError(`this archive of pg_dump cannot be read: ${JSON.stringify(magic)}, format ${major}.${minor}`)
+    throw new UnknownArchiveError(`unsupported pg_dump archive: ${JSON.stringify(magic)}, format ${major}.${minor}`)
   // The compression field is a single byte since format 1.15.
   const isCompressed = (minor >= 15 ? cursor.byte() : cursor.number()) !== 0
   for (let field = 0; field < 7; field += 1) cursor.number()
@@ -222,10 +222,10 @@ export async function patchArchiveFile(path: string, patch: PatchSql): Promise<r
       const { buffer, bytesRead } = await file.read(Buffer.alloc(READ_CHUNK_BYTES), 0, READ_CHUNK_BYTES, from)
       if (bytesRead === 0) return undefined
       from += bytesRead
-      const taken = head.take(buffer.subarray(0, bytesRead))
-      await file.write(taken.head, 0, taken.head.length, written)
-      written += taken.head.length
-      if (taken.rest) return head.entries
+      const parsed = head.take(buffer.subarray(0, bytesRead))
+      await file.write(parsed.head, 0, parsed.head.length, written)
+      written += parsed.head.length
+      if (parsed.rest) return head.entries
     }
   } catch (error) {
     if (error instanceof UnknownArchiveError) return undefined

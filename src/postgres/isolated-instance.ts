@@ -2,7 +2,7 @@
  * Starts, finds and destroys isolated PostgreSQL instances: private socket only, no archiving, no replication, and no libraries with
  * external effects.
  *
- * An instance can be found again after a worker crash. Stopping it leaves no processes or shared memory.
+ * A restarted worker finds a running instance through its pid file. Stopping an instance also removes its shared memory.
  */
 import { mkdir, readdir, readFile, rm, writeFile } from 'node:fs/promises'
 import { dirname, join } from 'node:path'
@@ -104,7 +104,7 @@ export async function startInstance(options: InstanceOptions): Promise<PostgresI
     throw await startError(dataDir, logFile, error)
   }
   const started = await findRunningInstance(dataDir)
-  if (!started) throw await startError(dataDir, logFile, new Error('it stopped right after its start'))
+  if (!started) throw await startError(dataDir, logFile, new Error('the server exited immediately after starting'))
   return { pid: started.pid, port: started.port, socketDir, logFile }
 }
 
@@ -159,12 +159,12 @@ async function stopPostmaster(dataDir: string, graceMs: number): Promise<void> {
   const pidFile = await readPidFile(dataDir)
   const running = await findRunningInstance(dataDir)
   if (running) {
-    const gone = async () => (await findRunningInstance(dataDir)) === undefined
+    const hasExited = async () => (await findRunningInstance(dataDir)) === undefined
     const timeoutsBySignal = { SIGINT: graceMs, SIGQUIT: 10_000 }
     for (const signal of ['SIGINT', 'SIGQUIT'] as const) {
       const timeoutMs = timeoutsBySignal[signal]
       sendSignal(running.pid, signal)
-      const stopped = await until(gone, { timeoutMs, what: `PostgreSQL in ${dataDir} to stop` }).catch(() => false)
+      const stopped = await until(hasExited, { timeoutMs, what: `PostgreSQL in ${dataDir} to stop` }).catch(() => false)
       if (stopped) break
     }
   }
@@ -192,13 +192,13 @@ async function readPidFile(dataDir: string): Promise<string[] | undefined> {
 
 /** Removes the System V shared memory segment of a killed postmaster. Line 7 of the pid file has the segment's key and id. */
 async function removeSharedMemory(pidFile: string[] | undefined): Promise<void> {
-  const [, ownKey, ownId] = /^\s*(\d+)\s+(\d+)/.exec(pidFile?.[6] ?? '') ?? []
-  if (ownId === undefined) return
+  const [, segmentKey, segmentId] = /^\s*(\d+)\s+(\d+)/.exec(pidFile?.[6] ?? '') ?? []
+  if (segmentId === undefined) return
   const table = await readFile('/proc/sysvipc/shm', 'utf8').catch(() => '')
   for (const line of table.split('\n').slice(1)) {
     const [key, id, , , , , attached] = line.trim().split(/\s+/)
     // Segment ids are reused, so also require the same key and no attached process.
-    if (id === ownId && Number(key) === (Number(ownKey) | 0) && attached === '0')
+    if (id === segmentId && Number(key) === (Number(segmentKey) | 0) && attached === '0')
       await run({ program: 'ipcrm', args: ['-m', id] }, { accept: [0, 1] })
   }
 }
@@ -236,15 +236,15 @@ async function startError(dataDir: string, logFile: string, cause: unknown): Pro
 }
 
 /**
- * Returns the OS user to run PostgreSQL programs as. PostgreSQL refuses to run as root, so a root worker uses `osUser` (default
- * `postgres`). Any other worker cannot switch users and gets undefined.
+ * Returns the OS user to run PostgreSQL programs as: `osUser` (default `postgres`) if the worker runs as root, because PostgreSQL refuses
+ * to run as root. Otherwise returns undefined, which means the worker's own user.
  */
 export function resolvePostgresUser(osUser: string | undefined): string | undefined {
   return process.getuid?.() === 0 ? (osUser ?? 'postgres') : undefined
 }
 
 /**
- * Creates a scratch folder that is marked as Holdfast's and owned by the PostgreSQL OS user.
+ * Creates a scratch folder owned by the PostgreSQL OS user, with a marker file that allows Holdfast to delete the folder later.
  *
  * @throws SOURCE_UNFIT if that user cannot write to the folder, usually because a parent folder is not accessible.
  */
@@ -252,11 +252,11 @@ export async function makeScratchFolder(dir: string, osUser?: string): Promise<v
   const user = resolvePostgresUser(osUser)
   await createMarkedDir(dir, user)
   if (!user) return
-  const reached = await run({ program: 'test', args: ['-w', dir], user, cwd: '/' }, { accept: [0, 1] })
-  if (reached.exitCode !== 0) {
-    throw errors.sourceUnfit(`Cannot use ${dir}: the user ${user} may not enter it`, {
+  const writeTest = await run({ program: 'test', args: ['-w', dir], user, cwd: '/' }, { accept: [0, 1] })
+  if (writeTest.exitCode !== 0) {
+    throw errors.sourceUnfit(`Cannot use ${dir}: the user ${user} cannot access it`, {
       object: dir,
-      next: `make every folder above it accessible (chmod o+x), or choose another scratchDir`,
+      next: `make all parent folders accessible (chmod o+x), or choose another scratchDir`,
     })
   }
 }

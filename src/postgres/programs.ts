@@ -40,7 +40,7 @@ export async function findBinDir(requirements: ProgramRequirements): Promise<str
   const major = requirements.version === undefined ? '' : `-${parseMajorVersion(requirements.version)}`
   const required = `PostgreSQL${major.replace('-', ' ')}`
   const installed = all.map(({ version, folder, server }) => `${version}${server ? '' : ' (client programs only)'} in ${folder}`)
-  const others = installed.length > 0 ? `; it has ${installed.join(', ')}` : ''
+  const others = installed.length > 0 ? `; found ${installed.join(', ')}` : ''
   throw errors.versionUnfit(`The programs of ${required} are not installed on this machine${others}`, {
     object: required,
     next: `apt-get install --no-install-recommends postgresql${requirements.server ? '' : '-client'}${major}; if Debian has no such package, see "Versions of PostgreSQL" in docs/sources.md`,

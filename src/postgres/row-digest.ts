@@ -61,9 +61,9 @@ export class RowDigest {
     const last = view.byteLength - 4
     while (at < to && at <= last) {
       const word = view.getInt32(at, true)
-      const found = word ^ 0x0a0a0a0a
+      const xored = word ^ 0x0a0a0a0a
       // Sets the high bit of each newline byte. Only the lowest set bit is reliable.
-      const newlines = (found - 0x01010101) & ~found & 0x80808080
+      const newlines = (xored - 0x01010101) & ~xored & 0x80808080
       if (newlines === 0) {
         if (at + 4 > to) break
         one = mixOne(one, word)

@@ -1,5 +1,5 @@
 /**
- * Settings, search path and name of every Holdfast session, and the watchdog's monitoring of those sessions.
+ * Configures Holdfast's PostgreSQL sessions (settings, search path and `application_name`), and monitors them for stalls.
  *
  * A database owner can set a search path with functions and operators that shadow the built-in ones, which a superuser's session would then
  * run. The owner can also set timeouts that abort a backup, a missing library that blocks all connections, or unexpected date and quoting
@@ -57,8 +57,8 @@ const SEARCH_PATH = 'pg_catalog,pg_temp'
 export const USER_SEARCH_PATH = `unnest(current_setting('holdfast.schemas')::name[]) with ordinality path (schema, at)`
 
 /**
- * SQL expression that is true if the login role is a superuser. Holdfast resets only superusers to their login role, because other roles
- * may get their privileges from `alter role … set role`.
+ * SQL expression that is true if the login role is a superuser. Holdfast runs `set role none` only for superusers, because other roles may
+ * need the default role that `alter role … set role` gave them.
  */
 const IS_SUPERUSER = `(select r.rolsuper from pg_catalog.pg_roles r where r.rolname operator(pg_catalog.=) session_user)`
 
@@ -73,7 +73,7 @@ const BEGIN_SESSION_SQL = `select pg_catalog.set_config('holdfast.schemas', pg_c
   ${NEWER_TIMEOUTS.map((name) => `case when pg_catalog.current_setting('${name}', true) is not null then pg_catalog.set_config('${name}', '0', false) end`).join(', ')}
   where pg_catalog.current_setting('${OPTIONS_MARKER}', true) operator(pg_catalog.=) 'own'`
 
-/** Statement that disables triggers, including event triggers, which could reject or audit Holdfast's own DDL. Needs a superuser. */
+/** SQL statement that disables triggers, including event triggers, which could reject or audit Holdfast's own DDL. Needs a superuser. */
 export const NO_EVENT_TRIGGERS = 'set session_replication_role = replica'
 
 /** Returns the connection's `options` value with `settings` appended, so that they override the user's. */
@@ -85,7 +85,10 @@ function appendSettings({ options }: ConnectionParams, settings: Readonly<Record
 export const startupOptions = (params: ConnectionParams): string =>
   appendSettings(params, { ...STARTUP_SETTINGS, ...deadClientSettings(), [OPTIONS_MARKER]: 'own' })
 
-/** Runs the first statement of a session. Returns false without changing any setting if a pooler dropped the startup options. */
+/**
+ * Initializes a new session by setting the safe search path and disabling timeouts. Returns false without changing any setting if a
+ * connection pooler dropped the startup options.
+ */
 export async function beginSession(client: Client, timeoutMs: number): Promise<boolean> {
   const first = { text: BEGIN_SESSION_SQL, query_timeout: timeoutMs }
   return (await client.query(first)).rowCount === 1
@@ -170,7 +173,8 @@ const WORKING_SESSIONS_SQL = `select ${SESSIONS} and state = 'active'
 /** Matches the names that a backup assigns to the sessions of one attempt: `holdfast <run name> <attempt>`. */
 const UNIQUE_NAME = /^holdfast \S+-[0-9a-f]{8} \d+/
 /**
- * Maximum length of an `application_name` before the watchdog's id is appended. PostgreSQL truncates names to 63 bytes, and the id needs 9.
+ * Maximum length of an `application_name` before a 9-byte suffix that identifies the attempt is appended. PostgreSQL truncates names to 63
+ * bytes.
  */
 const NAME_LENGTH = 54
 
@@ -210,7 +214,7 @@ async function terminateSessions(connection: string, name: string): Promise<void
     // A scratch instance or staging database may already have been removed, along with its sessions.
     if (/ENOENT|does not exist|shutting down/.test(messageOf(error))) return
     throw new Error(
-      `Its sessions on ${describeConnection(connection)} could not be ended and may still hold locks. End them there with: ` +
+      `Its sessions on ${describeConnection(connection)} could not be terminated and may still hold locks. To terminate them, run: ` +
         `select pg_terminate_backend(pid) from pg_stat_activity where application_name like '${name}%'`,
     )
   })

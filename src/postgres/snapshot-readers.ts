@@ -74,7 +74,7 @@ export function translateLockTimeout(error: unknown, server: string): unknown {
   // 55P03 is lock_not_available. pg_dump's error quotes the LOCK TABLE statement that failed.
   const table = /LOCK TABLE (.+) IN ACCESS SHARE MODE/.exec(messageOf(error))?.[1]
   if ((error as { code?: string }).code !== '55P03' && table === undefined) return error
-  return errors.sourceLocked(`Cannot read ${table ?? 'a table'} of ${server}: another session keeps it locked: ${messageOf(error)}`, {
+  return errors.sourceLocked(`Cannot read ${table ?? 'a table'} of ${server}: another session holds a lock on it: ${messageOf(error)}`, {
     object: table ?? server,
     cause: error,
   })

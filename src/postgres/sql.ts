@@ -9,9 +9,9 @@ export function quoteIdentifier(name: string): string {
  * Appends `suffix` to `name`, shortening `name` so that the result fits in 63 bytes. PostgreSQL would silently truncate the suffix instead.
  */
 export function appendIdentifierSuffix(name: string, suffix: string): string {
-  let beginning = name
-  while (Buffer.byteLength(beginning + suffix) > 63) beginning = beginning.slice(0, -1)
-  return beginning + suffix
+  let prefix = name
+  while (Buffer.byteLength(prefix + suffix) > 63) prefix = prefix.slice(0, -1)
+  return prefix + suffix
 }
 
 /** Returns `value` as an SQL string literal that is valid regardless of `standard_conforming_strings`. */
@@ -29,16 +29,16 @@ const SET_COLUMN_OPTIONS = /^ALTER (?:FOREIGN )?TABLE ONLY .* ALTER COLUMN .* SE
  * Removes the internal column option `pg_attver` from the statements in `sql`, in place. Pads with spaces, because a pg_dump archive stores
  * the length of each statement.
  *
- * Since the November 2026 minor releases, servers record it on new columns. An updated pg_dump omits it, but an older one dumps it as an
- * option, which servers that do not know it reject.
+ * Since the November 2026 minor releases, PostgreSQL sets this option on new columns. An older pg_dump includes the option in the dump, and
+ * a server without support for the option rejects the statement.
  */
 export function blankAttverOptions(sql: Buffer): void {
   if (!sql.includes(ATTVER_PREFIX)) return
   // latin1 maps each byte to one character, so this works for any encoding.
   const cleaned = sql.toString('latin1').replace(SET_COLUMN_OPTIONS, (statement: string, options: string) => {
-    const kept = options.split(', ').filter((option) => !option.startsWith('pg_attver='))
-    const left = kept.length === 0 ? '' : `${statement.slice(0, -(options.length + 2))}${kept.join(', ')});`
-    return left.padEnd(statement.length)
+    const otherOptions = options.split(', ').filter((option) => !option.startsWith('pg_attver='))
+    const replacement = otherOptions.length === 0 ? '' : `${statement.slice(0, -(options.length + 2))}${otherOptions.join(', ')});`
+    return replacement.padEnd(statement.length)
   })
   sql.write(cleaned, 'latin1')
 }

@@ -16,7 +16,7 @@ export interface Relation {
   /** False for a materialized view that has not been populated. */
   populated: boolean
   /** True if an extension created the table. A logical dump runs CREATE EXTENSION again instead of storing such rows. */
-  ofExtension: boolean
+  isExtensionMember: boolean
   bytes: number
 }
 
@@ -44,7 +44,7 @@ export async function listRelations(client: Client, selection: TableSelection = 
     `select c.oid::int8::float8 as oid, format('%I.%I', n.nspname, c.relname) as name, n.nspname as schema, c.relname as table,
        case c.relkind when 'm' then 'materialized view' else 'table' end as kind,
        c.relpersistence = 'u' as unlogged, c.relispopulated as populated,
-       exists (select from pg_catalog.pg_depend d where d.classid = 'pg_catalog.pg_class'::regclass and d.objid = c.oid and d.deptype = 'e') as "ofExtension",
+       exists (select from pg_catalog.pg_depend d where d.classid = 'pg_catalog.pg_class'::regclass and d.objid = c.oid and d.deptype = 'e') as "isExtensionMember",
        ${TABLE_SIZE_SQL} as bytes
      from pg_catalog.pg_class c join pg_catalog.pg_namespace n on n.oid = c.relnamespace
      where c.relkind in ('r', 'm') and c.relpersistence <> 't' and n.nspname !~ '^pg_' and n.nspname <> 'information_schema'
@@ -151,11 +151,11 @@ export async function recordUndumpedTables(
   if (!isReplica) return
   const unlogged = await listTableNames(client, `${UNLOGGED} and ${isSelected}`, values)
   const next = 'Back up the primary, or add these tables to excludeTables'
-  omissions.add({ cause: 'unavailable', reason: 'a replica has no rows of unlogged tables', next }, unlogged)
+  omissions.add({ cause: 'unavailable', reason: 'a standby has no rows of unlogged tables', next }, unlogged)
 }
 
 /**
- * Returns the omissions of a physical backup: the unlogged tables of every database, which are empty after a restore.
+ * Lists the data that a physical backup omits: the unlogged tables of every database, which are empty after a restore.
  *
  * @see https://www.postgresql.org/docs/current/sql-createtable.html#SQL-CREATETABLE-UNLOGGED
  */

@@ -69,7 +69,7 @@ export async function runAmcheck(options: { connection: string; binDir: string; 
   const output = `${result.stdout}${result.stderr}`.trim().slice(-1500)
   const successText =
     unchecked.length === 0 ? expected : `${expected}; not checked, because its function needs a search path: ${unchecked.join(', ')}`
-  return { name: 'amcheck', ok, expected, actual: ok ? successText : output || 'the server went down during the check' }
+  return { name: 'amcheck', ok, expected, actual: ok ? successText : output || 'the server crashed during the check' }
 }
 
 /**
@@ -98,7 +98,7 @@ const SEQUENCE_WAL_RESERVE = 32n
 
 /**
  * Compares restored content with the content recorded at backup time. Returns one check per table and sequence, plus checks for unexpected
- * tables, large objects and, if both sides have a schema hash, definitions.
+ * tables, large objects and the schema. The schema is compared only if both arguments have a schema hash.
  */
 export function compareContent(expected: DatabaseContent, actual: DatabaseContent, options: CompareOptions): VerificationCheck[] {
   const depth = options.depth ?? 'digests'
@@ -145,7 +145,7 @@ function checkSequence(
 
 export interface UserQuery extends ConnectOptions {
   sql: string
-  /** Timeout for connecting, and for the statement. */
+  /** Timeout in milliseconds, applied separately to connecting and to running the query. */
   timeoutMs: number
 }
 
@@ -153,8 +153,8 @@ export interface UserQuery extends ConnectOptions {
  * Runs a query from the configuration in a read-only transaction and returns its rows as arrays. Server errors are thrown.
  *
  * Such queries name tables as applications do, so they need the database's search path. The database owner may have put functions or
- * operators on that path that shadow the built-in ones. If so, a superuser runs the query with reduced privileges or, on a standby, without
- * that path.
+ * operators on that path that shadow the built-in ones. In that case a superuser session runs the query with reduced privileges. On a
+ * standby, where that is impossible, it runs the query without the database's search path.
  */
 export async function runUserSql(connection: string, { sql, ...options }: UserQuery): Promise<unknown[][]> {
   return withClient(connection, options, async (client) => {
@@ -201,7 +201,7 @@ async function runWithoutSearchPath(client: Client, sql: string, { name, owner }
   const query = client.query<unknown[]>({ text: sql, rowMode: 'array' })
   const { rows } = await query.catch((error: unknown) => {
     const reason = `${name}, which belongs to the role ${owner}, would run as a superuser`
-    throw errors.sourceUnfit(`${messageOf(error)}. Write tables with their schema, because ${reason}`, { cause: error })
+    throw errors.sourceUnfit(`${messageOf(error)}. Qualify table names with their schema, because ${reason}`, { cause: error })
   })
   return rows
 }

@@ -30,20 +30,20 @@ export async function planTableRestore(live: Client, table: TableInfo, { into, s
   const existing = await findTable(live, table.name)
   if (!existing) return { way: 'recreate', table, target: table.name }
   const key = table.keys.find((columns) => existing.keys.some((other) => other.join() === columns.join()))
-  const reason = key ? findMergeObstacle(table, existing) : 'it has no key that tells a deleted row from a changed one'
+  const reason = key ? findMergeProblem(table, existing) : 'the table has no unique key to match rows by'
   if (key && reason === undefined) return { way: 'merge', table, target: table.name, existing, key }
   const [name] = await queryColumn(live, 'select quote_ident($1)', appendIdentifierSuffix(table.bareName, `_recovered_${suffix}`))
   return { way: 'new table', table, target: `${table.schema}.${name}`, reason }
 }
 
-function findMergeObstacle({ columns }: TableInfo, existing: TableInfo): string | undefined {
+function findMergeProblem({ columns }: TableInfo, existing: TableInfo): string | undefined {
   if (existing.rules.length > 0) return `the live table has rules (${existing.rules.join(', ')})`
-  const gone = columns.filter(({ name }) => !existing.columns.some((column) => column.name === name))
-  if (gone.length > 0) return `the live table no longer has the column ${gone.map(({ name }) => name).join(', ')}`
+  const dropped = columns.filter(({ name }) => !existing.columns.some((column) => column.name === name))
+  if (dropped.length > 0) return `the live table no longer has the column ${dropped.map(({ name }) => name).join(', ')}`
   const other = columns.find(({ name, type }) =>
     existing.columns.some((now) => now.name === name && getTypeFamily(now.type) !== getTypeFamily(type)),
   )
-  return other && `the column ${other.name} has another type now`
+  return other && `the type of the column ${other.name} has changed`
 }
 
 /**
@@ -96,5 +96,5 @@ export async function requireOwnerPrivileges(live: Client, plan: TableRestorePla
     errors.sourceUnfit(`Cannot write ${plan.target}: ${reason}`, { object: plan.target, next: `run as a superuser: ${sql}` })
   if (isMember === null) throw unfit(`its owner ${owner} no longer exists`, `create role ${owner}`)
   const grant = `grant ${owner} to ${role}; (afterwards: revoke ${owner} from ${role};)`
-  if (!isMember) throw unfit(`the role ${role} lacks the rights of its owner ${owner}`, grant)
+  if (!isMember) throw unfit(`the role ${role} lacks the privileges of its owner ${owner}`, grant)
 }

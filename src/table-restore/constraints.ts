@@ -12,7 +12,7 @@ const UNVALIDATED_CHECKS_SQL = `select conrelid::regclass::text as table, quote_
 
 /**
  * Validates the NOT VALID check constraints of a recreated table, without blocking readers or writers. A constraint that reads other tables
- * may have been restored as NOT VALID, because those tables are empty in the restored instance.
+ * may be NOT VALID only because the rows of those tables were not restored.
  *
  * @returns A warning for each failure, with the statement to retry.
  */

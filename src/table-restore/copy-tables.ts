@@ -38,8 +38,8 @@ export interface CopyTablesOptions extends TableRestoreDatabases, NewTableNaming
  * @throws SOURCE_UNFIT if the live database rejects the change.
  * @throws SPACE_SHORT if the live server has too little disk space.
  */
-export async function copyTablesBack(given: CopyTablesOptions): Promise<CopiedTables> {
-  const options = { ...given, restored: await toSuperuserConnection(given.restored) }
+export async function copyTablesBack(input: CopyTablesOptions): Promise<CopiedTables> {
+  const options = { ...input, restored: await toSuperuserConnection(input.restored) }
   return withRestoredSession(options.restored, options.signal, async (restored) =>
     withLiveSession(await options.live(), options.signal, (live) => copyTables({ restored, live }, options)),
   )
@@ -65,7 +65,7 @@ async function resolveTables(restored: Client, { tables: names, restoredTables }
     if (!table || restoredTables?.includes(table.name) === false)
       throw errors.notFound(`Cannot copy ${name} back: this instance does not have its rows`, {
         object: name,
-        next: 'name a table that the restore listed, or restore this one with --table',
+        next: 'choose a table that the restore listed, or restore this table with --table',
       })
     found.set(table.name, table)
   }
@@ -87,14 +87,14 @@ async function planAndWrite(sessions: TableRestoreSessions, tables: readonly Tab
     const plan = await planTableRestore(live, table, options)
     await requireOwnerPrivileges(live, plan)
     if (!triggers && plan.way === 'merge' && plan.existing.hasReplicaTriggers)
-      throw errors.sourceUnfit(`Cannot switch off the triggers of ${table.name}: some are ENABLE ALWAYS or ENABLE REPLICA`, {
+      throw errors.sourceUnfit(`Cannot disable the triggers of ${table.name}: some are ENABLE ALWAYS or ENABLE REPLICA`, {
         object: table.name,
-        next: `leave --no-triggers out. ${INTO_HINT}`,
+        next: `omit --no-triggers. ${INTO_HINT}`,
       })
     planned.push({ plan, ...(await buildTableDdl(sessions, plan, options)), selections: await selectRowsToCopy(sessions, plan) })
   }
-  const everything = planned.flatMap(({ selections }) => selections)
-  if (isSuperuser) await requireLiveDiskSpace(sessions, everything)
+  const allRows = planned.flatMap(({ selections }) => selections)
+  if (isSuperuser) await requireLiveDiskSpace(sessions, allRows)
   // Up to this line, the live database was only read.
   if (isSuperuser || !triggers) await live.query(NO_EVENT_TRIGGERS)
   const all: PreparedTable[] = []
@@ -110,17 +110,17 @@ async function warnAboutLostDependents(live: Client, { name, dependents }: Table
   if (lost.length === 0) return []
   const print = `pg_dump --schema-only ${doubleQuote(restored)}`
   return [
-    `${name} is back without what was dropped with it: ${lost.join(', ')}. Before you discard the instance, print their SQL: ${print}`,
+    `${name} was restored without these dependent objects: ${lost.join(', ')}. Before you discard the instance, print their SQL: ${print}`,
   ]
 }
 
-/** Hints for the user, by SQLSTATE. */
+/** The next step to suggest if the live database rejects the restored rows, keyed by SQLSTATE. */
 const HINTS_BY_SQLSTATE: Record<string, string> = {
-  '23503': `copy the table that it refers to back in the same command: repeat --table. If you did, a live row has the unique value of an old one there, or the tables refer to each other. ${INTO_HINT}`,
-  '23514': `old rows violate that check; or their partition was dropped: restore that one by its own name. ${INTO_HINT}`,
+  '23503': `copy the referenced table back in the same command, with another --table. If you already did, a live row in that table conflicts with a restored row on a unique key, or the tables reference each other. ${INTO_HINT}`,
+  '23514': `restored rows violate the check constraint, or their partition was dropped. In the latter case, restore the partition by name. ${INTO_HINT}`,
   '57014': 'attaching a large partition would block other tables for too long. Add --into NAME, and attach that table at a quiet time',
-  '42P07': 'choose a name that is free: --into NAME',
-  '42501': `grant that right to the table's owner. If it needs a superuser, make one the connection of the source, and restart the worker`,
+  '42P07': 'choose an unused table name: --into NAME',
+  '42501': `grant the missing privilege to the table's owner. If a superuser is required, use one in the source's connection and restart the worker`,
 }
 
 function rethrowDatabaseError(error: unknown, tables: readonly string[]): never {
@@ -130,7 +130,7 @@ function rethrowDatabaseError(error: unknown, tables: readonly string[]): never 
   const object = tables.join(', ')
   const message = `Cannot copy ${object} back, and no row was written: ${messageOf(error)}`
   if (['55P03', '40P01'].includes(code)) throw errors.sourceLocked(message, { object })
-  throw errors.sourceUnfit(message, { object, next: HINTS_BY_SQLSTATE[code] ?? `correct that in the live database. ${INTO_HINT}` })
+  throw errors.sourceUnfit(message, { object, next: HINTS_BY_SQLSTATE[code] ?? `fix the cause in the live database. ${INTO_HINT}` })
 }
 
 export interface TableRestoreDatabases {
@@ -148,9 +148,9 @@ export interface TableRestoreDatabases {
  *
  * @returns The previews, and in `unknown` the names that match no restored table.
  */
-export async function previewTables(given: TableRestoreDatabases, names: readonly string[]) {
-  const databases = { ...given, restored: await toSuperuserConnection(given.restored) }
-  return withRestoredSession(databases.restored, given.signal, async (restored) => {
+export async function previewTables(input: TableRestoreDatabases, names: readonly string[]) {
+  const databases = { ...input, restored: await toSuperuserConnection(input.restored) }
+  return withRestoredSession(databases.restored, input.signal, async (restored) => {
     const tables: { name: string; rows: number; changes: string[] }[] = []
     const unknown: string[] = []
     if (names.length === 0)
@@ -179,19 +179,19 @@ async function previewChanges({ signal, suffix, ...connections }: TableRestoreDa
     })
   } catch (error) {
     if (signal.aborted) throw error
-    const isRefusal = hasErrorCode(error, 'SOURCE_UNFIT')
-    changes.push(isRefusal ? `${error.message}. First ${error.next}` : `Cannot compare it with the live table: ${messageOf(error)}`)
+    const isUnfit = hasErrorCode(error, 'SOURCE_UNFIT')
+    changes.push(isUnfit ? `${error.message}. First ${error.next}` : `Cannot compare it with the live table: ${messageOf(error)}`)
   }
   return changes
 }
 
 async function describePlan(sessions: TableRestoreSessions, plan: TableRestorePlan): Promise<string[]> {
-  if (plan.way === 'new table') return [`Copying it back creates ${plan.target} and leaves the live table alone, because ${plan.reason}`]
+  if (plan.way === 'new table') return [`Copying it back creates ${plan.target} and does not change the live table, because ${plan.reason}`]
   if (plan.way === 'recreate') {
     const { dependents } = plan.table
     return [
-      'The live database does not have it. Copying it back creates it, with its indexes, triggers, rights and policies',
-      ...(dependents.length > 0 ? [`It does not bring back: ${dependents.join(', ')}`] : []),
+      'The table is missing from the live database. Copying it back recreates it with its indexes, triggers, privileges and policies',
+      ...(dependents.length > 0 ? [`These dependent objects are not restored: ${dependents.join(', ')}`] : []),
     ]
   }
   const rows = await compareRows(sessions, plan)
@@ -199,8 +199,8 @@ async function describePlan(sessions: TableRestoreSessions, plan: TableRestorePl
   const [missing, changed] = [await countRows(sessions.restored, rows.missing), await countRows(sessions.restored, rows.changed)]
   const { triggers } = plan.existing
   return [
-    `Copying it back inserts ${plural(missing, 'row')} that the live table lacks, by the key (${plan.key.join(', ')})`,
-    ...(changed > 0 ? [`It leaves ${plural(changed, 'changed row')} alone. For the old values in a new table, add --into NAME`] : []),
+    `Copying it back inserts ${plural(missing, 'row')} that the live table lacks, matched by the key (${plan.key.join(', ')})`,
+    ...(changed > 0 ? [`It skips ${plural(changed, 'changed row')}. To get the old values in a new table, add --into NAME`] : []),
     ...(triggers.length > 0 ? [`These triggers fire, unless you add --no-triggers: ${triggers.join(', ')}`] : []),
   ]
 }

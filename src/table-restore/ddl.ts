@@ -44,13 +44,13 @@ const UNRELATED_KINDS = /^(?:ENCODING|STDSTRINGS|SEARCHPATH|DATABASE|DATABASE PR
  * Returns the statements that create the target table of a table restore. Foreign keys are not included, because they are added after the
  * commit.
  */
-export async function buildTableDdl(sessions: TableRestoreSessions, plan: TableRestorePlan, dumper: SchemaDumpOptions): Promise<TableDdl> {
+export async function buildTableDdl(sessions: TableRestoreSessions, plan: TableRestorePlan, options: SchemaDumpOptions): Promise<TableDdl> {
   if (plan.way === 'merge') return EMPTY_DDL
   const { restored, live } = sessions
   const { table, target } = plan
   const [hasSchema] = await queryColumn<boolean>(live, 'select to_regnamespace($1) is not null', table.schema)
   const schema = hasSchema || !target.startsWith(`${table.schema}.`) ? [] : await buildSchemaSql(restored, table.schema)
-  const own = plan.way === 'recreate' ? await buildRecreateDdl(sessions, table, dumper) : await buildNewTableDdl(sessions, plan)
+  const own = plan.way === 'recreate' ? await buildRecreateDdl(sessions, table, options) : await buildNewTableDdl(sessions, plan)
   return { ...EMPTY_DDL, schema, ...own }
 }
 
@@ -68,12 +68,12 @@ async function buildNewTableDdl(
   const created = { relations: [target], beforeRows, warnings }
   if (((await findTable(live, name))?.access ?? access) === access)
     return { ...created, afterRows: await buildPolicySql(restored, table, target), grants: await buildGrantSql(restored, name, target) }
-  warnings.push(`only its owner may use ${target}, because the rights or policies of ${name} have changed since the backup`)
+  warnings.push(`only its owner may use ${target}, because the privileges or policies of ${name} have changed since the backup`)
   return { ...created, grants: [`grant all on ${target} to ${quoteIdentifier(bareOwner)}`] }
 }
 
-async function buildRecreateDdl(sessions: TableRestoreSessions, table: TableInfo, dumper: SchemaDumpOptions): Promise<Partial<TableDdl>> {
-  const entries = await dumpSchemaEntries(table, dumper)
+async function buildRecreateDdl(sessions: TableRestoreSessions, table: TableInfo, options: SchemaDumpOptions): Promise<Partial<TableDdl>> {
+  const entries = await dumpSchemaEntries(table, options)
   const { restored } = sessions
   const queryTree = (sql: string) => queryColumn(restored, sql, table.tree)
   const indexes = await queryTree('select indexrelid::regclass::text from pg_index where indrelid = any($1::regclass[])')
@@ -85,7 +85,7 @@ async function buildRecreateDdl(sessions: TableRestoreSessions, table: TableInfo
   })
   // `pg_dump --table` omits extended statistics.
   const statistics = await queryTree('select pg_get_statisticsobjdef(oid) from pg_statistic_ext where stxrelid = any($1::regclass[])')
-  const sqlOf = (stage: TocEntry[] = []) => stage.map(({ sql }) => sql)
+  const toStatements = (stage: TocEntry[] = []) => stage.map(({ sql }) => sql)
   const grants = entries
     .filter(({ kind, owner }) => kind === 'TABLE' && owner !== table.bareOwner)
     .map((entry) => `alter table ${qualifiedEntryName(entry)} owner to ${quoteIdentifier(entry.owner)}`)
@@ -96,10 +96,10 @@ async function buildRecreateDdl(sessions: TableRestoreSessions, table: TableInfo
   )
   return {
     relations,
-    beforeRows: [...sqlOf(stages.before), ...positions],
-    afterRows: [...sqlOf(stages.after), ...statistics, ...(await buildInheritedCheckSql(sessions, table))],
+    beforeRows: [...toStatements(stages.before), ...positions],
+    afterRows: [...toStatements(stages.after), ...statistics, ...(await buildInheritedCheckSql(sessions, table))],
     grants,
-    attach: sqlOf(stages.attach),
+    attach: toStatements(stages.attach),
   }
 }
 

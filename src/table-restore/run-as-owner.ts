@@ -12,8 +12,10 @@ import { generateTempName } from './sessions.ts'
 /** Options for running statements as a table's owner. Both options require a superuser. */
 interface RunAsOwnerOptions {
   /** If true, enables triggers for these statements in a session that has them disabled. */
-  wakeTriggers?: boolean
-  /** If true, bypasses row-level security through a role that is dropped before the commit. Disabling the policies would lock the table. */
+  enableTriggers?: boolean
+  /**
+   * If true, runs the statements as a temporary role with BYPASSRLS. The alternative, disabling row-level security, would lock the table.
+   */
   bypassPolicies?: boolean
 }
 
@@ -43,9 +45,9 @@ export async function runAsOwner(
   const body = `declare count int8; begin ${steps} get diagnostics count = row_count; return count; end`
   if (options.bypassPolicies) await live.query(`create role ${role} bypassrls in role ${quoteIdentifier(owner)}`)
   await live.query(`create function pg_temp.${name}() returns int8 language plpgsql security definer as ${live.escapeLiteral(body)};
-    alter function pg_temp.${name}() owner to ${role}; ${options.wakeTriggers ? 'reset session_replication_role;' : ''} ${ENTER_OWNER_SQL}`)
+    alter function pg_temp.${name}() owner to ${role}; ${options.enableTriggers ? 'reset session_replication_role;' : ''} ${ENTER_OWNER_SQL}`)
   const [count] = await queryColumn(live, `select pg_temp.${name}()`)
-  await live.query(`${LEAVE_OWNER_SQL}; ${options.wakeTriggers ? `${NO_EVENT_TRIGGERS};` : ''} drop function pg_temp.${name}()`)
+  await live.query(`${LEAVE_OWNER_SQL}; ${options.enableTriggers ? `${NO_EVENT_TRIGGERS};` : ''} drop function pg_temp.${name}()`)
   if (options.bypassPolicies) await live.query(`drop role ${role}`)
   return Number(count)
 }
@@ -55,8 +57,9 @@ export async function runAsOwner(
  * rows change, because a trigger can queue more deferred triggers.
  */
 export async function fireDeferredTriggers(live: Client, owner: string, options: RunAsOwnerOptions): Promise<void> {
-  const written = async () => String(await queryColumn(live, 'select sum(n_tup_ins + n_tup_upd + n_tup_del) from pg_stat_xact_user_tables'))
-  for (let before = '', now = await written(); now !== before; before = now, now = await written())
+  const countWrites = async () =>
+    String(await queryColumn(live, 'select sum(n_tup_ins + n_tup_upd + n_tup_del) from pg_stat_xact_user_tables'))
+  for (let before = '', now = await countWrites(); now !== before; before = now, now = await countWrites())
     await runAsOwner(live, owner, ['set constraints all immediate'], options)
 }
 
@@ -68,16 +71,16 @@ export async function grantTemporarySchemaAccess(
   live: Client,
   owner: string,
   tables: readonly string[],
-  rights: readonly string[],
+  privileges: readonly string[],
 ): Promise<string[]> {
-  const lacking = await queryColumn(
+  const missing = await queryColumn(
     live,
     `select distinct format('%s on schema %I', what, (parse_ident(name))[1]) from unnest($2::text[]) name, unnest($3::text[]) what
      where not has_schema_privilege($1::name, (parse_ident(name))[1], what)`,
     owner,
     tables,
-    rights,
+    privileges,
   )
-  for (const right of lacking) await live.query(`grant ${right} to ${quoteIdentifier(owner)}`)
-  return lacking.map((right) => `revoke ${right} from ${quoteIdentifier(owner)}`)
+  for (const privilege of missing) await live.query(`grant ${privilege} to ${quoteIdentifier(owner)}`)
+  return missing.map((privilege) => `revoke ${privilege} from ${quoteIdentifier(owner)}`)
 }

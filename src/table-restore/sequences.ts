@@ -53,23 +53,23 @@ async function findRestartedSequences(sessions: TableRestoreSessions, { table }:
 }
 
 /**
- * Throws SOURCE_UNFIT if a sequence was restarted and new live rows appear to reuse the keys of backed-up rows. References to an old row
- * would then resolve to the new row.
+ * Throws SOURCE_UNFIT if a sequence was restarted and new live rows appear to reuse the keys of backed-up rows. After a merge, rows that
+ * referenced a deleted row would point to an unrelated new row.
  */
 export async function requireNoReusedKeys(sessions: TableRestoreSessions, plan: TableRestorePlan, changed: string): Promise<void> {
   const [sequence] = await findRestartedSequences(sessions, plan)
   const count = sequence ? await countRows(sessions.restored, changed) : 0
   if (count === 0) return
-  const reason = `${sequence?.name} was restarted, and the live table has ${plural(count, 'other row')} under old keys`
+  const reason = `${sequence?.name} was restarted, and the live table has ${plural(count, 'new row')} with reused keys`
   throw errors.sourceUnfit(`Cannot merge the rows of ${plan.target}: ${reason}`, {
     object: plan.target,
-    next: 'give the new rows other keys, or get the old rows in a new table: --into NAME',
+    next: 'change the keys of the new rows, or restore the old rows to a new table: --into NAME',
   })
 }
 
 /**
- * Advances the live sequences that were restarted since the backup to their backed-up values. If rows are merged, locks the table against
- * concurrent inserts meanwhile.
+ * Advances each live sequence that is behind its value in the backup, for example after TRUNCATE … RESTART IDENTITY. When merging into an
+ * existing table, locks the table against concurrent inserts during the change.
  */
 export async function advanceSequences(sessions: TableRestoreSessions, plan: TableRestorePlan): Promise<void> {
   if (plan.way === 'new table') return

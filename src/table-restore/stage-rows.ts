@@ -25,7 +25,7 @@ export interface RowsToCopy {
   isMerged?: boolean
 }
 
-/** Returns one row selection for each live table that receives rows. */
+/** Determines which restored rows to copy. Returns one entry for each live table that receives rows. */
 export async function selectRowsToCopy(sessions: TableRestoreSessions, plan: TableRestorePlan): Promise<RowsToCopy[]> {
   const { table, target } = plan
   if (plan.way === 'new table') return [{ from: `${table.name} t`, to: { ...table, name: target } }]
@@ -48,8 +48,8 @@ export async function selectRowsToCopy(sessions: TableRestoreSessions, plan: Tab
 const getWritableColumns = ({ columns }: TableInfo): TableColumn[] => columns.filter(({ isGenerated }) => !isGenerated)
 
 /**
- * Copies rows as text into a temporary table of the live database. The text is parsed only by the final INSERT, which runs as the table's
- * owner, because parsing evaluates domain constraints.
+ * Copies rows as text into a temporary table of the live database. Converting the text to column types runs domain constraints, which are
+ * untrusted code. The conversion is therefore left to the final INSERT, which runs as the table's owner.
  */
 export async function stageRows({ restored, live }: TableRestoreSessions, { from, to, isMerged }: RowsToCopy): Promise<StagedRows> {
   const { name, columns, bareOwner } = to

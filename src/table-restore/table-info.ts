@@ -2,7 +2,7 @@
 import { type Client, queryColumn } from '../postgres/client.ts'
 import { USER_SEARCH_PATH } from '../postgres/session-settings.ts'
 
-/** The description of a table from the system catalogs. Names are quoted for SQL, except in the fields that start with `bare`. */
+/** The description of a table from the system catalogs. Names are quoted for SQL, except `bareName` and `bareOwner`. */
 export interface TableInfo {
   /** The qualified name of the table, as `schema.table`. */
   name: string
@@ -27,7 +27,7 @@ export interface TableInfo {
   sequences: string[]
   /** Triggers that fire on INSERT. */
   triggers: string[]
-  /** Rules that make PostgreSQL reject INSERT … ON CONFLICT. */
+  /** Names of the table's rewrite rules (CREATE RULE) that make PostgreSQL reject INSERT … ON CONFLICT. */
   rules: string[]
   /** The tables that this table's foreign keys refer to. */
   references: string[]
@@ -133,7 +133,7 @@ const TABLE_INFO_SQL = `with recursive tree (oid) as (
     array(select format('foreign key %I of %s', k.conname, k.conrelid::regclass) from pg_constraint k
         where k.contype = 'f' and k.conparentid = 0 and k.confrelid in (table tree) and k.conrelid not in (table tree)
       union select 'view ' || oid::regclass::text from views where oid not in (table tree)
-      union select format('its place in the publication %I', p.pubname) from pg_publication_rel r join pg_publication p on p.oid = r.prpubid
+      union select format('membership in the publication %I', p.pubname) from pg_publication_rel r join pg_publication p on p.oid = r.prpubid
         where r.prrelid in (table tree)
       union (${OTHER_DEPENDENTS_SQL})
       order by 1) as dependents

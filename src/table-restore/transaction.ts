@@ -1,6 +1,6 @@
 /**
- * Writes the restored tables to the live database in one transaction. Records the transaction ID in a receipt file, so that a retry can
- * find out whether the transaction committed.
+ * Writes the restored tables to the live database in one transaction. Records the transaction ID in a local file, so that a retry can find
+ * out whether the transaction committed.
  */
 import { rename, writeFile } from 'node:fs/promises'
 import type { CopyBackResult } from '../contract/results.ts'
@@ -43,9 +43,9 @@ export async function writeTables(live: Client, all: readonly PreparedTable[], o
   const revokes: string[] = []
   for (const { plan, schema, relations, beforeRows } of all) {
     for (const sql of schema) await live.query(sql)
-    const rights = plan.way === 'merge' ? ['usage'] : ['usage', 'create']
+    const privileges = plan.way === 'merge' ? ['usage'] : ['usage', 'create']
     if (options.isSuperuser)
-      revokes.push(...(await grantTemporarySchemaAccess(live, getTargetOwner(plan), [plan.target, ...relations], rights)))
+      revokes.push(...(await grantTemporarySchemaAccess(live, getTargetOwner(plan), [plan.target, ...relations], privileges)))
     await runAsOwner(live, getTargetOwner(plan), beforeRows)
   }
   const copied = await insertRows(live, all, options)
@@ -70,7 +70,7 @@ async function insertRows(live: Client, all: readonly PreparedTable[], { isSuper
     const { table, target, way } = plan
     const owner = getTargetOwner(plan)
     const options = {
-      wakeTriggers: isSuperuser && triggers,
+      enableTriggers: isSuperuser && triggers,
       bypassPolicies: isSuperuser && way === 'merge' && plan.existing.forcesPolicies,
     }
     let inserted = 0
@@ -78,8 +78,8 @@ async function insertRows(live: Client, all: readonly PreparedTable[], { isSuper
     // Fire deferred triggers as late as possible, because deferred foreign keys may form a cycle.
     if (owners[at + 1] !== owner) await fireDeferredTriggers(live, owner, options)
     const skipped = rows.reduce((sum, { count }) => sum + count, 0) - inserted
-    const reason = 'a live row has the same unique value, or a trigger left it out'
-    if (skipped > 0) copied.warnings.push(`${plural(skipped, 'row')} of ${target} did not come back: ${reason}. ${INTO_HINT}`)
+    const reason = 'a live row has the same unique value, or a trigger skipped the row'
+    if (skipped > 0) copied.warnings.push(`${plural(skipped, 'row')} of ${target} could not be inserted: ${reason}. ${INTO_HINT}`)
     copied.tables.push({ name: table.name, target, way, rows: inserted })
   }
   return copied

@@ -16,14 +16,14 @@ beforeAll(async () => {
 })
 afterAll(() => source?.destroy())
 
-const CHANGED = /collation public\.swedish has 1\.1, and the machine .*database german has 1\.2, and the machine/
+const CHANGED = /collation public\.swedish has 1\.1, but \S+ is installed.*database german has 1\.2, but \S+ is installed/
 
 it('reports a changed collation version in preflight, verification and restore, with SQL that fixes it', async () => {
   const manifest = await source.take('20260101_000000_full', 'full')
   await withRestoredInstance(source, manifest, {}, async ({ target, warnings }) => {
     expect(warnings).toEqual([expect.stringMatching(CHANGED)])
     const checks = await source.driver.verify(quiet(), manifest, target, { depth: 'restore', checks: [] })
-    expect(checks).toContainEqual(expect.objectContaining({ name: 'collations (not judged)', actual: expect.stringMatching(CHANGED) }))
+    expect(checks).toContainEqual(expect.objectContaining({ name: 'collations (informational)', actual: expect.stringMatching(CHANGED) }))
   })
   const config = logicalSource.parse({ driver: 'postgres-logical', connection: 'unused', repository: 'hot' })
   const looked = async () =>

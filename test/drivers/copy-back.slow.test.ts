@@ -14,7 +14,7 @@ describe('copy-back of a table without a key', () => {
   it('copies the rows into a new table and leaves the live table unchanged', async () => {
     await mistake(KEYLESS, `delete from victims where n = 3; update victims set note = 'new' where n = 1`)
     const before = await values('select r::text from victims r order by 1')
-    expect(await preview('victims')).toContain('it has no key')
+    expect(await preview('victims')).toContain('the table has no unique key')
     await copyBack('victims')
     expect(await values('select r::text from victims r order by 1')).toEqual(before)
     expect(await values('select n, note, twice from victims_recovered_0a1b2c order by n, note')).toEqual([
@@ -164,7 +164,7 @@ describe('copy-back of a table with a key', () => {
       `create table t (id int primary key, mail text unique); insert into t values (1, 'a'), (2, 'b')`,
       `delete from t; insert into t values (3, 'a')`,
     )
-    expect((await copyBack('t')).warnings).toEqual([expect.stringContaining('1 row of public.t did not come back')])
+    expect((await copyBack('t')).warnings).toEqual([expect.stringContaining('1 row of public.t could not be inserted')])
     expect(await values('select id, mail from t order by id')).toEqual(['2 b', '3 a'])
   })
 
@@ -405,8 +405,8 @@ describe('values in a copy-back', () => {
       'table column public.docs.copy',
       'view public.v',
     ].join(', ')
-    expect((await preview('t'))?.split('\n')).toContain(`It does not bring back: ${lost}`)
-    expect((await copyBack('t')).warnings).toEqual([expect.stringContaining(`dropped with it: ${lost}. `)])
+    expect((await preview('t'))?.split('\n')).toContain(`These dependent objects are not restored: ${lost}`)
+    expect((await copyBack('t')).warnings).toEqual([expect.stringContaining(`without these dependent objects: ${lost}. `)])
   })
 
   it('validates a check constraint that the rows now satisfy, and warns about a violated constraint', async () => {

@@ -259,7 +259,7 @@ describe('a backup that waits for the archive', () => {
     onTestFinished(() => void vi.useRealTimers())
     let looks = 0
     const onProgress = ({ phase }: { phase: string }) => {
-      if (phase === 'wait for the archive') looks += 1
+      if (phase === 'wait for WAL archiving') looks += 1
     }
     const ended = takePoint(source.driver, source.repository, nextRequest(), { ...contextFor(), onProgress }).catch((error) => error)
     const looked = (times: number) => {

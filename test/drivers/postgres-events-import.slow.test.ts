@@ -58,7 +58,7 @@ describe('importing an event store dump', () => {
       const verified = await look()
       expect(failures(verified)).toEqual([])
       expect(verified.map(({ name: asked, actual }) => [asked, actual])).toContainEqual([
-        'event log (not compared: not recorded when it was taken)',
+        'event log (not compared: imported without statistics)',
         '20 events up to 20',
       ])
       await askSql(target.connection, `update event_core.projector_watermarks set last_processed_seq = 21 where projector_name = 'rel'`)

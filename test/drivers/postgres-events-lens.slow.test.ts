@@ -87,7 +87,7 @@ describe('restoring a lens in place', () => {
       'event_core.projector_watermarks': after['event_core.projector_watermarks'],
     })
     expect([await mark('rel'), await mark('sem')]).toEqual([30, 35])
-    expect(notes).toEqual(['lens_rel is as it was in the backup; rel continues from 30'])
+    expect(notes).toEqual(['lens_rel now matches the backup; rel continues from 30'])
     expect(await run(`select tgenabled as state from pg_trigger where tgname = 'stamp'`)).toEqual([{ state: 'A' }])
     await run('alter table lens_rel.note disable trigger stamp')
     await runProjectors(cluster, 'nexus', ['rel'])
@@ -190,7 +190,7 @@ describe('restoring a lens in place', () => {
       `alter table event_core.event_log disable trigger user; delete from event_core.outbox where global_seq > 25; delete from event_core.event_log where global_seq > 25`,
     )
     await expect(load(['lens_rel'], 'replace')).rejects.toMatchObject({
-      message: expect.stringContaining('has processed events up to 30, but the live log ends at 25'),
+      message: expect.stringContaining('has processed events up to 30, but the live event log ends at 25'),
     })
   })
 

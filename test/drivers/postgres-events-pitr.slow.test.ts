@@ -95,8 +95,8 @@ describe('restoring to an event in a new instance', () => {
       expect(notes).toEqual([
         'lens_rel had processed events up to 30, so it was emptied, and the watermark of rel is 0. To rebuild it: holdfast projection rebuild rel-lens --set from_global_seq=0 --set world_id=all',
         'lens_graph had processed events up to 30, so it was emptied, and the watermark of graph is 0. To rebuild it: run its projector',
-        'emo was set back to 20. If it keeps data elsewhere, that still has the removed events',
-        'event numbers are not used twice: the next event follows the removed ones',
+        'emo was set back to 20. Any data that it stores elsewhere still has the removed events',
+        'event numbers are not reused: numbering continues after the removed events',
       ])
       await expect(askSql(target.connection, 'delete from event_core.event_log')).rejects.toThrow('append-only')
     } finally {
@@ -117,7 +117,7 @@ describe('restoring to an event in a new instance', () => {
       const refused = {
         code: 'TARGET_OUT_OF_RANGE',
         message: expect.stringContaining(
-          'its log ends at 35, but is certainly complete only up to 30: the events 31 may have been committed later',
+          'its event log ends at 35, but is known to be complete only up to 30: the events 31 may have been committed later',
         ),
       }
       const dir = join(root, 'refused')
@@ -127,7 +127,7 @@ describe('restoring to an event in a new instance', () => {
       const later = { ...(await point()), createdAt: new Date(Date.now() + 1000).toISOString() }
       expect(await driver.pointInTime?.plan({ sequence: 33 }, [later, early])).toMatchObject({ pointId: later.id })
       await expect(driver.pointInTime?.plan({ sequence: 36 }, [later, early])).rejects.toMatchObject({
-        message: expect.stringContaining('its log ends at 35'),
+        message: expect.stringContaining('its event log ends at 35'),
       })
     } finally {
       await late.end()
@@ -141,7 +141,7 @@ describe('restoring to an event in a new instance', () => {
     })
     await expect(pgbackrestEngine.pointInTime.plan({} as never, { sequence: 5 }, [])).rejects.toMatchObject({
       code: 'INPUT_INVALID',
-      next: expect.stringContaining('section events'),
+      next: expect.stringContaining('"events" section'),
     })
   })
 

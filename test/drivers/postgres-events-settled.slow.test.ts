@@ -72,7 +72,7 @@ describe('the event log inventory of a recovery point', () => {
     })
     expect(manifest.warnings).toEqual([
       expect.stringMatching(
-        /^the event log ends at 25, but is certainly complete only up to 20: the session \d+ since .* may have an uncommitted event/,
+        /^the event log ends at 25, but is known to be complete only up to 20: the session \d+ since .* may have an uncommitted event/,
       ),
     ])
     await late.query('commit')

@@ -188,7 +188,7 @@ describe('a failed dump', () => {
       ).rejects.toMatchObject({
         code: 'SOURCE_LOCKED',
         retryable: true,
-        message: expect.stringContaining('keeps it locked'),
+        message: expect.stringContaining('holds a lock on it'),
       })
     } finally {
       await locker.end()
@@ -436,7 +436,7 @@ it('a preflight check lists the views, partitions and foreign keys that depend o
   const needs = async (selection: object) => {
     const { checks } = await driverOf(selection, cluster.connection('needy')).preflight(contextFor())
     return checks
-      .find(({ name }) => name === 'left out')
+      .find(({ name }) => name === 'excluded tables')
       ?.detail.replaceAll('public.', '')
       .match(/\w+ refers to \w+/g)
   }

@@ -37,7 +37,7 @@ describe.skipIf(!lookUpProgram('pg_cron.so'))('a database with pg_cron (needs it
     const manifest = await takePoint(driver(), repository, nextRequest())
     await ask('delete from kept')
     const live = inPlaceOf(driver())
-    await expect(live.check(manifest, '')).rejects.toMatchObject({ next: expect.stringContaining('pg_cron is left out') })
+    await expect(live.check(manifest, '')).rejects.toMatchObject({ next: expect.stringContaining('pg_cron is not restored') })
     const { warnings } = await live.stage(manifest)
     await live.commit(manifest, await live.fingerprint())
     expect([warnings, await ask('select n from kept')]).toEqual([[expect.stringContaining('--table cron.job')], [{ n: 7 }]])

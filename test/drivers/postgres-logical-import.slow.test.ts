@@ -87,10 +87,10 @@ describe('importing a PostgreSQL dump', () => {
     expect(manifest).toMatchObject({ kind: 'imported', createdAt: '2025-01-18T21:45:30.000Z', imported: { from: file } })
     expect(manifest?.artifacts.map(({ part }) => part)).toEqual(['database'])
     expect(manifest?.versions).toMatchObject({ encoding: 'UTF8', pg_dump: expect.stringMatching(/^\d+/) })
-    expect(manifest?.warnings.join('\n')).toMatch(/nobody measured the contents.*\n.*no roles.*\n.*has no time zone/)
+    expect(manifest?.warnings.join('\n')).toMatch(/no recorded row counts or digests.*\n.*no roles.*\n.*has no time zone/)
     await withRestoredInstance(manifest as Manifest, async (ask, red, names) => {
       expect(red).toEqual([])
-      expect(names).toEqual(['engine', 'content (not compared: not recorded when it was taken)', 'amcheck'])
+      expect(names).toEqual(['engine', 'content (not compared: imported without statistics)', 'amcheck'])
       expect(await ask(CONTENTS_QUERY)).toEqual(EXPECTED_CONTENTS)
       expect(await ask(`select current_setting('work_mem') as memory`)).toEqual([{ memory: '5MB' }])
     })
@@ -165,7 +165,7 @@ describe('importing a PostgreSQL dump', () => {
       ['cut.sql', true],
       ['flipped.dump', true],
     ])
-    expect(left.find(({ from }) => from.endsWith('cut.sql'))?.why).toMatch(/cut off/)
+    expect(left.find(({ from }) => from.endsWith('cut.sql'))?.why).toMatch(/is truncated/)
   })
 
   it('skips dumps that cannot restore this database, and reports the reason', async () => {
@@ -185,8 +185,8 @@ describe('importing a PostgreSQL dump', () => {
     expect(backups).toEqual([])
     const reasons = Object.fromEntries(left.map(({ from, why, broken }) => [from.slice(folder.length + 1), broken || why]))
     expect(reasons).toEqual({
-      README: expect.stringMatching(/neither an archive of pg_dump nor a script/),
-      'connects.sql': expect.stringMatching(/more than fill a database: it has CREATE DATABASE shop/),
+      README: expect.stringMatching(/neither a pg_dump archive nor an SQL script/),
+      'connects.sql': expect.stringMatching(/may affect other databases: CREATE DATABASE shop/),
       'definitions.dump': expect.stringMatching(/no rows/),
       'drops.sql': expect.stringMatching(/drops objects first/),
       'one-table.dump': expect.stringMatching(/tables without their schemas: sales/),

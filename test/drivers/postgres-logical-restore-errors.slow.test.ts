@@ -50,7 +50,9 @@ describe('restoring a dump that the server partly rejects', () => {
 
     const live = inPlaceOf(driver)
     await live.stage(manifest)
-    expect((await live.commit(manifest, await live.fingerprint())).warnings).toEqual(['few of public.small is NOT VALID: rows break it'])
+    expect((await live.commit(manifest, await live.fingerprint())).warnings).toEqual([
+      'few of public.small is NOT VALID: existing rows violate it',
+    ])
   })
 
   const BY_PATH = `create function one() returns int language sql immutable as 'select 1';
@@ -189,7 +191,7 @@ describe('restoring a dump that the server partly rejects', () => {
       expect.stringMatching(
         /^missing: function public\.gone\(.*could not access file "\$libdir\/no_such_library".*; install this library /,
       ),
-      expect.stringMatching(/^also missing, because it needs something that is: .*seen/),
+      expect.stringMatching(/^also missing, because of a missing dependency: .*seen/),
     ])
     expect(failures(checks)).not.toEqual([])
 
@@ -238,7 +240,12 @@ it('preflight reports unavailable extensions, unreadable large objects and refer
     expect.any(String),
     expect.stringContaining('alter role "dumper" set lo_compat_privileges'),
   ])
-  expect(wrong).toContainEqual(['left out', false, expect.stringContaining('public.kept refers to public.left_out'), expect.any(String)])
+  expect(wrong).toContainEqual([
+    'excluded tables',
+    false,
+    expect.stringContaining('public.kept refers to public.left_out'),
+    expect.any(String),
+  ])
 })
 
 it('verification compares check constraints', async () => {

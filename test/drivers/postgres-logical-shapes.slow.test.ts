@@ -197,7 +197,7 @@ describe('logical backup, restore and verification', () => {
     try {
       await replica.start()
       const driver = driverOf({}, replica.connection('shop'))
-      expect((await driver.preflight(contextFor())).checks.find(({ name }) => name === 'replica')).toMatchObject({
+      expect((await driver.preflight(contextFor())).checks.find(({ name }) => name === 'standby')).toMatchObject({
         ok: false,
         required: false,
         detail: expect.stringContaining('public.fast'),

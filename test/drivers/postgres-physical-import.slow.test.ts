@@ -111,7 +111,7 @@ test('imported backups restore their rows, and verification reports that content
     expect(verification).toMatchObject({ ok: true, failures: [] })
   }
   const [verification] = await catalog.listVerifications('orders', incremental?.id ?? '')
-  expect(verification?.checks.map(({ name }) => name)).toContain('canary (no barrier: contents not compared)')
+  expect(verification?.checks.map(({ name }) => name)).toContain('relations (no barrier: contents not compared)')
   const rows =
     (id = '') =>
     async () =>

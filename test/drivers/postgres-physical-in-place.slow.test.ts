@@ -199,7 +199,7 @@ describe('restoring a cluster in place', () => {
     const { staged } = await own.stage(manifest)
     const { warnings, notes: said } = await own.commit(manifest, await own.fingerprint(), staged)
     expect(warnings?.join()).toContain('start the server on')
-    expect(said?.join()).toContain('when it accepts writes: rm -r')
+    expect(said?.join()).toContain('once the server accepts writes: rm -r')
     await callService(service().start)
     // pg_ctl start returns before recovery has finished.
     const recovered = () => notes().catch(() => false as const)

@@ -26,7 +26,7 @@ const capture = (id: string, kind: PointKind, known: string[], context = quiet()
 /** Runs a backup that fails right after pgBackRest has finished, and returns its label. */
 async function createAbandonedBackup(id: string, kind: PointKind, known: string[]): Promise<string> {
   const stopping = new AbortController()
-  const onProgress = ({ phase }: { phase: string }) => phase === 'mark' && stopping.abort(new Error('stopped after the backup'))
+  const onProgress = ({ phase }: { phase: string }) => phase === 'restore point' && stopping.abort(new Error('stopped after the backup'))
   await expect(capture(id, kind, known, { signal: stopping.signal, onProgress: (progress) => void onProgress(progress) })).rejects.toThrow()
   return labelOf(id)
 }

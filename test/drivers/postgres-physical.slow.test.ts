@@ -155,7 +155,7 @@ describe('verification', () => {
       await client.end()
     })
     const onProgress = ({ phase }: { phase: string }) => {
-      if (phase === 'mark') marking.resolve()
+      if (phase === 'restore point') marking.resolve()
       if (phase.startsWith('archive ')) writing = false
     }
     await source.cluster.query(`
@@ -211,7 +211,7 @@ describe('verification', () => {
     const holder = await connect(source.cluster.connection())
     await holder.query(`begin; insert into orders (note) values ('open')`)
     const manifest = await source.take('blocked', 'incremental').finally(() => holder.end())
-    expect(manifest.warnings.join()).toMatch(/Cannot take the lock of barrier/)
+    expect(manifest.warnings.join()).toMatch(/Cannot lock the tables for "barrier/)
     expect(manifest.content).toBeUndefined()
     await withRestoredInstance(source, manifest, {}, async ({ target }) => {
       const checks = await source.driver.verify(quiet(), manifest, target, { depth: 'restore', checks: [] })

@@ -51,7 +51,7 @@ describe('the web UI', () => {
     await op.goto('/sources/shop/restore')
     await op.getByLabel('Tables', { exact: true }).fill('orders')
     await op.getByRole('button', { name: 'Restore', exact: true }).click()
-    await op.getByText('public.orders: The live database does not have it').waitFor({ timeout: 120_000 })
+    await op.getByText('public.orders: The table is missing from the live database').waitFor({ timeout: 120_000 })
     await op.getByRole('button', { name: 'Copy back' }).click()
     await op.getByText('created public.orders with 1000 rows').waitFor({ timeout: 120_000 })
     expect(await cluster.query('select count(*)::int as rows from orders', 'shop')).toEqual([{ rows: 1000 }])

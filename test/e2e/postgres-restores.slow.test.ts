@@ -80,7 +80,7 @@ describe('an event store', { timeout: 300_000 }, () => {
     const lens = { ...LIVE, recoveryPoint: id, parts: ['lens_sem'], mode: 'empty' as const, safetyBackup: false }
     const confirm = await fingerprint()
     const restored = await stack.run('restore', { ...lens, confirm })
-    expect(restored.notes).toEqual(['lens_sem is as it was in the backup; sem continues from 400'])
+    expect(restored.notes).toEqual(['lens_sem now matches the backup; sem continues from 400'])
     expect([await count('lens_sem.embedding'), await count('event_core.event_log')]).toEqual([400, 420])
     // The event log has grown, so the baseline check fails. That causes a warning, but no rollback of the lens.
     expect(restored.warnings).toEqual([expect.stringContaining('baseline failed')])

@@ -33,7 +33,7 @@ import {
 } from './dump/pg-dump.ts'
 import { findReusablePieces } from './dump/split-and-reuse-tables.ts'
 
-/** Access to the snapshot of a running backup. An event store uses this access to dump its additional parts. */
+/** Operations on the exported PostgreSQL snapshot of a running backup. The event store driver uses them to dump additional tables. */
 interface BackupSnapshot extends Pick<DumpJob, 'signal' | 'onWarning'> {
   omissions: OmissionCollector
   /** Runs `use` with a new session that reads from the snapshot. The session is closed afterwards, which releases its table locks. */
@@ -51,7 +51,8 @@ type BackupExtension = (snapshot: BackupSnapshot) => Promise<{ artifacts: Artifa
 const MAX_SNAPSHOT_ATTEMPTS = 20
 
 /**
- * Dumps the configured parts from one snapshot. Returns the artifacts and the content statistics for later verification.
+ * Backs up the database with pg_dump, reading all data from one snapshot. Returns the artifacts and the content statistics for later
+ * verification.
  *
  * @throws SOURCE_LOCKED if a table stays locked or is rewritten repeatedly.
  */
@@ -59,9 +60,9 @@ export async function backUpDatabase(job: BackupJob<LogicalSourceConfig>, extend
   const { connection, config, request } = job
   const { binDir } = await resolveDumpPrograms(config, connection)
   const runName = buildRunName({ name: job.source, connection, config }, request.id)
-  const nameOf = (attempt: number) => `holdfast ${runName} ${attempt}`
-  const applicationName = nameOf(request.attempt)
-  const earlierNames = Array.from({ length: request.attempt - 1 }, (_, index) => nameOf(index + 1))
+  const attemptName = (attempt: number) => `holdfast ${runName} ${attempt}`
+  const applicationName = attemptName(request.attempt)
+  const earlierNames = Array.from({ length: request.attempt - 1 }, (_, index) => attemptName(index + 1))
   await terminateNamedSessions(connection, earlierNames)
 
   const root = config.scratchDir ?? tmpdir()
@@ -91,8 +92,8 @@ export async function backUpDatabase(job: BackupJob<LogicalSourceConfig>, extend
 }
 
 /**
- * Exports one snapshot and dumps all configured parts from that snapshot. The exporting session reads only catalogs, and leaves the table
- * locks to pg_dump. With table locks of its own, the session could end up waiting for a TRUNCATE that is itself waiting for pg_dump.
+ * Exports one snapshot and runs every pg_dump of the backup on that snapshot. The exporting session reads only catalogs and locks no
+ * tables. Otherwise it could deadlock: the session would wait for a TRUNCATE that is waiting for pg_dump.
  */
 async function backUpSnapshot(
   backup: BackupJob<LogicalSourceConfig> & Pick<DumpJob, 'binDir' | 'applicationName' | 'folder'>,
@@ -170,8 +171,8 @@ function recordMissingParts(omissions: OmissionCollector, config: LogicalSourceC
 }
 
 /**
- * Starts the pg_dump processes of all configured parts at the same time. A dump that started later could queue behind a TRUNCATE and then
- * find the table empty.
+ * Starts one pg_dump process for each configured part of the backup (such as `database` or `schema`), all at the same time. A dump that
+ * started later could queue behind a TRUNCATE and then find the table empty.
  */
 function startDumps(job: DumpJob): RunningDump[] {
   return [...new Set(listParts(job.config))]
@@ -241,9 +242,8 @@ const TABLE_NAME_SQL = `case when c.oid is not null then pg_catalog.format('%I.%
 const CATALOG_JOINS = 'left join pg_catalog.pg_class c on c.oid = o.oid left join pg_catalog.pg_namespace n on n.oid = c.relnamespace'
 
 /**
- * Detects a lock queue between the dumps of one backup. Throws `TableRewrittenError` if one pg_dump still waits for a table after another
- * has all its locks. The waiting dump is then queued behind a statement such as TRUNCATE. That statement waits for the other dump and
- * blocks the application.
+ * Throws `TableRewrittenError` if one pg_dump process of the backup holds all its locks while a second is still waiting for a table lock.
+ * This means that a statement such as TRUNCATE is queued between the two processes, where it also blocks the application.
  */
 async function requireNoLockQueue(client: Client, applicationName: string, locked: readonly Promise<void>[]): Promise<void> {
   if (locked.length < 2) return
@@ -274,7 +274,7 @@ function asTableRewrite(error: unknown): TableRewrittenError | undefined {
 function repeatedRewriteError({ tables }: TableRewrittenError, connection: string): HoldfastError {
   const names = tables.slice(0, 5).join(', ')
   return errors.sourceLocked(
-    `Cannot back up ${names} of ${describeConnection(connection)}: something rewrites it again and again before pg_dump can lock it, so it would be empty in the backup`,
+    `Cannot back up ${names} of ${describeConnection(connection)}: the table is repeatedly rewritten before pg_dump can lock it, so it would be empty in the backup`,
     { object: names, next: 'back up while no TRUNCATE, VACUUM FULL or ALTER TABLE runs, or add the table to excludeTables of the source' },
   )
 }

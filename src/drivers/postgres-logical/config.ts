@@ -11,8 +11,8 @@ const table = z
   .regex(new RegExp(`^${IDENTIFIER}\\.${IDENTIFIER}$`), 'write a table with its schema, in lower case letters, like event_core.event_log')
 
 const lens = z.strictObject({
-  projector: z.string().min(1).describe('name of its projector in the watermarks'),
-  projection: name.optional().describe('projection that rebuilds it'),
+  projector: z.string().min(1).describe("name of the lens's projector in the watermarks table"),
+  projection: name.optional().describe('projection that rebuilds the lens'),
 })
 
 /**
@@ -32,7 +32,7 @@ const eventsSchema = z.strictObject({
     .strictObject({
       table: table.default('event_core.projector_watermarks'),
       projector: identifier.default('projector_name').describe('column with the name of the projector'),
-      sequence: identifier.default('last_processed_seq').describe('column with the last event that it has processed'),
+      sequence: identifier.default('last_processed_seq').describe('column with the last event number that the projector has processed'),
     })
     .prefault({}),
   lenses: z
@@ -42,7 +42,7 @@ const eventsSchema = z.strictObject({
   baseline: z
     .strictObject({
       run: command.default(['make', 'baseline']),
-      in: z.string().min(1).describe('folder to run it in'),
+      in: z.string().min(1).describe('working directory of the command'),
       timeout: duration.default('1h'),
     })
     .optional()
@@ -106,11 +106,14 @@ export const logicalSource = z
         if (source[key]) refuse(key, 'remove it: an event store is always backed up as a whole')
       return
     }
-    for (const part of EVENT_PARTS) if (source.parts?.includes(part)) refuse('parts', `${part} needs the section events`)
-    if (source.verify.checks.some((check) => 'run' in check)) refuse('verify', 'a check with run needs the section events')
+    for (const part of EVENT_PARTS) if (source.parts?.includes(part)) refuse('parts', `"${part}" requires an "events" section`)
+    if (source.verify.checks.some((check) => 'run' in check)) refuse('verify', 'a check with "run" requires an "events" section')
   })
 
-/** A parsed postgres-logical source, with defaults applied. Only tests set the additional fields. */
+/**
+ * A parsed postgres-logical source, with defaults applied. The fields that are added here are not in the configuration schema, and only
+ * tests set them.
+ */
 export type LogicalSourceConfig = z.infer<typeof logicalSource> & {
   /** How long to wait for a locked table. Defaults to 60 seconds. */
   lockWaitMs?: number

@@ -13,10 +13,10 @@ interface DatabaseSwapOptions extends Pick<DriverContext, 'onProgress'> {
   server: string
   live: string
   staging: string
-  /** The OID that the staging database must have. */
+  /** The expected OID of the staging database. A different OID means that another attempt has recreated the database. */
   oid: string
   /** New name for the replaced database. */
-  kept: string
+  oldName: string
 }
 
 const MAX_RENAME_ATTEMPTS = 10
@@ -48,19 +48,19 @@ export async function swapDatabaseNames(swap: DatabaseSwapOptions): Promise<void
 }
 
 /** Makes one attempt to swap the database names. Returns the error, or undefined if the swap was committed. */
-async function trySwap({ server, live, staging, oid, kept, onProgress }: DatabaseSwapOptions, terminator: Client): Promise<unknown> {
+async function trySwap({ server, live, staging, oid, oldName, onProgress }: DatabaseSwapOptions, terminator: Client): Promise<unknown> {
   let hasEnded = false
   const failure = withClient(server, {}, async (client) => {
     await client.query('set lock_timeout = 10000')
     await client.query('begin')
     onProgress({ phase: `rename ${live}` })
-    await client.query(`alter database ${quoteIdentifier(live)} rename to ${quoteIdentifier(kept)}`)
+    await client.query(`alter database ${quoteIdentifier(live)} rename to ${quoteIdentifier(oldName)}`)
     onProgress({ phase: `rename ${staging}` })
     await client.query(`alter database ${quoteIdentifier(staging)} rename to ${quoteIdentifier(live)}`)
     // Check the OID after the rename, whose lock prevents another attempt from recreating the database.
     const { rowCount } = await client.query('select from pg_database where datname = $1 and oid::text = $2', [live, oid])
     if (rowCount === 0) throw new Error(`${staging} is not the database that was restored`)
-    await client.query(`alter database ${quoteIdentifier(kept)} allow_connections false`)
+    await client.query(`alter database ${quoteIdentifier(oldName)} allow_connections false`)
     await client.query('commit')
   })
     .catch((error: unknown) => error)
@@ -85,7 +85,7 @@ async function requireNoPreparedTransactions(client: Client, live: string): Prom
   })
 }
 
-/** Settings whose values are lists. They are stored with their elements already quoted. */
+/** PostgreSQL settings whose values are lists. `pg_db_role_setting` stores their elements already quoted, so they need special handling. */
 const LIST_SETTINGS = [
   'search_path',
   'temp_tablespaces',
@@ -188,19 +188,23 @@ export async function describeReplicationEffects(client: Client): Promise<string
  * Drops the logical slots of the replaced database, which would otherwise retain WAL until the disk is full. Returns notes for the
  * operator.
  */
-export async function dropSlots(server: string, kept: string, live: string): Promise<string[]> {
-  const names = (await listLogicalSlots(server, kept)).join(', ')
+export async function dropSlots(server: string, oldName: string, live: string): Promise<string[]> {
+  const names = (await listLogicalSlots(server, oldName)).join(', ')
   if (names === '') return []
   // A terminated consumer session holds its slot for a short time.
   const drop = async () => {
-    await queryRows(server, 'select pg_drop_replication_slot(slot_name) from pg_replication_slots where database = $1 and not active', kept)
-    return (await listLogicalSlots(server, kept)).length === 0
+    await queryRows(
+      server,
+      'select pg_drop_replication_slot(slot_name) from pg_replication_slots where database = $1 and not active',
+      oldName,
+    )
+    return (await listLogicalSlots(server, oldName)).length === 0
   }
-  const isDropped = await becomesTrue(drop, { timeoutMs: 30_000, everyMs: 100, what: `the slots ${names} of ${kept} to be free` })
+  const isDropped = await becomesTrue(drop, { timeoutMs: 30_000, everyMs: 100, what: `the slots ${names} of ${oldName} to be free` })
   return [
     isDropped
       ? `these logical slots were dropped with the old database: ${names}. Create them again in ${live}, and let each consumer (subscription, Debezium) read its tables again`
-      : `the logical slots ${names} of ${kept} are no longer needed, and let WAL pile up: end their sessions, then drop them with select pg_drop_replication_slot(…)`,
+      : `the logical slots ${names} of ${oldName} are no longer needed, and retain WAL: terminate their sessions, then drop them with select pg_drop_replication_slot(…)`,
   ]
 }
 
@@ -208,7 +212,7 @@ export async function dropSlots(server: string, kept: string, live: string): Pro
  * Returns a note for each subscription that is missing or disabled after the swap. A dump restores subscriptions disabled and without their
  * tables, because two subscribers on one slot would each get only part of the changes.
  */
-export async function describeStoppedSubscriptions(server: string, kept: string, live: string): Promise<string[]> {
+export async function describeStoppedSubscriptions(server: string, oldName: string, live: string): Promise<string[]> {
   const rows = await queryRows<{ name: string; isLost: boolean }>(
     server,
     `select old.subname::text as name, new.subname is null as "isLost" from pg_catalog.pg_subscription old
@@ -216,12 +220,12 @@ export async function describeStoppedSubscriptions(server: string, kept: string,
        on new.subname = old.subname and new.subdbid = (select oid from pg_catalog.pg_database where datname = $2)
      where old.subdbid = (select oid from pg_catalog.pg_database where datname = $1)
        and (new.subname is null or old.subenabled and not new.subenabled) order by 1`,
-    kept,
+    oldName,
     live,
   )
   return rows.map(({ name, isLost }) =>
     isLost
-      ? `the subscription ${name} of ${live} is not in the backup. Drop its slot on the publisher, where WAL piles up, then create the subscription again`
+      ? `the subscription ${name} of ${live} is not in the backup. Drop its slot on the publisher, where it retains WAL, then create the subscription again`
       : `the subscription ${name} of ${live} is stopped. To copy its tables again, empty them, then: alter subscription ${name} enable; alter subscription ${name} refresh publication;`,
   )
 }

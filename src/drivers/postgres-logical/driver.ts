@@ -49,13 +49,13 @@ const createEventStoreDriver = ({ table, outbox, watermarks }: EventsConfig): Dr
   pointInTime: { plan: async (_, target, manifests) => planEventRecovery(target, manifests) },
   importer: createDumpImporter({
     tables: [table, outbox.table, watermarks.table],
-    warnings: ['it does not say up to which event its log is complete, so it can be restored only as a whole'],
+    warnings: ['the dump does not record how far its event log is complete, so it can be restored only as a whole'],
   }),
 })
 
 /**
  * Returns the driver for a postgres-logical source. A source with an `events` section gets the event store driver, which can also restore
- * up to an event number, or restore the schemas of single projectors.
+ * up to an event number, or restore individual read-model schemas.
  */
 export const driver = ({ events }: LogicalSourceConfig): Driver<LogicalSourceConfig> =>
   events ? createEventStoreDriver(events) : databaseDriver

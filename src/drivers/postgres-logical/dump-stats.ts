@@ -24,7 +24,7 @@ export const measureCommand = (mode: 'pass' | 'cut' | 'only' | 'folder' | 'rows'
 /** Waits until pg_dump has written its table of contents, and so holds all table locks. Returns the OIDs of the dumped tables. */
 export async function waitForToc(file: string, signal: AbortSignal): Promise<number[]> {
   const begun = `${file}.begun`
-  await until(() => pathExists(begun), { timeoutMs: TOC_TIMEOUT_MS, everyMs: 20, what: 'pg_dump to list what it dumps', signal })
+  await until(() => pathExists(begun), { timeoutMs: TOC_TIMEOUT_MS, everyMs: 20, what: 'pg_dump to write its table of contents', signal })
   return JSON.parse(await readFile(begun, 'utf8')) as number[]
 }
 
@@ -59,11 +59,11 @@ async function runForJson<T>(programs: Command[], signal: AbortSignal): Promise<
 export function mergeDumpStats(archives: readonly DumpStats[]): DatabaseContent {
   const merge = <K extends keyof DumpStats>(key: K) => Object.assign({}, ...archives.map((archive) => archive[key])) as DumpStats[K]
   const [tables, sequences, increments] = [merge('tables'), merge('sequences'), merge('increments')]
-  const heirs = new Set(archives.flatMap((archive) => archive.heirs))
+  const inheritingTables = new Set(archives.flatMap((archive) => archive.inheritingTables))
   return {
     measure: DIGEST_METHOD,
     tables: Object.fromEntries(
-      Object.entries(tables).map(([name, { columns, ...table }]) => [name, heirs.has(name) ? { ...table, columns } : table]),
+      Object.entries(tables).map(([name, { columns, ...table }]) => [name, inheritingTables.has(name) ? { ...table, columns } : table]),
     ),
     sequences: Object.fromEntries(
       Object.entries(sequences).map(([name, { last, called }]) => {

@@ -20,7 +20,7 @@ import type { LogicalSourceConfig } from './config.ts'
 import { readDatabaseInfo, type RecordedDatabase, type RecordedSource, toRecordedDatabase } from './database-info.ts'
 import { type ScriptSummary, summarizeScript } from './dump/parse-sql-script.ts'
 
-/** Additional rules for the dumps of an event store. */
+/** Additional requirements and warnings for importing the dumps of an event store. */
 interface DumpImportRules {
   /** Tables that a dump must contain to belong to this source. */
   tables: readonly string[]
@@ -62,15 +62,15 @@ async function scanDumps(job: ImportJob, rules: DumpImportRules, from: readonly 
 async function describeDump(job: ImportJob, rules: DumpImportRules, file: string, dump: InspectedDump): Promise<ImportableBackup> {
   const { origin, script } = dump
   const { dbname, user } = parseConnection(job.connection)
-  const own = dbname ?? user ?? 'postgres'
-  if (dump.database !== undefined && dump.database !== own)
-    throw new NotImportableError(`it is a dump of the database ${dump.database}, but this source is ${own}`)
+  const sourceDatabase = dbname ?? user ?? 'postgres'
+  if (dump.database !== undefined && dump.database !== sourceDatabase)
+    throw new NotImportableError(`it is a dump of the database ${dump.database}, but this source is ${sourceDatabase}`)
   const missing = rules.tables.filter((table) => !script.tableNames.has(table))
   if (missing.length > 0) throw new NotImportableError(`it is not a dump of this source: it lacks ${missing.join(', ')}`)
   const { mtime } = await stat(file)
-  const taken = inferBackupTime({ name: basename(file), recorded: dump.recorded, modified: mtime })
-  if (!taken) throw new NotImportableError('its time is in the future: set the right one with touch -d')
-  const createdAt = taken.at.toISOString()
+  const backupTime = inferBackupTime({ name: basename(file), recorded: dump.recorded, modified: mtime })
+  if (!backupTime) throw new NotImportableError('its timestamp is in the future: correct it with touch -d')
+  const createdAt = backupTime.at.toISOString()
   return {
     origin,
     from: file,
@@ -81,11 +81,11 @@ async function describeDump(job: ImportJob, rules: DumpImportRules, file: string
     tags: ['imported'],
     sizeBytes: script.bytes,
     warnings: [
-      'nobody measured the contents of the source at that time, so a verification reads everything, but cannot compare it',
-      'it may lack tables, and has no roles: missing ones are created without permissions',
+      'the dump has no recorded row counts or digests, so a verification can check only that all data is readable',
+      'the dump may lack tables and contains no roles; missing roles are created without privileges',
       ...rules.warnings,
-      ...(taken.warning ? [taken.warning] : []),
-      ...(dump.database === undefined ? [`it does not name its database, and was imported as one of ${own}`] : []),
+      ...(backupTime.warning ? [backupTime.warning] : []),
+      ...(dump.database === undefined ? [`the dump has no database name, so ${sourceDatabase} is assumed`] : []),
     ],
   }
 }
@@ -106,7 +106,7 @@ async function importDump(job: ImportJob, backup: ImportableBackup, _id: string,
     warnings: backup.warnings,
     versions: {
       ...(script.server && { postgresql: script.server }),
-      ...(script.dumper && { pg_dump: script.dumper }),
+      ...(script.pgDumpVersion && { pg_dump: script.pgDumpVersion }),
       encoding: source.database.encoding,
     },
   }
@@ -115,7 +115,7 @@ async function importDump(job: ImportJob, backup: ImportableBackup, _id: string,
 function fileChangedError(file: string): HoldfastError {
   return errors.integrity(`Cannot import ${file}: it changed while it was read`, {
     object: file,
-    next: 'wait until nobody writes to it, then start the import again',
+    next: 'wait until the file is completely written, then start the import again',
   })
 }
 
@@ -127,8 +127,8 @@ async function resolveDatabaseProperties({ connection }: ImportJob, { database, 
   const { bytes, roles, owner } = script
   const named = database === undefined ? undefined : parseCreateDatabase(database, script.createDatabase ?? '')
   const known = named ?? toRecordedDatabase(await readDatabaseInfo(connection))
-  const everyRole = new Set([...roles, owner ?? known.owner])
-  return { ...known, owner: owner ?? known.owner, bytes, roles: [...everyRole].filter((role) => role !== '').sort() }
+  const allRoles = new Set([...roles, owner ?? known.owner])
+  return { ...known, owner: owner ?? known.owner, bytes, roles: [...allRoles].filter((role) => role !== '').sort() }
 }
 
 function parseCreateDatabase(database: string, statement: string): RecordedDatabase {
@@ -161,7 +161,7 @@ class NotImportableError extends Error {
 }
 
 interface InspectedDump {
-  /** The artifact role that the file is stored under. */
+  /** The `role` of the stored artifact: `database` for a pg_dump archive, `plain` for an SQL script. */
   role: 'database' | 'plain'
   isGzip: boolean
   /** Database name and creation time from the archive header. Not set for a script. */
@@ -184,7 +184,7 @@ async function inspectDumpFile(job: ImportJob, file: string, known: ReadonlySet<
   }
   const isGzip = beginning[0] === 0x1f && beginning[1] === 0x8b
   if (!isGzip && !/^(--|\\restrict |SET )/m.test(beginning.toString('utf8')))
-    throw new NotImportableError('it is neither an archive of pg_dump nor a script')
+    throw new NotImportableError('it is neither a pg_dump archive nor an SQL script')
   const hasher = new Blake3Hasher()
   const script = await withDumpStream(job, file, isGzip, (stream) => summarizeScript(hashWhileReading(job, stream, hasher)))
   const origin = hasher.digest('hex')
@@ -234,14 +234,14 @@ async function inspectArchiveFile({ config, signal }: ImportJob, file: string) {
  * could write to another database.
  */
 function requireImportable(script: ScriptSummary): void {
-  const { begins, complete, cluster, createDatabase, command, drops, tables, filled, missingSchemas } = script
+  const { begins, complete, cluster, createDatabase, command, drops, tables, dataStatements, missingSchemas } = script
   if (cluster) throw new NotImportableError('it is a dump of a whole server (pg_dumpall): only dumps of a single database can be imported')
-  if (!begins) throw new NotImportableError('it is not a script of pg_dump')
-  if (!complete) throw new NotImportableError('it is cut off: the last line of pg_dump is missing', true)
+  if (!begins) throw new NotImportableError('it is not a pg_dump script')
+  if (!complete) throw new NotImportableError('it is truncated: the final line of pg_dump is missing', true)
   if (createDatabase !== undefined || command !== undefined)
-    throw new NotImportableError(`it does more than fill a database: it has ${createDatabase ?? command}`)
+    throw new NotImportableError(`it has a command that may affect other databases: ${createDatabase ?? command}`)
   if (drops !== undefined) throw new NotImportableError(`it drops objects first (--clean): ${drops}`)
   if (missingSchemas.length > 0) throw new NotImportableError(`it has tables without their schemas: ${missingSchemas.join(', ')}`)
-  if (tables > 0 && filled === 0) throw new NotImportableError('it has only definitions, and no rows')
-  if (tables === 0 && filled > 0) throw new NotImportableError('it has only rows, and no definitions')
+  if (tables > 0 && dataStatements === 0) throw new NotImportableError('it has only definitions, and no rows')
+  if (tables === 0 && dataStatements > 0) throw new NotImportableError('it has only rows, and no definitions')
 }

@@ -73,7 +73,7 @@ const identifyDatabase = async (connection: string): Promise<LiveTarget> => ({
 /** Throws unless the user has confirmed the replacement of this database. The error describes the effects of the replacement. */
 async function requireConfirmedReplacement(job: CheckJob): Promise<void> {
   const effects = ['it loses all writes since the backup', ...(await withClient(job.connection, {}, describeReplicationEffects))]
-  if (hasCron(job.manifest)) effects.push('pg_cron is left out, so its jobs stop until you restore them')
+  if (hasCron(job.manifest)) effects.push('pg_cron is not restored, so its jobs stop until you restore them')
   const target = await identifyDatabase(job.connection)
   await job.requireConfirmed({ ...target, meaning: `${target.meaning} (${effects.join('; ')})` })
 }
@@ -82,8 +82,8 @@ const newInstanceHint = ({ source, id }: Manifest): string =>
   `restore to a new instance, and copy back what you need: holdfast restore ${source} ${id}`
 
 /**
- * Throws SOURCE_UNFIT for a backup that has only some tables or no rows. Replacing the database with such a backup would lose all other
- * data.
+ * Throws SOURCE_UNFIT if the backup contains only selected tables, or only definitions. Replacing the database with such a backup would
+ * lose all other data.
  */
 function requireFullBackup(manifest: Manifest): void {
   const { schemas, tables, excludeTables } = readRecordedSource(manifest).selection
@@ -101,9 +101,9 @@ function requireFullBackup(manifest: Manifest): void {
 async function requirePrimarySuperuser(client: Client, { connection, manifest: { source } }: CheckJob): Promise<void> {
   const object = describeConnection(connection)
   if (await queryValue<boolean>(client, 'select pg_is_in_recovery()'))
-    throw errors.sourceUnfit(`Cannot restore ${object} in place: it is a replica`, { object, next: 'connect the source to the primary' })
+    throw errors.sourceUnfit(`Cannot restore ${object} in place: it is a standby`, { object, next: 'connect the source to the primary' })
   if ((await queryValue(client, 'show is_superuser')) === 'on') return
-  const reason = 'its role is not a superuser, and could not give the tables back to their owners'
+  const reason = 'its role is not a superuser, and so cannot restore the ownership of tables'
   throw errors.sourceUnfit(`Cannot restore ${object} in place: ${reason}`, {
     object,
     next: `put a superuser into sources.${source}.connection, restart the worker (or holdfast dev, then holdfast apply), and repeat this command; or restore to a new instance: holdfast restore ${source}`,
@@ -125,7 +125,7 @@ export async function stageDatabase(job: InPlaceJob, finish?: (connection: strin
     database: staging,
     dir: join(job.dir, 'dump'),
     jobs: config.jobs,
-    leaveOut: hasCron(manifest) ? isCronEntry : undefined,
+    shouldSkip: hasCron(manifest) ? isCronEntry : undefined,
   }
   let oid: string | undefined
   const onCreated = async () => {
@@ -193,12 +193,12 @@ async function commitStagingDatabase(job: ConfirmedJob<LogicalSourceConfig>, oid
     if (currentOid !== oid) throw stagingReplacedError(staging)
     previousProblems = await listIncompleteObjects(job.connection)
     keptAs = appendIdentifierSuffix(live, `_pre_restore_${formatKeyTimestamp(new Date()).slice(0, 15).replace('T', '_')}`)
-    await swapDatabaseNames({ server, live, staging, oid, kept: keptAs, onProgress: job.onProgress })
+    await swapDatabaseNames({ server, live, staging, oid, oldName: keptAs, onProgress: job.onProgress })
   }
   job.onProgress({ phase: 'clean up' })
   const warnings = (await listIncompleteObjects(job.connection)).filter((problem) => !previousProblems.includes(problem))
   const notes = [
-    `the old database is kept with all writes since the backup, and refuses connections. To look at it: alter database ${quoteIdentifier(keptAs)} allow_connections true; to delete it: drop database ${quoteIdentifier(keptAs)}`,
+    `the old database is kept with all writes since the backup, and refuses connections. To inspect it: alter database ${quoteIdentifier(keptAs)} allow_connections true; to delete it: drop database ${quoteIdentifier(keptAs)}`,
     ...(await dropSlots(server, keptAs, live)),
     ...(await describeStoppedSubscriptions(server, keptAs, live)),
   ]

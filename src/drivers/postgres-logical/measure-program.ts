@@ -1,5 +1,5 @@
 /**
- * Child process that measures a pg_dump archive. It runs separately because it reads every byte of the dump.
+ * Child process that computes the row counts and digests of a pg_dump archive. It runs outside the worker because it reads every byte.
  *
  * Modes:
  * - `pass FILE`: copies the archive from stdin to stdout and writes its statistics to FILE. Waits after the TOC until FILE.answer allows it
@@ -19,7 +19,7 @@ import { createSplitter } from './dump/split-and-reuse-tables.ts'
 
 const readStdin = () => readChunksSync(0, Buffer.alloc(256 * 1024))
 
-/** Content of the answer file with which the worker lets a paused dump continue. See `sendAnswer` in dump-stats.ts. */
+/** The text that the worker writes to `FILE.answer` to let a paused dump continue. See `sendAnswer` in dump-stats.ts. */
 const STORE_ANSWER = 'store'
 
 function main([mode, file = '', folder = '', own = '', object = '']: string[]): void {

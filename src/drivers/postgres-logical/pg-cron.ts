@@ -19,4 +19,4 @@ const CRON_OBJECT = /^(?:job|job_run_details|jobid_seq|runid_seq)(?: |$)/
 
 /** Returns the warning for an in-place restore, which omits pg_cron because the staging database has a different name. */
 export const cronOmittedWarning = ({ source, id }: Manifest): string =>
-  `pg_cron is left out, so none of its jobs run. To bring them back, run "create extension pg_cron" in the database, repeat your grants on the schema cron, then: holdfast restore ${source} ${id} --table cron.job`
+  `pg_cron was not restored, so none of its jobs run. To restore them, run "create extension pg_cron" in the database, repeat your grants on the schema cron, then: holdfast restore ${source} ${id} --table cron.job`

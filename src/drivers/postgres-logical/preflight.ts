@@ -12,8 +12,8 @@ import { listParts, type LogicalSourceConfig } from './config.ts'
 import { type DatabaseInfo, readDatabaseInfo } from './database-info.ts'
 
 /**
- * Checks the parts, table selection, privileges, extensions and collations of a source. Also returns the versions and a size estimate in
- * bytes.
+ * Runs the preflight checks of a logical backup: the configured dump parts, table selection, privileges, extensions and collations. Also
+ * returns the versions and a size estimate in bytes.
  *
  * @throws VERSION_UNFIT if pg_dump has an older major version than the server.
  */
@@ -30,7 +30,7 @@ export async function preflightDatabase({ config, connection, signal, onProgress
         object: binDir,
         next: `remove binDir from the source: Holdfast then finds the programs of PostgreSQL ${major} itself`,
       })
-    const relations = (await listRelations(client, config)).filter(({ ofExtension }) => !ofExtension)
+    const relations = (await listRelations(client, config)).filter(({ isExtensionMember }) => !isExtensionMember)
     const checks = [
       checkParts(config),
       await checkMinorRelease(client, dump, info),
@@ -59,7 +59,7 @@ async function checkMinorRelease(client: Client, dump: string, { version }: Data
   if (parseMajorVersion(dump) !== parseMajorVersion(version) || parseMinorVersion(dump) >= parseMinorVersion(version)) return undefined
   const { rowCount } = await client.query(`select from pg_attribute where attoptions::text like '%pg_attver=%' limit 1`)
   if (rowCount === 0) return undefined
-  const detail = `pg_dump ${dump} is older than the server, ${version}: its dumps may have settings that updated servers refuse`
+  const detail = `pg_dump ${dump} is older than the server, ${version}: its dumps may contain options that other servers reject`
   const next = `apt-get update && apt-get install --only-upgrade postgresql-client-${parseMajorVersion(version)}`
   return adviceCheck('minor release', false, detail, next)
 }
@@ -92,7 +92,7 @@ async function checkSelection(client: Client, config: LogicalSourceConfig): Prom
   for (const schema of schemas) if ((await listRelations(client, { schemas: [schema] })).length === 0) empty.push(schema)
   if (schemas.length + tables.length + excludeTables.length === 0) return undefined
   const detail = empty.length === 0 ? 'every pattern matches' : `nothing matches ${empty.join(', ')}`
-  return requiredCheck('selection', empty.length === 0, detail, 'correct schemas, tables or excludeTables of the source')
+  return requiredCheck('selection', empty.length === 0, detail, 'correct "schemas", "tables" or "excludeTables" in the source')
 }
 
 async function checkGrants(client: Client, relations: Relation[]): Promise<SourcePreflightCheck> {
@@ -109,8 +109,8 @@ async function checkGrants(client: Client, relations: Relation[]): Promise<Sourc
     return read ? `alter role ${role} bypassrls` : `grant select on ${name} to ${role}`
   })
   if (rows.some(({ usage, read }) => !usage || !read)) statements.push(`for all tables at once: grant pg_read_all_data to ${role}`)
-  const unread = rows.map(({ name, hidden }) => (hidden ? `${name} (row security)` : name)).join(', ')
-  const detail = rows.length === 0 ? `${role} may read all tables` : `${role} may not read everything in ${unread}`
+  const unreadable = rows.map(({ name, hidden }) => (hidden ? `${name} (row security)` : name)).join(', ')
+  const detail = rows.length === 0 ? `${role} may read all tables` : `${role} may not read everything in ${unreadable}`
   return requiredCheck('grants', rows.length === 0, detail, [...new Set(statements)].join('; '))
 }
 
@@ -127,10 +127,10 @@ function checkStandby({ replica }: DatabaseInfo, relations: Relation[]): SourceP
   const unlogged = relations.filter((relation) => relation.unlogged).map(({ name }) => name)
   const detail =
     unlogged.length === 0
-      ? 'the source is a replica, which may cancel long queries'
-      : `a replica has no rows of unlogged tables: ${unlogged.join(', ')} are empty in the backup`
-  const next = 'set hot_standby_feedback or max_standby_streaming_delay on the replica'
-  return { ...warningCheck('replica', unlogged.length === 0, detail, next), report: 'byBackup' }
+      ? 'the source is a standby, which may cancel long queries'
+      : `a standby has no rows of unlogged tables: ${unlogged.join(', ')} are empty in the backup`
+  const next = 'set hot_standby_feedback or max_standby_streaming_delay on the standby'
+  return { ...warningCheck('standby', unlogged.length === 0, detail, next), report: 'byBackup' }
 }
 
 /** Checks that the role can read all large objects. Large objects have their own privileges, so access to all tables is not enough. */
@@ -142,7 +142,7 @@ async function checkLargeObjects(client: Client, { superuser }: DatabaseInfo): P
        select from pg_largeobject_metadata m where not pg_has_role(m.lomowner, 'usage') and not exists (
          select from aclexplode(m.lomacl) a where a.privilege_type = 'SELECT' and (a.grantee = 0 or pg_has_role(a.grantee, 'usage')))) as ok`,
   )
-  const detail = ok ? `${role} may read all of them` : `${role} may not read all of them, and a dump ends at the first of these`
+  const detail = ok ? `${role} can read all large objects` : `${role} cannot read all large objects, so pg_dump would fail`
   return requiredCheck('large objects', ok, detail, `run as a superuser: alter role ${quoteIdentifier(role)} set lo_compat_privileges = on`)
 }
 
@@ -169,5 +169,5 @@ async function checkExcludedDependencies(client: Client, selection: TableSelecti
   if (rows.length === 0) return undefined
   const references = rows.map(({ name, needed }) => `${name} refers to ${needed}`).join(', ')
   const detail = `${references}, which is not backed up: a restore cannot create the foreign keys, views or partitions that need it`
-  return adviceCheck('left out', false, detail, 'back up these tables too, or accept that')
+  return adviceCheck('excluded tables', false, detail, 'back up these tables too, or accept an incomplete restore')
 }

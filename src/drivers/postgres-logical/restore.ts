@@ -71,7 +71,7 @@ export async function restoreDatabase(job: RestoreJob<LogicalSourceConfig>): Pro
   // live server it protects the disk.
   const connection = formatConnection({ ...server, dbname: 'template1', options: '-c temp_file_limit=-1' })
   if (database === 'postgres') await queryRows(connection, 'drop database postgres')
-  const load: LoadJob = { ...job, binDir, connection, database, dir: join(dir, 'dump'), jobs: config.jobs, quarantined: true, tables }
+  const load: LoadJob = { ...job, binDir, connection, database, dir: join(dir, 'dump'), jobs: config.jobs, isIsolated: true, tables }
   await makePostgresFolder(load.dir, config.osUser)
   job.onProgress({ phase: 'roles' })
   const warnings = [...(await loadRoles(load)), ...(await loadDatabase(load, () => restoreSearchPath(load)))]
@@ -104,7 +104,7 @@ async function analyze({ binDir, signal }: LoadJob, { connection, database }: Re
   const { stderr } = await run({ program: join(binDir, 'vacuumdb'), args, env }, { signal, accept: [0, 1] })
   // ANALYZE can fail if an index function needs the database's search path, which is not safe to use as a superuser.
   const slow = /^vacuumdb: error: .*$/m.exec(stderr)?.[0]
-  return slow ? [`queries on the copy may be slow, because it has no statistics: ${slow}`] : []
+  return slow ? [`queries on the restored database may be slow, because it has no statistics: ${slow}`] : []
 }
 
 /** Starts the instance in a scratch folder, unless it is already running. */

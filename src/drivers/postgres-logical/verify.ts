@@ -33,15 +33,15 @@ export async function verifyDatabase(job: VerifyJob<LogicalSourceConfig>): Promi
   const started = await checkServerStarts(job, binDir)
   if (!started.ok) return [started]
   const check = { ...job, binDir, connection: job.instance.connection }
-  const [compared, damage] =
+  const [compared, amcheck] =
     job.depth === 'full' ? await compareWithAmcheck(check) : [await checkContent(check).catch(reportAsUnreadable(job.signal)), undefined]
   const userChecks = await runUserChecks(check.connection, job.checks, job.signal)
-  return [started, ...compared, ...userChecks, ...(damage ? [damage] : [])]
+  return [started, ...compared, ...userChecks, ...(amcheck ? [amcheck] : [])]
 }
 
 /**
  * Returns an error handler that converts an error to a failed check, because corruption can make a query fail or crash the server. A
- * `HoldfastError` may have other causes, and is rethrown unless the `isDamaged` callback confirms corruption.
+ * `HoldfastError`, such as a connection failure, is rethrown unless the `isDamaged` callback confirms corruption.
  */
 const reportAsUnreadable =
   (signal: AbortSignal, isDamaged = async () => false) =>
@@ -58,9 +58,9 @@ async function compareWithAmcheck(check: ContentCheck): Promise<readonly [Verifi
   const failed = new AbortController()
   const signal = AbortSignal.any([check.signal, failed.signal])
   return withReaders(check.connection, { signal }, ({ snapshot }) => {
-    const damage = runAmcheck({ ...check, signal })
-    const compare = () => checkContent({ ...check, signal, snapshot }).catch(reportAsUnreadable(signal, async () => !(await damage).ok))
-    return runAllOrStop([compare, () => damage], async () => failed.abort())
+    const amcheck = runAmcheck({ ...check, signal })
+    const compare = () => checkContent({ ...check, signal, snapshot }).catch(reportAsUnreadable(signal, async () => !(await amcheck).ok))
+    return runAllOrStop([compare, () => amcheck], async () => failed.abort())
   })
 }
 
@@ -68,10 +68,10 @@ async function checkServerStarts(job: VerifyJob<LogicalSourceConfig>, binDir: st
   const { instance, manifest } = job
   const recorded = manifest.versions['encoding']
   const describe = (encoding: string) => `accepts connections, encoding ${encoding}`
-  return runCheck(job, 'engine', describe(recorded ?? 'as it was'), async () => {
+  return runCheck(job, 'engine', describe(recorded ?? 'not recorded'), async () => {
     if (instance.kind === 'scratch' && !(await findRunningInstance(join(instance.dir, 'data')))) await startScratchInstance(job, binDir)
     const encoding = await queryValue(instance.connection, 'show server_encoding')
-    return describe(recorded === undefined ? 'as it was' : encoding)
+    return describe(recorded === undefined ? 'not recorded' : encoding)
   })
 }
 
@@ -85,13 +85,13 @@ export async function checkContent(check: ContentCheck): Promise<VerificationChe
   if (check.depth === 'full') return compareDumps(check, expected)
   const actual = await withReaders(connection, { count: 2, signal, snapshot }, ({ clients }) =>
     measureContent(clients, {
-      carried: 'logical',
+      backupKind: 'logical',
       depth: 'counts',
       signal,
       selection: readRecordedSource(manifest).selection,
       // Skip relations that the backup did not measure, such as materialized views or the unlogged tables of a standby.
-      tables: ({ name, kind, unlogged, ofExtension }) =>
-        expected.tables[name] !== undefined || (kind === 'table' && !unlogged && !ofExtension),
+      tables: ({ name, kind, unlogged, isExtensionMember }) =>
+        expected.tables[name] !== undefined || (kind === 'table' && !unlogged && !isExtensionMember),
       onTable: () => check.onProgress({ phase: 'compare' }),
     }),
   )
@@ -115,16 +115,16 @@ async function compareDumps(check: ContentCheck, expected: DatabaseContent): Pro
   if (!other) return checks
   // Major versions print some definitions differently, so their schema hashes are not comparable.
   const [name, version] = other
-  const taken = `printed by ${name} ${manifest.versions[name]}`
-  return [...checks, { name: 'definitions (not compared)', ok: true, expected: taken, actual: `printed by ${name} ${version}` }]
+  const recordedVersion = `printed by ${name} ${manifest.versions[name]}`
+  return [...checks, { name: 'definitions (not compared)', ok: true, expected: recordedVersion, actual: `printed by ${name} ${version}` }]
 }
 
 const isSameMajorVersion = (recorded: string | undefined, current: string): boolean =>
   recorded === undefined || parseMajorVersion(recorded) === parseMajorVersion(current)
 
 /**
- * Removes the empty tables that the manifest does not list from the measured content. The dump has only the definitions of such tables, as
- * for unlogged tables on a standby.
+ * Returns `actual` without the empty tables that the manifest does not list. Such tables were dumped without data, for example unlogged
+ * tables on a standby, and must not fail the comparison.
  */
 function omitUnlistedEmptyTables(expected: DatabaseContent, actual: DatabaseContent): DatabaseContent {
   const tables = Object.entries(actual.tables).filter(([name, { rows }]) => rows > 0 || expected.tables[name] !== undefined)
@@ -138,7 +138,7 @@ function omitUnlistedEmptyTables(expected: DatabaseContent, actual: DatabaseCont
 async function checkReadable({ connection, depth, signal, onProgress }: ContentCheck): Promise<VerificationCheck> {
   const { tables, largeObjects } = await withReaders(connection, { count: 2, signal }, ({ clients }) =>
     measureContent(clients, {
-      carried: 'logical',
+      backupKind: 'logical',
       depth: depth === 'full' ? 'digests' : 'counts',
       signal,
       onTable: () => onProgress({ phase: 'read' }),
@@ -146,7 +146,7 @@ async function checkReadable({ connection, depth, signal, onProgress }: ContentC
   )
   const rows = Object.values(tables).reduce((sum, table) => sum + table.rows, 0)
   return {
-    name: 'content (not compared: not recorded when it was taken)',
+    name: 'content (not compared: imported without statistics)',
     ok: true,
     expected: 'everything can be read',
     actual: `${Object.keys(tables).length} tables with ${rows} rows, ${largeObjects.count} large objects`,

@@ -65,18 +65,8 @@ export function checkArchiveHealth(
   const problem = findCommandProblem(archiveCommand, expected.program)
   const command = `archive_command is ${problem ?? `"${archiveCommand}"`}`
   return [
-    requiredCheck(
-      'wal_level',
-      isReplayable,
-      `wal_level is ${walLevel}`,
-      'set wal_level = replica and restart: minimal WAL cannot be replayed',
-    ),
-    requiredCheck(
-      'archive_mode',
-      isOn,
-      `archive_mode is ${archiveMode}`,
-      'set archive_mode = on and restart: without it no WAL is archived',
-    ),
+    requiredCheck('wal_level', isReplayable, `wal_level is ${walLevel}`, 'set wal_level = replica and restart, to allow WAL replay'),
+    requiredCheck('archive_mode', isOn, `archive_mode is ${archiveMode}`, 'set archive_mode = on and restart, to enable WAL archiving'),
     requiredCheck('archive_command', problem === undefined, command, `set archive_command = '${expected.command}' and reload`),
     checkArchiveTimeout(health.archiveTimeoutSeconds, expected.rpoSeconds),
     ...(isOn ? [checkArchiverStatus(health)] : []),
@@ -103,7 +93,7 @@ function checkArchiverStatus(health: ArchiveHealth): SourcePreflightCheck {
   const { failing, lastFailedWal, lastFailedAt, lastArchivedWal, lastArchivedAt, pendingBytes } = health
   if (failing) {
     const detail = `archiving fails: ${lastFailedWal} at ${lastFailedAt}; the last archived segment is ${lastArchivedWal ?? 'none'}`
-    const next = 'read the output of archive_command in the log of PostgreSQL, then run it by hand as the user of the server'
+    const next = "read the output of archive_command in the PostgreSQL log, then run the command manually as the server's OS user"
     return requiredCheck('archiver', false, detail, next)
   }
   if (!lastArchivedWal)
@@ -115,9 +105,10 @@ function checkArchiverStatus(health: ArchiveHealth): SourcePreflightCheck {
 /** Time that a segment may take to reach the archive before the archiver counts as unhealthy. */
 export const ARCHIVE_TIMEOUT_MS = 120_000
 /** Next step to show in an error if the server does not archive its WAL. */
-export const ARCHIVER_HINT = 'read the log of PostgreSQL for the output of archive_command; run holdfast doctor'
+export const ARCHIVER_HINT = 'check the PostgreSQL log for the output of archive_command; run holdfast doctor'
 /**
- * Number of `archive_command` failures after which Holdfast stops waiting for a segment. PostgreSQL pauses for a minute after this many.
+ * Number of `archive_command` failures after which Holdfast stops waiting for a segment. After three failures, PostgreSQL's archiver waits
+ * a minute before it tries again.
  */
 const MAX_ARCHIVE_FAILURES = 3
 
@@ -144,12 +135,12 @@ export function switchWalAndAwaitArchive(job: DriverContext & { connection: stri
       if ((last === null || last >= wal) && (await archive.hasWal(wal))) return true
       const newFailures = failures - before.failures
       if (newFailures >= MAX_ARCHIVE_FAILURES)
-        throw notArchivedError(`archive_command failed ${newFailures} times meanwhile, on ${failedWal}`)
+        throw notArchivedError(`archive_command failed ${newFailures} times, most recently on ${failedWal}`)
       return false
     }
     if (await becomesTrue(isArchived, { timeoutMs: ARCHIVE_TIMEOUT_MS, everyMs: 200, what: `${wal} to be archived`, signal: job.signal }))
       return wal
-    throw notArchivedError(`that took longer than ${ARCHIVE_TIMEOUT_MS / 1000} s`)
+    throw notArchivedError(`timed out after ${ARCHIVE_TIMEOUT_MS / 1000} s`)
   })
 }
 

@@ -1,8 +1,9 @@
 /**
  * Writes the restore point that follows a physical backup. A verification replays WAL up to it.
  *
- * With `barrier: true` the table contents are recorded as well. While writers run, no snapshot matches a WAL position exactly. The barrier
- * therefore blocks writes for a few milliseconds, exports a snapshot and writes the restore point, so that both show the same data.
+ * With `barrier: true` the table contents are recorded as well. With concurrent writes, no snapshot matches a WAL position exactly.
+ * Holdfast therefore locks all tables for a few milliseconds while it exports a snapshot and writes the restore point, so that both show
+ * the same data.
  */
 import { setTimeout as delay } from 'node:timers/promises'
 import { messageOf } from '../../core/errors.ts'
@@ -22,7 +23,7 @@ interface WalPosition {
 }
 
 /** The result of writing a restore point while writes are blocked: its position and the table contents, or the reason for the failure. */
-type BarrierResult = Partial<{ position: WalPosition; content: DatabaseContent; refusal: string }>
+type BarrierResult = Partial<{ position: WalPosition; content: DatabaseContent; failureReason: string }>
 
 /** The database whose contents are measured. `binDir` is the directory of the pg_dump program that reads the schema. */
 type ContentSource = DriverContext & { connection: string; binDir: string }
@@ -47,11 +48,11 @@ const DUMP_CANNOT_LOCK = /LOCK TABLE|IN ACCESS SHARE MODE/
  *
  * @param isRetry - True if an earlier attempt may have written the restore point. A new name is used then, because replay stops at the
  *   first restore point with a given name.
- * @returns The restore point. Its `nextXid` is the lowest transaction ID above all transactions that completed before the backup ended.
+ * @returns The restore point. All transactions that completed before the backup ended have IDs below its `nextXid`.
  */
 export async function markBackupEnd(job: PhysicalBackupJob, archive: WalArchive, isRetry: boolean) {
   const { connection, config, request } = job
-  job.onProgress({ phase: 'mark' })
+  job.onProgress({ phase: 'restore point' })
   const nextXid = await queryValue(connection, 'select pg_snapshot_xmax(pg_current_snapshot())::text')
   const name = isRetry ? `holdfast_${request.id}_${Date.now().toString(36)}` : `holdfast_${request.id}`
   const barrier = config.barrier ? await createRestorePointWithBarrier({ ...job, binDir: config.binDir }, name) : {}
@@ -60,14 +61,15 @@ export async function markBackupEnd(job: PhysicalBackupJob, archive: WalArchive,
   const warnings = [
     position.restorePoint === undefined &&
       'the role may not call pg_create_restore_point, so a verification cannot test the archive after the backup',
-    barrier.refusal && `Cannot take the lock of barrier: true, so a verification cannot compare the contents: ${barrier.refusal}`,
+    barrier.failureReason &&
+      `Cannot lock the tables for "barrier: true", so a verification cannot compare the contents: ${barrier.failureReason}`,
   ]
   return { position: { ...position, nextXid }, content: barrier.content, warnings: warnings.filter((text) => typeof text === 'string') }
 }
 
 /**
  * Writes a restore point while writes are briefly blocked, and records the table contents at that position. If a privilege is missing or
- * locking fails, returns the reason as `refusal`.
+ * locking fails, returns the reason as `failureReason`.
  */
 export async function createRestorePointWithBarrier(source: ContentSource, name: string): Promise<BarrierResult> {
   for (let attempt = 1; ; attempt++) {
@@ -76,9 +78,9 @@ export async function createRestorePointWithBarrier(source: ContentSource, name:
     } catch (error) {
       const code = (error as { code?: string }).code ?? ''
       source.signal.throwIfAborted()
-      if (code === INSUFFICIENT_PRIVILEGE) return { refusal: messageOf(error) }
+      if (code === INSUFFICIENT_PRIVILEGE) return { failureReason: messageOf(error) }
       if (!RETRYABLE_SQLSTATES.includes(code) && !DUMP_CANNOT_LOCK.test(messageOf(error))) throw error
-      if (attempt === MAX_BARRIER_ATTEMPTS) return { refusal: `${messageOf(error)} (${MAX_BARRIER_ATTEMPTS} attempts)` }
+      if (attempt === MAX_BARRIER_ATTEMPTS) return { failureReason: `${messageOf(error)} (${MAX_BARRIER_ATTEMPTS} attempts)` }
     }
     await delay(100 + Math.random() * 400 * attempt, undefined, { signal: source.signal })
   }
@@ -86,31 +88,31 @@ export async function createRestorePointWithBarrier(source: ContentSource, name:
 
 async function tryBarrier(source: ContentSource, name: string): Promise<BarrierResult> {
   const { connection, signal } = source
-  const holder = await connect(connection)
+  const lockHolder = await connect(connection)
   const reader = await connect(connection).catch(async (error: unknown) => {
-    await closeSession(holder)
+    await closeSession(lockHolder)
     throw error
   })
   const closeSessions = () => {
-    for (const client of [holder, reader]) void closeSession(client)
+    for (const client of [lockHolder, reader]) void closeSession(client)
   }
   signal.addEventListener('abort', closeSessions, { once: true })
   try {
-    const tables = await listTablesToLock(holder)
+    const tables = await listTablesToLock(lockHolder)
     // TRUNCATE and table rewrites ignore snapshots, so the reader takes a weak lock to block them until it has finished. The reader must
     // lock first. Otherwise it could queue behind an ALTER TABLE that waits for the holder, while the holder waits for the reader.
     await reader.query(`begin isolation level repeatable read read only; set local lock_timeout = ${LOCK_TIMEOUT_MS}`)
     if (tables.length > 0) await reader.query(`lock table ${tables.join(', ')} in access share mode`)
-    await holder.query(
+    await lockHolder.query(
       `begin; set local lock_timeout = ${LOCK_TIMEOUT_MS}; set local statement_timeout = ${LOCK_TIMEOUT_MS}; set local idle_in_transaction_session_timeout = ${IDLE_IN_TRANSACTION_TIMEOUT_MS}`,
     )
-    if (tables.length > 0) await holder.query(`lock table ${tables.join(', ')} in share mode`)
+    if (tables.length > 0) await lockHolder.query(`lock table ${tables.join(', ')} in share mode`)
     // Snapshots and locks do not apply to sequences. At the restore point, each sequence is between its values before and after.
-    const before = await readSequences(holder)
-    await reader.query(`set transaction snapshot '${await exportSnapshot(holder)}'`)
-    const position = await writeRestorePoint(holder, name)
-    await holder.query('commit')
-    const sequences = mergeSequenceReadings(before, await readSequences(holder))
+    const before = await readSequences(lockHolder)
+    await reader.query(`set transaction snapshot '${await exportSnapshot(lockHolder)}'`)
+    const position = await writeRestorePoint(lockHolder, name)
+    await lockHolder.query('commit')
+    const sequences = mergeSequenceReadings(before, await readSequences(lockHolder))
     // pg_dump may queue behind a TRUNCATE that waits for the reader, which waits for pg_dump: the server cannot see this deadlock.
     const content = await readPhysicalContent(reader, source, LOCK_TIMEOUT_MS)
     await reader.query('commit')
@@ -128,7 +130,7 @@ async function tryBarrier(source: ContentSource, name: string): Promise<BarrierR
 export async function readPhysicalContent(client: Client, source: ContentSource, lockWaitMs?: number): Promise<DatabaseContent> {
   const { connection, binDir, signal } = source
   return measureContent(client, {
-    carried: 'physical',
+    backupKind: 'physical',
     sequences: false,
     schema: { connection, binDir, snapshot: await exportSnapshot(client), lockWaitMs },
     signal,

@@ -48,7 +48,7 @@ const listBundledWal = ({ artifacts }: Manifest): Artifact[] => artifacts.filter
 /**
  * Copies segments from the archive into the recovery point, one at a time.
  *
- * @param scratch - An existing directory. If it belongs to another `user`, the files are read with that user's privileges.
+ * @param scratch - `dir` is an existing directory for the downloaded segments. If `user` is set, the files are read as that OS user.
  * @throws ARCHIVE_UNHEALTHY if the archive lacks a segment.
  */
 export async function storeBundledWal(
@@ -59,7 +59,7 @@ export async function storeBundledWal(
 ): Promise<Artifact[]> {
   const stored: Artifact[] = []
   for (const wal of segments) {
-    onProgress({ phase: 'log', parts: stored.length })
+    onProgress({ phase: 'WAL', parts: stored.length })
     signal.throwIfAborted()
     const file = join(dir, wal)
     if (!(await archive.archiveGet(wal, file)))

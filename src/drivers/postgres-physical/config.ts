@@ -11,7 +11,7 @@ const clusterFields = {
     .string()
     .regex(/^\/.*[^/]$/, 'write the full path, like /var/lib/postgresql/15/main')
     .optional()
-    .describe('data directory on that host. Needed to restore in place'),
+    .describe('data directory on the database host. Needed to restore in place'),
   service: z
     .strictObject({
       stop: command.describe('stops the server; does nothing if it is not running'),
@@ -32,7 +32,7 @@ export const pgbackrestSource = z.strictObject({
   schedules: buildSchedulesSchema('full', 'incremental', 'differential', 'walSwitch'),
   host: taskHost,
   stanza: name.describe('name of the pgBackRest stanza'),
-  pgbackrestConfig: z.string().describe('pgBackRest configuration on that host'),
+  pgbackrestConfig: z.string().describe('path of the pgBackRest configuration file on the database host'),
   pitrWindow: duration.default('7d').describe('point-in-time recovery window, like 7d; older WAL is deleted'),
 })
 export type PgbackrestConfig = z.infer<typeof pgbackrestSource>
@@ -44,7 +44,7 @@ export const basebackupSource = z.strictObject({
   schedules: buildSchedulesSchema('full', 'incremental', 'walSwitch'),
   wal: z
     .strictObject({
-      archive: name.describe("entry of archives that the server's archive_command writes to with holdfast wal push"),
+      archive: name.describe('name of the archive, defined under archives, that archive_command writes to with holdfast wal push'),
       earlier: z.array(name).default([]).describe('archives from before an upgrade of PostgreSQL'),
     })
     .describe('the WAL archive'),

@@ -17,7 +17,7 @@ export interface PhysicalEngine<C = PhysicalSourceConfig> {
   serverPrograms: string[]
   /** Returns the `archive_command` to recommend, and the name of the program that it must run. */
   describeArchiver(config: C): { command: string; program: string }
-  /** Returns the engine's own versions and preflight checks. */
+  /** Runs the preflight checks that are specific to the backup engine, and returns them with the versions of its programs. */
   preflight(job: Job<C>, client: Client, server: ClusterSummary): Promise<Omit<PreflightResult, 'estimateBytes'>>
   backup(job: PhysicalBackupJob<C>): Promise<BackupOutput>
   /** Opens the archive that the server currently writes to. */
@@ -29,7 +29,7 @@ export interface PhysicalEngine<C = PhysicalSourceConfig> {
   openBackup(job: RestoreJob<C>, needsArchive: boolean): Promise<RestorableBackup>
   /** Lists the tablespaces of a backup that are outside the data directory. An engine that cannot back up tablespaces omits this method. */
   listTablespaces?(source: SourceContext<C>, manifest: Manifest): Promise<string[]>
-  /** Returns advice on the settings that the source lacks for a restore in place, or undefined if none are missing. */
+  /** Returns a hint that names the settings to add before the source can be restored in place, or undefined if it has them all. */
   explainNoInPlace(config: C): string | undefined
 }
 

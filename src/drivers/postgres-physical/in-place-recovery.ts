@@ -1,4 +1,4 @@
-/** Decides where the recovery of a restore in place ends, and writes the server configuration for that recovery. */
+/** Decides how far a restore in place replays WAL, and writes the server's recovery settings. */
 import { readFile, rm } from 'node:fs/promises'
 import { join } from 'node:path'
 import { hasErrorCode } from '../../core/errors.ts'
@@ -22,7 +22,7 @@ interface Recovery {
   timeline: TargetTimeline
 }
 
-/** The target of a restore in place. It is JSON-serializable. */
+/** Describes how far a restore in place replays WAL. Must be JSON-serializable, because it is passed between activities. */
 export interface InPlaceRecoveryTarget {
   /** Describes the target in the restore report. */
   description: string
@@ -33,7 +33,7 @@ export interface InPlaceRecoveryTarget {
   stagingTarget?: ReplayStopTarget
   /** The target at which the live server stops WAL replay. Set only if the live server must replay further than the staging instance. */
   liveRecovery?: Recovery
-  /** The last segment that the live server has to replay. */
+  /** The newest WAL segment in the archive, which the live server must reach. Set only for the target `latest`. */
   lastSegment?: { name: string; timeline: number; segmentBytes: number }
 }
 
@@ -128,7 +128,7 @@ export async function removeRecoverySettings(dataDir: string, osUser: string | u
 
 async function replaceAutoConf(dataDir: string, text: string, osUser: string | undefined): Promise<void> {
   const file = join(dataDir, AUTO_CONF)
-  // The file gets its owner before its name, so that PostgreSQL can read it after a crash at any step.
+  // Set the owner before the rename, so that PostgreSQL can read the file after a crash at any step.
   const staged = `${file}.new`
   await rm(staged, { force: true })
   await writeSynced(staged, text, 0o600, 'wx')

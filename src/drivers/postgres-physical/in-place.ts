@@ -1,8 +1,8 @@
 /**
  * Restores a cluster in place, or onto a host that has no cluster yet.
  *
- * The backup is staged and verified next to the data directory, and then swapped in. The live server finishes the recovery, so that its new
- * timeline is archived from the start.
+ * The backup is staged and verified next to the data directory, and then swapped in. The final WAL replay and promotion happen on the live
+ * server, which has archiving enabled, so all WAL of the new timeline is archived.
  */
 import { readdir, readFile, rm } from 'node:fs/promises'
 import { basename, dirname, join } from 'node:path'
@@ -43,7 +43,7 @@ type InPlaceJob = RestoreJob<PhysicalSourceConfig>
  */
 export type StagedCluster = StagedDirectory & { target: InPlaceRecoveryTarget }
 
-/** Creates the steps of a restore in place for one engine. */
+/** Creates the steps of a restore in place for the given backup engine (pgBackRest or pg_basebackup). */
 export const createInPlace = (engine: PhysicalEngine): InPlace<PhysicalSourceConfig, StagedCluster> => ({
   restoreOptions: ['to'],
   identify,
@@ -57,8 +57,8 @@ async function identify(job: Job<PhysicalSourceConfig>): Promise<LiveTarget> {
   const cluster = getLiveCluster(job)
   const fingerprint = await readClusterFingerprint(cluster)
   if (fingerprint.endsWith(':absent'))
-    return { fingerprint, name: 'the empty location of the cluster', meaning: 'this is where it belongs' }
-  const effects = ['it loses all writes after the restored moment', ...(await describeReplicationEffects(cluster.dataDir, job.connection))]
+    return { fingerprint, name: 'the empty location of the cluster', meaning: 'this is the restore destination' }
+  const effects = ['it loses all writes after the recovery target', ...(await describeReplicationEffects(cluster.dataDir, job.connection))]
   return { fingerprint, name: `the cluster in ${cluster.dataDir}`, meaning: `this is the cluster to replace (${effects.join('; ')})` }
 }
 
@@ -76,7 +76,7 @@ async function check(engine: PhysicalEngine, job: Omit<InPlaceJob, 'dir'>): Prom
   await requireSameMajorVersion(dataDir, manifest)
   await requireSpace(dirname(dataDir), manifest.sizeBytes, 'move the data directory to a larger disk')
   if (!cluster.service) await requireUnused(toSwapTarget(cluster, manifest.id))
-  // The files of the replaced cluster occupy the locations of the tablespaces.
+  // External tablespaces cannot be restored, because their directories still hold the files of the live cluster.
   const [tablespace] = (await engine.listTablespaces?.(job, manifest)) ?? []
   if (tablespace !== undefined)
     throw errors.sourceUnfit('Cannot restore in place: the cluster has tablespaces outside its data directory', {
@@ -93,13 +93,9 @@ async function check(engine: PhysicalEngine, job: Omit<InPlaceJob, 'dir'>): Prom
 async function requireSameMajorVersion(dataDir: string, { source, id, versions }: Manifest): Promise<void> {
   const [live, backup] = [await readDataDirVersion(dataDir), versions['postgresql']].map((version) => version && parseMajorVersion(version))
   if (live === undefined || backup === undefined || live === backup) return
-  throw errors.versionUnfit(
-    `Cannot restore ${id} in place: it is a backup of PostgreSQL ${backup}, and ${dataDir} has PostgreSQL ${live}`,
-    {
-      object: dataDir,
-      next: `restore to a new instance, and copy back the data that you need: holdfast restore ${source} ${id}`,
-    },
-  )
+  const message = `Cannot restore ${id} in place: it is a backup of PostgreSQL ${backup}, and ${dataDir} has PostgreSQL ${live}`
+  const next = `restore to a new instance, and copy back the data that you need: holdfast restore ${source} ${id}`
+  throw errors.versionUnfit(message, { object: dataDir, next })
 }
 
 async function stage(engine: PhysicalEngine, job: InPlaceJob) {
@@ -143,15 +139,16 @@ async function commit(
     : [`start the server on ${dataDir}: it finishes its recovery, and then accepts writes`]
   await openSwapJournal(dataDir).remove()
   await unlinkShortPath(stagingDir)
-  // Without `service` the pending recovery needs the staging directory. Its marker is not checked: a killed attempt may have removed it.
+  // If the server was not started, its recovery still needs the staging directory. Delete without checking for Holdfast's marker file,
+  // which a killed attempt may already have removed.
   if (started) await rm(stagingDir, { recursive: true, force: true, maxRetries: 5 })
   const notes = [
-    `it continues from ${staged.target.description}`,
-    started && 'lsn' in started && `it accepts writes on timeline ${started.timeline}, since ${started.lsn}`,
+    `the server continues from ${staged.target.description}`,
+    started && 'lsn' in started && `the server accepts writes on timeline ${started.timeline}, since ${started.lsn}`,
     keptAs && `the old cluster is kept at ${keptAs}. To delete it: rm -r ${quoteShellArg(keptAs)}`,
     !started &&
-      `when it accepts writes: rm -r ${quoteShellArg(stagingDir)}, and remove the recovery settings from ${dataDir}/postgresql.auto.conf`,
-    started && 'unconfirmed' in started && 'when the connection of the source works again, check it: holdfast doctor',
+      `once the server accepts writes: rm -r ${quoteShellArg(stagingDir)}, and remove the recovery settings from ${dataDir}/postgresql.auto.conf`,
+    started && 'unconfirmed' in started && "when the source's connection works again, run: holdfast doctor",
     'replication slots are not backed up, and old standbys cannot follow: create the slots, and clone each standby again that is not reported as streaming',
     ...(await describeReplicationEffects(keptAs, job.connection)),
   ].filter((note) => typeof note === 'string')
@@ -164,10 +161,10 @@ async function finishRecovery(job: InPlaceJob, archive: WalArchive, target: InPl
   await removeRecoverySettings(dataDir, osUser)
   const running = await findRunningInstance(dataDir)
   if (running) signalAll([{ pid: running.pid, cwd: dataDir, name: 'postgres' }], 'SIGHUP')
-  // The replaced cluster occupies the locations in the WAL, so replay has created new tablespaces inside the data directory.
+  // Replay created new tablespaces inside the data directory, because their original paths still hold the files of the replaced cluster.
   const tablespaces = (await readdir(join(dataDir, 'pg_tblspc'))).map(
     (oid) =>
-      `the tablespace ${oid}, which was created after the backup, is now inside the data directory, and pgBackRest refuses that: create another one, move its tables there, and drop it`,
+      `the tablespace ${oid}, which was created after the backup, is now inside the data directory, which pgBackRest does not support: create a new tablespace, move the tables there, and drop the old tablespace`,
   )
   if ('unconfirmed' in started) {
     const warning = `the server on ${dataDir} has finished its recovery, but Holdfast cannot tell whether it accepts writes and archives`
@@ -178,7 +175,7 @@ async function finishRecovery(job: InPlaceJob, archive: WalArchive, target: InPl
   // Without a working archiver, the new writes are not recoverable.
   await switchWalAndAwaitArchive(job, archive).catch((error: unknown) => {
     if (job.signal.aborted) throw error
-    warnings.push(`it does not archive: ${messageOf(error)}`)
+    warnings.push(`WAL archiving does not work: ${messageOf(error)}`)
   })
   return [...warnings, ...collations, ...tablespaces]
 }
@@ -211,6 +208,6 @@ async function describeReplicationEffects(replaced: string | undefined, connecti
   }).catch(() => 'subscriptions, if the cluster has any,')
   return [
     slots.length > 0 && `the replication slots ${slots.sort().join(', ')} are lost, so create them again and resynchronize their consumers`,
-    subscriptions && `${subscriptions} lose the changes after the restored moment, so drop them, empty their tables and create them again`,
+    subscriptions && `${subscriptions} lose the changes after the recovery target, so drop them, empty their tables and create them again`,
   ].filter((effect) => effect !== false)
 }

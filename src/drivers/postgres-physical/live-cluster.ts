@@ -62,7 +62,7 @@ const hasFinishedRecovery = async (dataDir: string): Promise<boolean> => !(await
 
 /**
  * Returns the system identifier of the cluster in the data directory, or undefined if the directory is missing or empty.
- * @throws SOURCE_UNFIT if the path is a link or a mount point, is fenced, or holds files that are not a cluster.
+ * @throws SOURCE_UNFIT if the path is a link or a mount point, was disabled (fenced) by a failover, or holds files that are not a cluster.
  */
 async function readSystemId(cluster: LiveCluster): Promise<string | undefined> {
   const { dataDir } = cluster
@@ -101,7 +101,10 @@ export async function readClusterFingerprint(cluster: LiveCluster): Promise<stri
 
 /** How long to wait for a PostgreSQL process to appear. A start command may return before the server has started. */
 const PROCESS_START_TIMEOUT_MS = 30_000
-/** How long to retry connecting after recovery has ended. All connection slots may be taken, or the address may still be moving. */
+/**
+ * How long to retry connecting after recovery has ended. All connection slots may be taken, or the host name or virtual IP address may not
+ * point to the server yet.
+ */
 const CONNECT_RETRY_MS = 10_000
 /** SQLSTATE with which the server rejects connections until recovery has ended. */
 const STARTING_UP = '57P03'
@@ -140,7 +143,7 @@ export async function startServer(cluster: LiveCluster, systemId: string | undef
     if (Date.now() - lastSeenRunningAt < PROCESS_START_TIMEOUT_MS) return false
     throw errors.processFailed(`Cannot start PostgreSQL on ${dataDir}: ${startError ?? reason}`, {
       object: dataDir,
-      next: 'read the log of PostgreSQL. The restore retries, and finally rolls back to the old cluster, unless the new one has finished its recovery',
+      next: 'read the PostgreSQL log. The restore retries and then rolls back to the old cluster, unless the new cluster has finished recovery',
     })
   }
   return until(probe, { timeoutMs: REPLAY_TIMEOUT_MS, everyMs: 250, what: `the server on ${dataDir} to accept writes`, signal })

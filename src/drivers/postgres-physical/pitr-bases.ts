@@ -58,25 +58,25 @@ export function getRestorePointFields({ consistency }: Manifest): Pick<PitrBase,
 }
 
 /**
- * Selects the base backup and timeline for a target from the first database system that can reach it.
+ * Selects the base backup and timeline for a recovery target. Uses the newest entry of `systems` that can reach the target.
  *
- * @param systems - Newest first. Each major upgrade of PostgreSQL creates a new system.
+ * @param systems - The backups and WAL of each system identifier, newest first. A major upgrade gives the cluster a new identifier.
  * @throws The planner's error for the newest system if no system can reach the target.
  */
 export function selectBaseAcrossSystems(
   systems: readonly { archive: WalArchiveListing; bases: PitrBase[] }[],
   target: ReplayStopTarget,
 ): PitrChoice {
-  const refusals: unknown[] = []
-  // `latest` always means the newest system. Other targets may precede the upgrade that created it.
+  const failures: unknown[] = []
+  // `latest` always uses the newest system identifier. Other targets may be earlier than a major upgrade.
   for (const { archive, bases } of target.latest ? systems.slice(0, 1) : systems) {
     try {
       return choosePitrBase(bases, target, archive)
     } catch (error) {
-      refusals.push(error)
+      failures.push(error)
     }
   }
-  throw refusals[0]
+  throw failures[0]
 }
 
 /**
@@ -87,6 +87,6 @@ export function rejectSequenceTarget(target: ReplayStopTarget): void {
   if (target.sequence !== undefined)
     throw errors.inputInvalid('Cannot recover a physical source to a sequence number: replay stops at a time, lsn, xid or name', {
       object: 'sequence',
-      next: 'give the time, or a postgres-logical source with the section events',
+      next: 'specify a time, or use a postgres-logical source with an "events" section',
     })
 }

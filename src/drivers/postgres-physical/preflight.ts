@@ -15,7 +15,7 @@ export function preflight(engine: PhysicalEngine, job: Job<PhysicalSourceConfig>
   return withClient(connection, {}, async (client) => {
     const server = await describeCluster(client)
     const { versions, checks } = await engine.preflight(job, client, server)
-    const checksums = server.hasChecksums ? 'data checksums are on' : 'data checksums are off, so damaged pages are not noticed'
+    const checksums = server.hasChecksums ? 'data checksums are on' : 'data checksums are off, so damaged pages are not detected'
     return {
       versions: { postgresql: server.version, ...versions, ...(await readContentVersions(client)) },
       estimateBytes: server.bytes,
@@ -43,8 +43,8 @@ export const describeCluster = (target: Client | string): Promise<ClusterSummary
   )
 
 /**
- * Checks that the role may call the server functions that a backup uses. Only `pg_switch_wal` is required. Without the other functions, a
- * verification checks less.
+ * Checks that the role may call the server functions that a backup uses. Only `pg_switch_wal` is required. The other functions only enable
+ * additional verification checks.
  */
 async function checkFunctionPrivileges(client: Client, barrier: boolean): Promise<SourcePreflightCheck[]> {
   const functions = ['pg_create_restore_point(text)', 'pg_switch_wal()', ...(barrier ? ['pg_export_snapshot()'] : [])]
@@ -55,7 +55,7 @@ async function checkFunctionPrivileges(client: Client, barrier: boolean): Promis
   return rows.map(({ name, role, isGranted }) => {
     const check = name === 'pg_switch_wal()' ? requiredCheck : warningCheck
     const detail = isGranted ? `${name} may be called` : `the role ${role} may not call ${name}`
-    return check(`right to ${name}`, isGranted, detail, `grant execute on function ${name} to ${role}`)
+    return check(`privilege on ${name}`, isGranted, detail, `grant execute on function ${name} to ${role}`)
   })
 }
 

@@ -168,11 +168,11 @@ export function replayFailure(log: ReplayLog, object: string, cause?: unknown): 
     isDataAtFault,
   }
   if (log.beforeConsistency)
-    return errors.targetOutOfRange('the target is before the end of the backup that replay began with', {
+    return errors.targetOutOfRange('the target is before the end of the base backup', {
       object,
       details,
       cause,
-      next: 'begin with an earlier recovery point',
+      next: 'start from an earlier recovery point',
     })
   if (log.endedEarly) {
     return errors.targetNotReached(`the archived WAL ends before the target: ${progress}`, {
@@ -186,6 +186,6 @@ export function replayFailure(log: ReplayLog, object: string, cause?: unknown): 
     object,
     details,
     cause,
-    next: 'read complaints in details: a WAL segment may be missing or damaged',
+    next: 'check the server errors in the error details: a WAL segment may be missing or damaged',
   })
 }

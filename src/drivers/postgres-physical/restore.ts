@@ -41,7 +41,7 @@ type PhysicalRestoreJob = RestoreJob<PhysicalSourceConfig>
  * `max_connections` several times between the backup and the target.
  */
 const MAX_SETTING_RESTARTS = 5
-/** Extra space for the WAL that replay writes. */
+/** Additional disk space to require for the WAL segments that are fetched during replay. */
 const WAL_HEADROOM_BYTES = 256 * 1024 * 1024
 /** Path of the original postgresql.auto.conf from the backup, relative to the instance directory. */
 export const RESTORED_SETTINGS = join('engine', 'postgresql.auto.conf')
@@ -182,10 +182,10 @@ async function replay(
     Object.assign(limits, outcome.raised)
     await stopInstance({ dataDir })
   }
-  throw errors.sourceUnfit(`the source raised its limits more than ${MAX_SETTING_RESTARTS} times before the target`, {
+  throw errors.sourceUnfit(`the source raised limits such as max_connections more than ${MAX_SETTING_RESTARTS} times before the target`, {
     object: dataDir,
     details: limits,
-    next: 'begin with a later recovery point',
+    next: 'start from a later recovery point',
   })
 }
 

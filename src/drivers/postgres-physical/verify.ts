@@ -4,7 +4,7 @@ import { messageOf } from '../../core/errors.ts'
 import type { VerificationCheck } from '../../core/records.ts'
 import { parseLsn } from '../../core/wal-lsns.ts'
 import { compareContent, runUserChecks } from '../../postgres/verification-checks.ts'
-import { type Client, queryRow, withClient } from '../../postgres/client.ts'
+import { queryRow, withClient } from '../../postgres/client.ts'
 import { readSequences } from '../../postgres/content-digests.ts'
 import { resolvePostgresUser, startInstance, stopInstance } from '../../postgres/isolated-instance.ts'
 import { checkCollations } from '../../postgres/collations-and-extensions.ts'
@@ -31,9 +31,9 @@ export async function verify(job: PhysicalVerifyJob): Promise<VerificationCheck[
   const { connection } = job.instance
   const binDir = await resolveServerBinDir(job)
   const collations = await withClient(connection, {}, checkCollations)
-  // Other collation versions do not fail, because the backup itself is intact. pg_amcheck decides whether the indexes are valid here.
+  // Changed collation versions are only a note, because the backup itself is intact. pg_amcheck checks the indexes.
   const collationNote = {
-    name: `${collations.name} (not judged)`,
+    name: `${collations.name} (informational)`,
     ok: true,
     expected: 'the versions that the indexes were built with',
     actual: collations.detail,
@@ -78,8 +78,7 @@ async function checkContents(job: PhysicalVerifyJob, binDir: string): Promise<Ve
   const { connection, kind } = job.instance
   if (kind === 'new-instance') return []
   if (!content) return [await checkRelationsOpen(connection)]
-  return withReaders(connection, { signal: job.signal }, async ({ clients: [reader] }) => {
-    const client = reader as Client
+  return withReaders(connection, { signal: job.signal }, async ({ clients: [client] }) => {
     // The same pg_dump prints the schema of the source and of the restored instance, so the two are comparable.
     const actual = await readPhysicalContent(client, { ...job, connection, binDir })
     return compareContent(content, { ...actual, sequences: await readSequences(client) }, { sequences: 'replayed' })
@@ -88,7 +87,7 @@ async function checkContents(job: PhysicalVerifyJob, binDir: string): Promise<Ve
 
 /** Checks that every relation can be opened. This is the fallback for a backup that recorded no table contents to compare with. */
 function checkRelationsOpen(connection: string): Promise<VerificationCheck> {
-  const check = { name: 'canary (no barrier: contents not compared)', expected: 'every relation can be opened' }
+  const check = { name: 'relations (no barrier: contents not compared)', expected: 'every relation can be opened' }
   const sql = `select count(pg_relation_size(oid))::int as relations from pg_class where relkind in ('r', 'i', 'm', 't')`
   return queryRow<{ relations: number }>(connection, sql).then(
     ({ relations }) => ({ ...check, ok: true, actual: `${relations} relations` }),

@@ -1,6 +1,6 @@
 /**
- * Keeps WAL replay inside the restored instance. A CREATE TABLESPACE record names a directory of the source, which the source's server may
- * still use. This program clears that path, so that PostgreSQL creates the tablespace inside the data directory.
+ * Prevents WAL replay from writing outside the restored instance's directory. A CREATE TABLESPACE record contains an absolute path that the
+ * live server may still be using. This program clears that path, so that PostgreSQL creates the tablespace inside the data directory.
  *
  * PostgreSQL runs a copy of this file on each segment. It therefore imports nothing from Holdfast, and is plain JavaScript, because Node
  * would take longer to strip types than to scan the segment.
@@ -14,18 +14,18 @@ export const GUARD = 'wal-guard.mjs'
 
 const PAGE_HEADER = 24
 const FIRST_PAGE_HEADER = 40
-/** Offset in a page header of the lower 32 bits of the page's LSN. A segment never crosses a multiple of 4 GiB. */
-const ADDRESS = 8
+/** Offset of the page's LSN in a WAL page header. Only the lower 32 bits are read, because the upper bits are constant within a segment. */
+const PAGE_LSN_OFFSET = 8
 /** Flag in a WAL page header that is set if the page begins with the remainder of a record. */
-const CONTINUES = 1
+const CONTINUATION_FLAG = 1
 /** The size of a WAL record header in bytes. */
 const HEADER = 24
 /** Offset of the eight bytes in a WAL record header that hold the record's kind and checksum. A page boundary never splits these bytes. */
-const BEFORE_KIND = 16
-/** The ID of the tablespace resource manager. */
+const KIND_OFFSET = 16
+/** The resource manager ID (`RM_TBLSPC_ID`) that marks a WAL record as a tablespace operation. */
 const TABLESPACE = 5
 /** Marker byte for WAL record data whose length field has four bytes instead of one. */
-const LONG = 254
+const LONG_DATA_MARKER = 254
 const OID = 4
 const SLASH = 0x2f
 const SMALLEST_SEGMENT = 1024 * 1024
@@ -51,7 +51,7 @@ export function findCreations(wal) {
       if (remaining < room) return at + remaining
       remaining -= room
       at += room
-      const isContinued = at + PAGE_HEADER > wal.length || (wal.readUInt16LE(at + 2) & CONTINUES) !== 0
+      const isContinued = at + PAGE_HEADER > wal.length || (wal.readUInt16LE(at + 2) & CONTINUATION_FLAG) !== 0
       at += PAGE_HEADER
       if (!isContinued) return at
     }
@@ -64,9 +64,9 @@ export function findCreations(wal) {
    */
   function creationAt(kind, length) {
     const data = advance(kind, 8)
-    const before = (wal[data] === LONG ? 5 : 2) + OID
+    const before = (wal[data] === LONG_DATA_MARKER ? 5 : 2) + OID
     const pathStart = advance(data, before)
-    if (pathStart >= wal.length) throw new Error('it ends inside a record that creates a tablespace')
+    if (pathStart >= wal.length) throw new Error('the segment ends inside a CREATE TABLESPACE record')
     // The path is already empty.
     if (wal[pathStart] === 0) return undefined
     if (wal[pathStart] !== SLASH) throw new Error('it creates a tablespace with an unknown record format')
@@ -77,18 +77,18 @@ export function findCreations(wal) {
    * Returns false if the page at the offset `from` is left over from an earlier use of a recycled segment.
    * @param {number} from
    */
-  const isCurrentPage = (from) => wal.readUInt32LE(from + ADDRESS) === wal.readUInt32LE(ADDRESS) + from
+  const isCurrentPage = (from) => wal.readUInt32LE(from + PAGE_LSN_OFFSET) === wal.readUInt32LE(PAGE_LSN_OFFSET) + from
   /** @param {number} kind */
   const isCreation = (kind) => wal[kind + 1] === TABLESPACE && (wal[kind] & 0xf0) === 0
   const found = []
   let at = FIRST_PAGE_HEADER
-  if ((wal.readUInt16LE(2) & CONTINUES) !== 0) {
+  if ((wal.readUInt16LE(2) & CONTINUATION_FLAG) !== 0) {
     const rest = wal.readUInt32LE(16)
     // The previous segment may end inside the record's header. The kind is then in the first sixteen bytes of this segment.
     for (const cut of [0, 8]) {
       const length = rest - cut - 8
       const kind = at + cut
-      const fits = wal[kind + 8] === LONG ? length === 5 + wal.readUInt32LE(kind + 9) : length === 2 + wal[kind + 9]
+      const fits = wal[kind + 8] === LONG_DATA_MARKER ? length === 5 + wal.readUInt32LE(kind + 9) : length === 2 + wal[kind + 9]
       if (isCreation(kind) && fits) found.push(creationAt(kind, length))
     }
     at = aligned(advance(at, rest))
@@ -98,7 +98,7 @@ export function findCreations(wal) {
     const bytes = wal.readUInt32LE(at)
     // The rest of the segment was never written.
     if (bytes < HEADER) break
-    const kind = advance(at, BEFORE_KIND)
+    const kind = advance(at, KIND_OFFSET)
     if (kind + 8 <= wal.length && isCreation(kind)) found.push(creationAt(kind, bytes - HEADER))
     at = aligned(advance(at, bytes))
   }

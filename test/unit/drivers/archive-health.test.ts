@@ -27,7 +27,7 @@ test('a problem that prevents WAL archiving fails a required check, which names 
     [{ archiveCommand: '' }, 'archive_command', /set archive_command = 'pgbackrest --stanza=orders archive-push %p'/],
     [{ archiveCommand: '/bin/true' }, 'archive_command', /set archive_command = /],
     [{ archiveCommand: 'cp %p /somewhere/%f' }, 'archive_command', /set archive_command = /],
-    [{ failing: true, lastFailedWal: 'x', lastFailedAt: 'y' }, 'archiver', /log of PostgreSQL/],
+    [{ failing: true, lastFailedWal: 'x', lastFailedAt: 'y' }, 'archiver', /PostgreSQL log/],
   ]
   for (const [change, name, next] of cases)
     expect(failedChecks(change)).toEqual([expect.objectContaining({ name, required: true, next: expect.stringMatching(next) })])

@@ -64,6 +64,6 @@ test.each(Object.entries(POOLERS))('rejects a pooler that %s, and advises a dire
   await expect(withClient(`host=127.0.0.1 port=${port} user=postgres sslmode=disable`, {}, async () => {})).rejects.toMatchObject({
     code: 'SOURCE_UNFIT',
     message: expect.stringContaining('PgBouncer'),
-    next: expect.stringContaining('connect to PostgreSQL itself'),
+    next: expect.stringContaining('connect directly to PostgreSQL'),
   })
 })

@@ -24,5 +24,5 @@ it('puts each row whole into exactly one batch, for any chunk boundaries and row
 })
 
 it('throws if the COPY data ends without its terminator', async () => {
-  await expect(batchesOf(`${HEAD}a\n`, 8, 8)).rejects.toThrow('ended within the rows')
+  await expect(batchesOf(`${HEAD}a\n`, 8, 8)).rejects.toThrow('ended in the middle of table data')
 })

@@ -51,7 +51,7 @@ describe('the summary of a pg_dump script', () => {
       for (let piece = 0; piece < 64; piece++) yield Buffer.alloc(1024 * 1024, 'a')
       yield Buffer.from('\n\\.\nCREATE SCHEMA after;\nCREATE TABLE after.x (y int);\n')
     }
-    expect(await summarizeScript(long())).toMatchObject({ filled: 1, tables: 1, missingSchemas: [] })
+    expect(await summarizeScript(long())).toMatchObject({ dataStatements: 1, tables: 1, missingSchemas: [] })
   })
 
   it('lists the schemas that tables need but the script does not create', async () => {

@@ -93,7 +93,7 @@ it('removes the location from every tablespace creation record, and keeps all re
             removed += 1
           }
         } catch (error) {
-          expect((error as Error).message).toMatch(/it ends inside a record/)
+          expect((error as Error).message).toMatch(/the segment ends inside a CREATE TABLESPACE record/)
           cut += 1
           return
         }

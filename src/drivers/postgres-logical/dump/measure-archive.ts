@@ -15,8 +15,8 @@ export interface DumpStats {
   sequences: Record<string, { last: string; called: boolean }>
   /** The increment of each sequence, keyed by SQL name. Increments are read from the definitions in the dump, not from its data. */
   increments: Record<string, string>
-  /** SQL names of the tables that use INHERITS. A restore may move the inherited columns to the front. */
-  heirs: string[]
+  /** SQL names of the tables that use INHERITS. Their column order may change in a restore, which puts inherited columns first. */
+  inheritingTables: string[]
   /** The row count and digest of each table, keyed by SQL name. `columns` is the SQL column list in the order of the dumped rows. */
   tables: Record<string, { rows: number; digest: string; columns: string }>
   largeObjects: { count: number; digest: string }
@@ -126,8 +126,8 @@ export function createArchiveReader(onContents: (entries: readonly TocEntry[]) =
 
   return {
     /**
-     * Parses a chunk of the archive and returns the patched bytes for the next stage. Bytes of the table of contents may be held back until
-     * their entry is complete.
+     * Parses a chunk of the archive and returns the bytes to pass on, with unsupported column options removed. Bytes of the table of
+     * contents may be held back until their entry is complete.
      */
     push(chunk: Buffer): Buffer {
       bytes += chunk.length
@@ -135,18 +135,18 @@ export function createArchiveReader(onContents: (entries: readonly TocEntry[]) =
         readData(chunk)
         return chunk
       }
-      const taken = head.take(chunk)
-      visitor?.contents(taken.head)
-      if (!taken.rest) return taken.head
+      const parsed = head.take(chunk)
+      visitor?.contents(parsed.head)
+      if (!parsed.rest) return parsed.head
       if (head.isCompressed()) throw new Error('the archive was compressed by pg_dump itself')
       isInToc = false
       onContents(head.entries)
-      readData(taken.rest)
-      return Buffer.concat([taken.head, taken.rest])
+      readData(parsed.rest)
+      return Buffer.concat([parsed.head, parsed.rest])
     },
     /** Returns the statistics. Throws `TruncatedArchiveError` if the archive is incomplete. */
     end(): DumpStats {
-      if (isInToc || state !== 'block' || digits > 0) throw new TruncatedArchiveError('the archive is cut off')
+      if (isInToc || state !== 'block' || digits > 0) throw new TruncatedArchiveError('the archive is truncated')
       return { ...measureSchema(head.entries), tables: groupDigestsByTable(head.entries, tables), largeObjects: objects.all(), bytes }
     },
   }
@@ -159,8 +159,9 @@ function readArchiveNumber(view: DataView, at: number): number {
 }
 
 /**
- * Returns the row count and digest of each table, including empty tables. Partitions that are hashed on an enum count as one table. pg_dump
- * loads such partitions through their parent, because enum values hash differently in each database.
+ * Returns the row count and digest of each table, including empty tables. The partitions of a table that is hash-partitioned on an enum
+ * column are counted together under the parent table. Enum values hash differently in each database, so a restore may put a row into a
+ * different partition.
  */
 function groupDigestsByTable(entries: readonly TocEntry[], digests: ReadonlyMap<number, RowDigest>): DumpStats['tables'] {
   const found = new Map<string, { columns: string; digest: RowDigest }>()
@@ -202,10 +203,13 @@ export function* readChunksSync(descriptor: number, buffer: Buffer): Generator<B
   for (let length = readSync(descriptor, buffer); length > 0; length = readSync(descriptor, buffer)) yield buffer.subarray(0, length)
 }
 
-/** Measures a dump in the directory format, which has a table of contents and one file per table. */
+/**
+ * Computes the row counts, digests and schema hash of a dump in pg_dump's directory format, which has a table of contents and one file per
+ * table.
+ */
 export function measureDirectoryDump(folder: string, onContents: (entries: readonly TocEntry[]) => void): DumpStats {
   const head = createTocParser(() => {})
-  if (!head.take(readFileSync(join(folder, 'toc.dat'))).rest) throw new Error(`the table of contents in ${folder} is cut off`)
+  if (!head.take(readFileSync(join(folder, 'toc.dat'))).rest) throw new Error(`the table of contents in ${folder} is truncated`)
   onContents(head.entries)
   const buffer = Buffer.alloc(1024 * 1024)
   const tables = new Map<number, RowDigest>()
@@ -245,7 +249,7 @@ function measureSchema(entries: readonly TocEntry[]) {
     schema: hashDefinitions(entries.filter(isDefinition).flatMap(splitCheckConstraints)),
     sequences: parseSequenceValues(entries),
     increments: parseSequenceIncrements(entries),
-    heirs: entries.flatMap(({ kind, sql }) => (kind === 'TABLE' && INHERITING_TABLE.exec(sql)?.[1]) || []),
+    inheritingTables: entries.flatMap(({ kind, sql }) => (kind === 'TABLE' && INHERITING_TABLE.exec(sql)?.[1]) || []),
   }
 }
 
@@ -310,15 +314,15 @@ const INHERITING_TABLE = /^CREATE (?:UNLOGGED )?TABLE (.+) \($[\s\S]*^INHERITS \
 function normaliseDefinition(sql: string, anyOrder: boolean): string {
   // A foreign key that existing rows violate is restored as NOT VALID.
   const lines = sql.split('\n').map((line) => normaliseArrayCasts(line.trimEnd()).replace(/( FOREIGN KEY .*) NOT VALID;$/, '$1;'))
-  const kept = anyOrder ? lines.map((line) => line.replace(/,$/, '')).sort() : lines.filter((line) => line !== '')
-  return kept.join('\n')
+  const normalised = anyOrder ? lines.map((line) => line.replace(/,$/, '')).sort() : lines.filter((line) => line !== '')
+  return normalised.join('\n')
 }
 
 function parseSequenceValues(entries: readonly TocEntry[]): DumpStats['sequences'] {
   const found = entries.flatMap(({ kind, sql }): [string, DumpStats['sequences'][string]][] => {
     if (kind !== 'SEQUENCE SET') return []
     const [, name, last = '', called] = SETVAL.exec(sql) ?? []
-    if (name === undefined) throw new Error(`the archive sets a sequence in an unknown way: ${sql}`)
+    if (name === undefined) throw new Error(`the archive has an unrecognized setval statement: ${sql}`)
     return [[name.replaceAll("''", "'"), { last, called: called === 'true' }]]
   })
   return Object.fromEntries(found.sort(([a], [b]) => (a < b ? -1 : 1)))

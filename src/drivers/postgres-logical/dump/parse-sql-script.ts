@@ -12,7 +12,7 @@ export interface ScriptSummary {
   cluster: boolean
   /** Versions of the server and of pg_dump, such as `15.4`. */
   server?: string
-  dumper?: string
+  pgDumpVersion?: string
   encoding?: string
   createDatabase?: string
   owner?: string
@@ -22,7 +22,7 @@ export interface ScriptSummary {
   /** Names of the created tables, as `schema.table`. */
   tableNames: ReadonlySet<string>
   /** Number of COPY and INSERT statements. */
-  filled: number
+  dataStatements: number
   /** Schemas that contain tables of the script, but that the script does not create. */
   missingSchemas: string[]
   /** The first DROP statement without IF EXISTS. Such a statement would fail in an empty database. */
@@ -44,32 +44,32 @@ async function* readLinePrefixes(
   stream: AsyncIterable<Buffer>,
   maxBytes = () => MAX_LINE_PREFIX_BYTES,
 ): AsyncGenerator<{ line: Buffer; bytes: number }> {
-  let kept: Buffer[] = []
+  let pieces: Buffer[] = []
   let bytes = 0
   const take = (piece: Buffer) => {
-    if (bytes < maxBytes()) kept.push(piece.subarray(0, maxBytes() - bytes))
+    if (bytes < maxBytes()) pieces.push(piece.subarray(0, maxBytes() - bytes))
     bytes += piece.length
   }
   for await (const chunk of stream) {
     let from = 0
     for (let at = chunk.indexOf(NEWLINE); at >= 0; at = chunk.indexOf(NEWLINE, from)) {
       take(chunk.subarray(from, at))
-      yield { line: kept.length === 1 ? (kept[0] as Buffer) : Buffer.concat(kept), bytes: bytes + 1 }
-      kept = []
+      yield { line: pieces.length === 1 ? (pieces[0] as Buffer) : Buffer.concat(pieces), bytes: bytes + 1 }
+      pieces = []
       bytes = 0
       from = at + 1
     }
     // Copy the remainder, so that a small slice does not keep the whole chunk in memory.
     if (from < chunk.length) take(Buffer.from(chunk.subarray(from)))
   }
-  if (bytes > 0) yield { line: Buffer.concat(kept), bytes }
+  if (bytes > 0) yield { line: Buffer.concat(pieces), bytes }
 }
 
 type ScriptFacts = Omit<ScriptSummary, 'roles' | 'tableNames' | 'missingSchemas'>
 type ScriptNames = Record<'roles' | 'tables' | 'createdSchemas' | 'usedSchemas', Set<string>>
 
 export async function summarizeScript(stream: AsyncIterable<Buffer>): Promise<ScriptSummary> {
-  const script: ScriptFacts = { bytes: 0, begins: false, complete: false, cluster: false, tables: 0, filled: 0 }
+  const script: ScriptFacts = { bytes: 0, begins: false, complete: false, cluster: false, tables: 0, dataStatements: 0 }
   const seen: ScriptNames = { roles: new Set(), tables: new Set(), createdSchemas: new Set(['public', '']), usedSchemas: new Set() }
   let rows = false
   for await (const { line, bytes } of readLinePrefixes(stream)) {
@@ -93,13 +93,13 @@ function recordLine(script: ScriptFacts, line: string): void {
   if (line === '-- PostgreSQL database dump complete') script.complete = true
   if (line === '-- PostgreSQL database cluster dump') script.cluster = true
   script.server ??= found(/^-- Dumped from database version (\S+)/)
-  script.dumper ??= found(/^-- Dumped by pg_dump version (\S+)/)
+  script.pgDumpVersion ??= found(/^-- Dumped by pg_dump version (\S+)/)
   script.encoding ??= found(/^SET client_encoding = '(.*)';$/)
   script.createDatabase ??= found(/^(CREATE DATABASE .*)$/)
   const owner = found(new RegExp(`^ALTER DATABASE .* OWNER TO (${NAME});$`))
   if (owner) script.owner ??= unquoteIdentifier(owner)
   if (TABLE.test(line)) script.tables += 1
-  if (/^(COPY .* FROM stdin;|INSERT INTO .*)$/.test(line)) script.filled += 1
+  if (/^(COPY .* FROM stdin;|INSERT INTO .*)$/.test(line)) script.dataStatements += 1
   // Detects `pg_dump --clean`, whose DROP statements come before the first CREATE TABLE.
   if (script.tables === 0 && /^(DROP|ALTER TABLE .* DROP CONSTRAINT) /.test(line) && !/ IF EXISTS /.test(line)) script.drops ??= line
   if (/^\\(?!(un)?restrict )/.test(line) && line !== '\\.') script.command ??= line
@@ -146,7 +146,7 @@ export class ScriptCursor {
   /** Number of lines and bytes read so far. */
   line = 0
   offset = 0
-  /** The dumped object and the SQL statement of the line that was read last, and the byte offset where that statement starts. */
+  /** The database object that the current line belongs to. `statement` is the current SQL statement, and `start` is its byte offset. */
   entry: TocEntry | undefined
   statement = ''
   start = 0
@@ -174,7 +174,7 @@ export class ScriptCursor {
     }
   }
 
-  /** Returns the lines that restore the session state at the current position. */
+  /** Returns the SET statements and similar lines that a new session must run before resuming the script at the current position. */
   settings = (): string[] => [...this.#settings.values()]
 
   close = async (): Promise<void> => void (await this.#lines.return(undefined))
@@ -231,6 +231,6 @@ export async function findSectionOffsets(file: string): Promise<number[]> {
 }
 
 function entryFromHeading({ name = '', kind = '', schema = '', owner = '' }: Record<string, string>, id: number): TocEntry {
-  const given = (word: string) => (word === '-' ? '' : word)
-  return { id, oid: 0, kind, name, schema: given(schema), owner: given(owner), sql: '', copy: '', file: '', needs: [] }
+  const dashToEmpty = (word: string) => (word === '-' ? '' : word)
+  return { id, oid: 0, kind, name, schema: dashToEmpty(schema), owner: dashToEmpty(owner), sql: '', copy: '', file: '', needs: [] }
 }

@@ -1,4 +1,4 @@
-/** Builds and runs the pg_dump commands of a backup, storing and measuring the output of each. */
+/** Runs the pg_dump commands of a backup, stores their output, and computes its row counts and digests. */
 import { readdir, rm } from 'node:fs/promises'
 import { join } from 'node:path'
 import { Readable } from 'node:stream'
@@ -33,7 +33,7 @@ export interface PgDumpOptions extends Pick<Job<LogicalSourceConfig>, 'config' |
 
 /** The context of the dumps that one backup attempt takes from one snapshot. */
 export interface DumpJob extends BackupJob<LogicalSourceConfig>, PgDumpOptions {
-  /** An existing folder for statistics files, archive pieces and directory-format dumps. */
+  /** An existing scratch folder for the temporary files of the dumps. */
   folder: string
   /** Repository objects of an earlier recovery point. Identical content does not need to be uploaded again. */
   reusable: ReusablePieces
@@ -115,7 +115,7 @@ export function startDirectoryDump(job: DumpJob): RunningDump {
   const locked = async () => {
     // pg_dump creates the first data file only after it has locked every table.
     const hasBegun = async () => hasEnded || (await readdir(folder).catch(() => [])).some((name) => /^\d+\.dat$/.test(name))
-    await until(hasBegun, { timeoutMs: TOC_TIMEOUT_MS, everyMs: 20, what: 'pg_dump to begin with rows', signal })
+    await until(hasBegun, { timeoutMs: TOC_TIMEOUT_MS, everyMs: 20, what: 'pg_dump to start dumping table data', signal })
     const tables = await listLockedTables(job.connection, job.applicationName, { isGranted: true })
     const userTables = tables.map(({ oid }) => oid).filter((oid) => oid >= FIRST_USER_OID)
     return hasEnded || userTables.length === 0 ? waitForToc(file, signal) : userTables
@@ -159,8 +159,8 @@ export function storeGlobals(job: DumpJob): Promise<Artifact> {
 }
 
 /**
- * Builds the pg_dump command for one part of a backup. The output always has the custom format, because only that format can be measured
- * while streaming.
+ * Builds the pg_dump command for one part of a backup. The output always has the custom format, because only that format lets Holdfast
+ * compute row counts and digests while streaming.
  */
 export const archiveCommand = (part: ArchivePart, options: PgDumpOptions, selection?: TableSelection): Command =>
   pgDumpCommand(options, ['--format=custom', ...ARGS_BY_PART[part]], selection)
@@ -216,5 +216,5 @@ function reportWarnings({ onWarning }: DumpJob, stderr: string): void {
     else if (line !== '' && !/^pg_\w+: hint: /.test(line)) warnings.push(line)
   }
   for (const warning of warnings.slice(0, MAX_WARNINGS)) onWarning(warning)
-  if (warnings.length > MAX_WARNINGS) onWarning(`… and ${warnings.length - MAX_WARNINGS} more of the kind`)
+  if (warnings.length > MAX_WARNINGS) onWarning(`… and ${warnings.length - MAX_WARNINGS} more warnings`)
 }

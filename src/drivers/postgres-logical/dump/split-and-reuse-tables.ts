@@ -37,7 +37,7 @@ interface ArchivePiece {
   blocks: DumpBlock[]
 }
 
-/** Maximum number of files that wait for upload. At this limit the splitter blocks, and so does pg_dump. */
+/** Maximum number of temporary files that wait for upload. At this limit, reading from pg_dump pauses until an upload finishes. */
 const MAX_PENDING_FILES = 4
 
 /** Creates a visitor that writes the pieces of an archive to `folder`. Call `finish` at the end of the archive. */
@@ -70,7 +70,10 @@ export function createSplitter(
     small = []
     smallBytes = 0
   }
-  /** Closes and reports the open piece of a large table. Only the first piece of a table records the block kind and entry id. */
+  /**
+   * Closes the file that is receiving a large table's data, and passes it to `onPiece`. If a table spans several files, only the first
+   * records the block kind and entry id.
+   */
   const closeLarge = (): void => {
     if (!open) return
     onPiece(open.close('data', [{ ...(hasObjects ? {} : block), bytes: open.bytes }]))
@@ -160,7 +163,10 @@ function openPiece(folder: string, number: number) {
   return piece
 }
 
-/** Artifact roles for the table of contents and the data of a split archive. A small archive is not split, and has the role `database`. */
+/**
+ * Values of an artifact's `role` field for the table of contents and the data of a split archive. A small archive is not split, and has the
+ * role `database`.
+ */
 const TOC_ROLE = 'archive'
 const DATA_ROLE = 'archive-data'
 
@@ -177,11 +183,11 @@ export type ReusablePieces = ReadonlyMap<string, Artifact>
 const MAX_REUSE_AGE_MS = 7 * 86_400_000
 
 export function findReusablePieces(base: Manifest | undefined, now: Date): ReusablePieces {
-  const young = (base?.artifacts ?? []).filter(({ role, key }) => {
+  const recent = (base?.artifacts ?? []).filter(({ role, key }) => {
     const owner = parsePointId(parsePointKey(key)?.id ?? '')
     return role === DATA_ROLE && owner !== undefined && now.getTime() - owner.at.getTime() < MAX_REUSE_AGE_MS
   })
-  return new Map(young.flatMap((artifact) => (artifact.contentBlake3 === undefined ? [] : [[artifact.contentBlake3, artifact]])))
+  return new Map(recent.flatMap((artifact) => (artifact.contentBlake3 === undefined ? [] : [[artifact.contentBlake3, artifact]])))
 }
 
 /**
@@ -231,7 +237,10 @@ interface AssembleOptions {
   file: string
   /** Returns the ids of the entries whose data is needed. Defaults to all entries. */
   choose?: (entries: readonly TocEntry[]) => ReadonlySet<number>
-  /** Number of unused bytes to leave after the table of contents. With a gap, pg_restore cannot read the file from a pipe. */
+  /**
+   * Number of spare bytes to leave after the table of contents, so that it can grow later. If greater than zero, pg_restore must be given
+   * the file by name, because it cannot skip the gap in a pipe.
+   */
   gap?: number
 }
 

@@ -14,15 +14,15 @@ import { describeLog, readEventLog, readWatermarks, waitForSettledSequence } fro
 
 export async function backUpEventStore(job: BackupJob<EventStoreConfig>): Promise<BackupOutput> {
   const { events } = job.config
-  job.onProgress({ phase: 'settle' })
+  job.onProgress({ phase: 'wait for open transactions' })
   const boundary = await waitForSettledSequence(job)
   return backUpDatabase(job, async ({ read, store, omissions, signal, onWarning }) => {
     const readState = async (client: Client) =>
       [await readEventLog(client, events, boundary), await readWatermarks(client, events)] as const
     const [log, watermarks] = await read((client) => withTablesOnly(client, () => readState(client)))
-    const reason = boundary.unsure ?? 'transactions were open during the backup'
+    const reason = boundary.unsettledReason ?? 'transactions were open during the backup'
     if (log.inFlight.length > 0)
-      onWarning(`the event log ends at ${log.max}, but is certainly complete only up to ${log.settled}: ${reason}`)
+      onWarning(`the event log ends at ${log.max}, but is known to be complete only up to ${log.settled}: ${reason}`)
 
     const inventory: Inventory = { ...describeLog(log), ...watermarks }
     const artifacts: Artifact[] = []

@@ -1,4 +1,7 @@
-/** Determines up to which event number the event log is complete, and the position of each projector. Records both in the manifest. */
+/**
+ * Reads the state of an event store for the manifest: the event number up to which the event log is complete, and the last event that each
+ * projector (event consumer) has processed.
+ */
 import { setTimeout as delay } from 'node:timers/promises'
 import { errors } from '../../../core/errors.ts'
 import type { Inventory, Manifest } from '../../../core/records.ts'
@@ -15,8 +18,9 @@ interface EventGap {
 }
 
 /**
- * Reads the size of the event log and determines how far the log is complete. In the result, every event up to the number `settled` is in
- * the snapshot or will never be committed. `inFlight` lists the gaps that open transactions may still fill.
+ * Counts the events in the event log table, and finds the gaps in their numbers that open transactions may still fill. In the result, every
+ * event up to the number `settled` is in the snapshot or will never be committed. `inFlight` lists the gaps that open transactions may
+ * still fill.
  */
 export async function readEventLog(client: Client, events: EventsConfig, boundary: SettledSequence) {
   const { count, max } = await readLogSize(client, events)
@@ -53,8 +57,8 @@ const LOG_INVENTORY_KEY = 'event log'
 const MAX_LISTED_GAPS = 50
 
 /**
- * Returns the manifest entry that describes the event log. The entry lists only the first gaps in the event numbers, because the lowest gap
- * determines how far the log is complete.
+ * Returns the manifest entry that describes the event log. The entry lists at most 50 gaps in the event numbers. That is enough, because
+ * the log is known to be complete only up to the first gap.
  */
 export function describeLog({ events, max, settled, settledEvents, inFlight }: Awaited<ReturnType<typeof readEventLog>>): Inventory {
   const shown = inFlight.slice(0, MAX_LISTED_GAPS).map(({ from, to }) => (from === to ? `${from}` : `${from}-${to}`))
@@ -89,7 +93,7 @@ export function readRecordedLog(manifest: Manifest) {
 }
 
 /**
- * The event number up to which no transaction can still add an event.
+ * The boundary between event numbers that are final and event numbers that an open transaction may still commit.
  *
  * Sequences are not transactional, so a lower number can commit after a higher one. The highest number in the log is therefore not a safe
  * boundary.
@@ -98,7 +102,7 @@ export interface SettledSequence {
   /** The lowest event number that an open transaction may still commit. Every lower number is committed or permanently unused. */
   firstOpen: bigint
   /** The reason why Holdfast cannot tell which event numbers are final. If set, any gap in the event log may still be filled. */
-  unsure?: string
+  unsettledReason?: string
 }
 
 interface EventSequence {
@@ -128,20 +132,20 @@ export async function findEventSequence(client: Client, { table, sequence }: Eve
 /**
  * Determines the event number up to which no transaction can still add an event. Call this function before taking the snapshot.
  *
- * A transaction that calls `nextval` holds a lock on the sequence until it ends. This reads the last value, then waits for the transactions
- * that hold the lock. After that, each number up to that value is committed or permanently unused.
+ * A transaction that calls `nextval` holds a lock on the sequence until it ends. This function reads the sequence's last value, then waits
+ * for the transactions that hold the lock. After that, each number up to that value is committed or permanently unused.
  */
 export async function waitForSettledSequence({ connection, config, signal }: Job<EventStoreConfig>): Promise<SettledSequence> {
   const { events, settleMs = 5_000 } = config
   return withClient(connection, {}, async (client) => {
     const sequence = await findEventSequence(client, events)
-    const unsettled = (unsure: string): SettledSequence => ({ firstOpen: BigInt(sequence?.start ?? 1), unsure })
+    const unsettled = (unsettledReason: string): SettledSequence => ({ firstOpen: BigInt(sequence?.start ?? 1), unsettledReason })
     if (!sequence) return unsettled(`${events.table}.${events.sequence} has no sequence`)
     if (sequence.cache !== '1' || sequence.increment !== '1')
-      return unsettled('its sequence has a cache or an increment other than 1, so sessions can use numbers later')
+      return unsettled('its sequence has a cache or an increment other than 1, so sessions can use numbers out of order')
     const sql = 'select pg_is_in_recovery() as replica, pg_sequence_last_value($1::oid)::text as last'
     const { replica, last } = await queryRow<{ replica: boolean; last: string | null }>(client, sql, sequence.oid)
-    if (replica) return unsettled('a replica does not know the open transactions of its primary')
+    if (replica) return unsettled('a standby cannot see the open transactions of its primary')
     // Read the locks after the last value: a transaction that took an earlier number and holds no lock now has ended.
     let writers = await listEventWriters(client, sequence.oid, events)
     const deadline = Date.now() + settleMs

@@ -24,7 +24,7 @@ import { listBaselineCommands, runCheckCommand } from './verify.ts'
 
 /**
  * The steps that restore an event store in place. The stage step passes the OID of the staging database to the commit step. A restore of
- * single lenses needs no staging database, because they are loaded in one transaction.
+ * individual lenses (read-model schemas) needs no staging database, because they are loaded in one transaction.
  */
 export const eventStoreInPlace: InPlace<EventStoreConfig, string> = {
   restoreOptions: ['parts', 'mode', 'toSequence'],
@@ -68,13 +68,13 @@ function requireValidOptions({ parts, mode, toSequence }: DriverRestoreOptions):
   const refuse = (object: string, message: string, next: string): never => {
     throw errors.inputInvalid(message, { object, next })
   }
-  if (mode && !parts) refuse('mode', '--mode needs --part: it applies to single lenses', 'choose lenses with --part, or leave --mode out')
+  if (mode && !parts) refuse('mode', '--mode needs --part: it applies to single lenses', 'choose lenses with --part, or omit --mode')
   if (parts && !mode) {
-    const message = `Cannot restore ${parts.join(', ')} into the live database without --mode: it says what happens to the present rows`
+    const message = `Cannot restore ${parts.join(', ')} into the live database without --mode: the mode decides what happens to existing rows`
     refuse('mode', message, 'add --mode empty, replace or upsert')
   }
   if (parts && toSequence !== undefined)
-    refuse('toSequence', 'Cannot restore a lens up to an event', 'leave out --to-sequence, or rebuild the lens from the events')
+    refuse('toSequence', 'Cannot restore a lens up to an event', 'omit --to-sequence, or rebuild the lens from the events')
 }
 
 /** Loads the selected lenses (projector schemas) into the live database, and returns a note for the operator about each lens. */
@@ -92,11 +92,11 @@ async function commitLenses(job: ConfirmedJob<EventStoreConfig>): Promise<string
 }
 
 function describeLensRestore({ manifest, mode }: LensLoad, { lens, projector }: SelectedLens): string {
-  const seen = readRecordedWatermark(manifest, projector)
+  const watermark = readRecordedWatermark(manifest, projector)
   const { settled } = readRecordedLog(manifest)
-  const isCapped = seen !== undefined && seen > settled
-  const from = isCapped ? `${settled}, before the events that were not committed yet` : (seen ?? 'the beginning')
+  const isCapped = watermark !== undefined && watermark > settled
+  const from = isCapped ? `${settled}, before the events that were not committed yet` : (watermark ?? 'the beginning')
   return mode === 'upsert'
-    ? `the rows of the backup were added to ${lens}; ${projector} continues from ${from}, or from where it was before that`
-    : `${lens} is as it was in the backup; ${projector} continues from ${from}`
+    ? `the rows of the backup were added to ${lens}; ${projector} continues from ${from}, or from its current watermark if that is lower`
+    : `${lens} now matches the backup; ${projector} continues from ${from}`
 }

@@ -1,6 +1,6 @@
 /**
  * Restores lenses, which are the schemas that projectors build from the event log. Validates the selected lenses, then loads their rows and
- * watermarks into the live database in one transaction.
+ * the projectors' positions into the live database in one transaction.
  */
 import { errors } from '../../../core/errors.ts'
 import type { Artifact, Manifest } from '../../../core/records.ts'
@@ -38,7 +38,7 @@ export interface SelectedLens {
   lens: string
   projector: string
   artifact: Artifact
-  /** The lens's tables in the live database. */
+  /** The tables of the selected schema in the live database. */
   tables: LensTable[]
   views: string[]
 }
@@ -71,8 +71,8 @@ async function selectLens(client: Client, { config, manifest }: LensJob, lens: s
   const recorded = filterTablesBySchema(lens, Object.keys(manifest.content?.tables ?? {}))
   const missing = recorded.filter((table) => !relations.some(({ name }) => name === table))
   if (relations.length === 0 || missing.length > 0) {
-    const reason = `it has no ${missing.join(', ') || `tables in ${lens}`}, and a part holds only rows`
-    const next = 'create the tables first (the part schema of the recovery point defines them), or restore the whole recovery point'
+    const reason = `it has no ${missing.join(', ') || `tables in ${lens}`}, and the backup of a lens contains only rows`
+    const next = 'create the tables first (the "schema" part of the recovery point defines them), or restore the whole recovery point'
     throw errors.sourceUnfit(`Cannot restore ${lens} into the live database: ${reason}`, { object: lens, next })
   }
   const tables: LensTable[] = []
@@ -84,7 +84,7 @@ async function selectLens(client: Client, { config, manifest }: LensJob, lens: s
 /**
  * Checks that the lenses (projector schemas) can be loaded in the selected mode: `empty`, `replace` or `upsert`.
  *
- * @throws SOURCE_UNFIT if the live tables do not allow the mode, or a lens is ahead of the live event log.
+ * @throws SOURCE_UNFIT if the live tables do not allow the mode, or a lens has processed events that the live event log lacks.
  */
 export async function requireLoadable(client: Client, { config, manifest, options }: LensJob, lenses: SelectedLens[]): Promise<void> {
   const { mode = 'empty' } = options
@@ -92,10 +92,11 @@ export async function requireLoadable(client: Client, { config, manifest, option
   if (mode === 'empty') {
     const filled: string[] = []
     for (const name of listTableNames(lenses)) if ((await client.query(`select from ${name} limit 1`)).rowCount) filled.push(name)
-    if (filled.length > 0) throw unfit(`not empty: ${filled.join(', ')}`, 'choose --mode replace or upsert, or empty them first')
+    if (filled.length > 0)
+      throw unfit(`these tables are not empty: ${filled.join(', ')}`, 'choose --mode replace or upsert, or empty them first')
   } else if (mode === 'upsert') {
     const keyless = lenses.flatMap(({ tables }) => tables.filter(({ key }) => !key).map(({ name }) => name))
-    if (keyless.length > 0) throw unfit(`without a primary key: ${keyless.join(', ')}`, 'choose --mode replace or empty')
+    if (keyless.length > 0) throw unfit(`tables without a primary key: ${keyless.join(', ')}`, 'choose --mode replace or empty')
   } else {
     // Truncating with CASCADE would silently empty the referring tables.
     const referring = await queryColumn(client, INCOMING_FOREIGN_KEYS_SQL, listTableNames(lenses))
@@ -103,10 +104,10 @@ export async function requireLoadable(client: Client, { config, manifest, option
   }
   const { max } = await readLogSize(client, config.events)
   for (const { lens, projector } of lenses) {
-    const seen = readRecordedWatermark(manifest, projector)
-    if (seen === undefined || seen <= max) continue
+    const watermark = readRecordedWatermark(manifest, projector)
+    if (watermark === undefined || watermark <= max) continue
     const next = 'choose an earlier recovery point, or rebuild the lens from the events'
-    throw unfit(`${lens} has processed events up to ${seen}, but the live log ends at ${max}`, next)
+    throw unfit(`${lens} has processed events up to ${watermark}, but the live event log ends at ${max}`, next)
   }
 }
 
@@ -116,7 +117,7 @@ export interface LensLoad extends LensJob {
   mode: NonNullable<DriverRestoreOptions['mode']>
 }
 
-/** Expected digest of a table that the manifest does not list. */
+/** Row count and digest of an empty table. A table that the manifest does not list is expected to be empty. */
 const EMPTY_TABLE = { rows: 0, digest: new RowDigest().digest() }
 
 /**
@@ -191,8 +192,8 @@ function upsertHooks({ tables }: SelectedLens): CopyHooks {
       const set = (list.match(/"(?:[^"]|"")+"|[^\s,]+/g) ?? [])
         .filter((column) => !key?.columns.includes(column))
         .map((column) => `${column} = excluded.${column}`)
-      const act = set.length > 0 ? `update set ${set.join(', ')}` : 'nothing'
-      return `insert into ${name} ${columns} overriding system value select ${list} from pg_temp.${tempTable(name)} on conflict on constraint ${key?.constraint} do ${act};
+      const action = set.length > 0 ? `update set ${set.join(', ')}` : 'nothing'
+      return `insert into ${name} ${columns} overriding system value select ${list} from pg_temp.${tempTable(name)} on conflict on constraint ${key?.constraint} do ${action};
 drop table pg_temp.${tempTable(name)};`
     },
     // Never lower a sequence, because live rows may already use higher values.
@@ -212,24 +213,26 @@ export function requireWatermarksArtifact(manifest: Manifest): Artifact {
 }
 
 /**
- * Returns load hooks that restore the watermarks of the selected projectors only. Each watermark is capped at the event number up to which
- * the backed-up log is complete. Otherwise the projector would skip events that committed after the backup with a lower number. An upsert
- * mixes restored and live rows, so in that mode watermarks may only decrease.
+ * Returns COPY hooks that restore the watermarks (last processed event numbers) of the selected projectors.
+ *
+ * Each watermark is capped at the event number up to which the backed-up event log is complete. Otherwise the projector would skip events
+ * that have a lower number but committed after the backup. An upsert mixes restored and live rows, so in that mode watermarks may only
+ * decrease.
  */
 function watermarkHooks({ config, manifest, lenses, mode }: LensLoad): CopyHooks {
   const { table: into, projector: name, sequence: mark } = quoteEventNames(config.events).watermarks
   const settled = readRecordedLog(manifest).settled
-  const ours = `${columnAsText(config.events.watermarks.projector)} in (${lenses.map((lens) => quoteLiteral(lens.projector)).join(', ')})`
+  const isSelected = `${columnAsText(config.events.watermarks.projector)} in (${lenses.map((lens) => quoteLiteral(lens.projector)).join(', ')})`
   const least = `(select min(p.${mark}) from pg_temp.holdfast_watermarks p where p.${name} = ${into}.${name})`
   return {
     into: () => 'pg_temp.holdfast_watermarks',
     before: () => `create temporary table holdfast_watermarks (like ${into}) on commit drop;`,
     after: (_, columns) =>
       mode === 'upsert'
-        ? `update ${into} set ${mark} = least(${mark}, ${settled}, coalesce(${least}, 0)) where ${ours};`
+        ? `update ${into} set ${mark} = least(${mark}, ${settled}, coalesce(${least}, 0)) where ${isSelected};`
         : `update pg_temp.holdfast_watermarks set ${mark} = ${settled} where ${mark} > ${settled};
-delete from ${into} where ${ours};
-insert into ${into} ${columns} overriding system value select ${columns.slice(1, -1)} from pg_temp.holdfast_watermarks where ${ours};`,
+delete from ${into} where ${isSelected};
+insert into ${into} ${columns} overriding system value select ${columns.slice(1, -1)} from pg_temp.holdfast_watermarks where ${isSelected};`,
     sequence: () => '',
   }
 }

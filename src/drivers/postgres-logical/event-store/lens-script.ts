@@ -53,14 +53,14 @@ export async function* generateCopyStatements(
     const [, table, columns = ''] = COPY.exec(text) ?? []
     if (table !== undefined) {
       if (!expected.includes(table))
-        throw errors.integrity(`the part has rows of ${table}, which the manifest does not list`, { object: table })
+        throw errors.integrity(`the dump has rows of ${table}, which the manifest does not list`, { object: table })
       yield `${hooks.before(table)}\ncopy ${hooks.into(table)} ${columns} from stdin;\n`
       copying = { table, columns }
     }
     const [, name, value, called] = SEQUENCE.exec(text) ?? []
     if (name !== undefined) sequences.push(hooks.sequence(name, value ?? '', called ?? ''))
   }
-  if (copying) throw errors.integrity(`the part is cut off within the rows of ${copying.table}`, { object: copying.table })
+  if (copying) throw errors.integrity(`the dump is truncated within the rows of ${copying.table}`, { object: copying.table })
   for (const statement of sequences) yield `${statement}\n`
 }
 
@@ -84,8 +84,8 @@ async function* splitLines(part: Readable): AsyncGenerator<Buffer> {
 type TableDigest = DatabaseContent['tables'][string]
 
 /**
- * A generator that computes the digest of a table within a psql script. Yields the lines that make psql print the table, then returns a
- * digest that is comparable with the digests in a manifest. `columns` is empty, or a column list in parentheses.
+ * Computes the row count and digest of a table from inside a running psql script. The generator yields the psql commands that print the
+ * table's rows, then returns the digest of that output. `columns` is a column list in parentheses, or empty for all columns.
  */
 type TableDigester = (table: string, columns: string) => AsyncGenerator<string, TableDigest>
 

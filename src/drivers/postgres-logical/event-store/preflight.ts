@@ -28,16 +28,16 @@ async function checkEventTables(client: Client, { table, sequence, outbox, water
   const missing: string[] = []
   for (const [name, column] of columns)
     if ((await queryRows(client, findColumn, quoteQualifiedName(name), column)).length === 0) missing.push(`${name}.${column}`)
-  const detail = missing.length === 0 ? `${table}, ${outbox.table}, ${watermarks.table}` : `there is no ${missing.join(', ')}`
-  return requiredCheck('events', missing.length === 0, detail, 'correct events of the source in holdfast.yaml')
+  const detail = missing.length === 0 ? `${table}, ${outbox.table}, ${watermarks.table}` : `missing columns: ${missing.join(', ')}`
+  return requiredCheck('events', missing.length === 0, detail, 'correct the "events" section of the source in holdfast.yaml')
 }
 
 async function checkEventSequence(client: Client, events: EventsConfig): Promise<SourcePreflightCheck> {
   const sequence = await findEventSequence(client, events)
   const ok = sequence?.cache === '1' && sequence.increment === '1'
   const detail = ok
-    ? 'numbers are given one by one'
-    : 'Holdfast cannot know which event numbers are not committed yet, and treats every gap as one that may be filled'
+    ? 'the event sequence has cache 1 and increment 1'
+    : 'Holdfast cannot tell which event numbers are still uncommitted, so it assumes that any gap may be filled later'
   return adviceCheck('sequence', ok, detail, `use a sequence with cache 1 and increment 1 for ${events.table}.${events.sequence}`)
 }
 

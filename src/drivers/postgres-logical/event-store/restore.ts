@@ -25,15 +25,15 @@ export async function restoreEventStore(job: RestoreJob<EventStoreConfig>): Prom
 function requireTargetSequence(target: ReplayStopTarget): number {
   if (target.sequence !== undefined) return target.sequence
   const given = Object.keys(target).filter((key) => key !== 'timeline')
-  throw errors.inputInvalid(`Cannot recover an event store by ${given.join(', ') || 'nothing'}: it needs the sequence of an event`, {
+  throw errors.inputInvalid(`Cannot recover an event store by ${given.join(', ') || 'nothing'}: the target must be an event number`, {
     object: 'target',
     next: 'add --sequence, like --sequence 12345; to recover by time, use a source with the driver postgres-physical',
   })
 }
 
 /**
- * Selects the recovery point for a recovery to an event number: the oldest point whose log is complete up to that event. With the oldest
- * point, the data outside the log is as close as possible to the event.
+ * Selects the recovery point for a recovery to an event number: the oldest point whose log is complete up to that event. Only the event log
+ * is rewound, so the oldest point keeps the other tables as close as possible to their state at that event.
  *
  * @throws TARGET_OUT_OF_RANGE if no recovery point covers the event.
  */
@@ -59,15 +59,15 @@ export function requireSettled(manifest: Manifest, sequence: number): void {
   const object = `${manifest.source}/${manifest.id}`
   if (manifest.imported)
     throw errors.targetOutOfRange(
-      `Cannot restore ${object} up to event ${sequence}: it was imported, and does not say up to which event its log is complete`,
+      `Cannot restore ${object} up to event ${sequence}: it was imported, and does not record how far its event log is complete`,
       { object, next: 'restore it without --to-sequence, or choose a recovery point that Holdfast took' },
     )
   const { max, settled, inFlightNumbers } = readRecordedLog(manifest)
   if (BigInt(sequence) <= settled) return
   const reason =
     settled < max
-      ? `its log ends at ${max}, but is certainly complete only up to ${settled}: the events ${inFlightNumbers} may have been committed later`
-      : `its log ends at ${max}`
+      ? `its event log ends at ${max}, but is known to be complete only up to ${settled}: the events ${inFlightNumbers} may have been committed later`
+      : `its event log ends at ${max}`
   throw errors.targetOutOfRange(`Cannot restore ${object} up to event ${sequence}: ${reason}`, {
     object,
     next: `choose a later recovery point, or an event up to ${settled}`,
@@ -76,19 +76,20 @@ export function requireSettled(manifest: Manifest, sequence: number): void {
 
 /**
  * Returns the lenses (projector schemas) that have processed events after the target event. A lens cannot be rewound, so it must be emptied
- * and rebuilt. In the result, `seen` is the last processed event, or undefined if the projector has no watermark.
+ * and rebuilt. In the result, `position` is the last processed event, or undefined if the projector has no watermark.
  */
 function findLensesAhead({ lenses }: EventsConfig, manifest: Manifest, sequence: number) {
   const tables = manifest.content?.tables ?? {}
   const hasRows = (lens: string) => filterTablesBySchema(lens, Object.keys(tables)).some((table) => tables[table]?.rows)
   return Object.entries(lenses)
-    .map(([lens, config]) => ({ lens, ...config, seen: readRecordedWatermark(manifest, config.projector) }))
-    .filter(({ lens, seen }) => (seen === undefined ? hasRows(lens) : seen > BigInt(sequence)))
+    .map(([lens, config]) => ({ lens, ...config, position: readRecordedWatermark(manifest, config.projector) }))
+    .filter(({ lens, position }) => (position === undefined ? hasRows(lens) : position > BigInt(sequence)))
 }
 
 /**
- * Rewinds a restored event store to the event number `target` in one transaction. Deletes later events and outbox rows, lowers the
- * watermarks, and empties the lenses that have processed later events. The SQL sequence is not reset, so event numbers are never reused.
+ * Rewinds a restored event store to the event number `target` in one transaction. Deletes later events and their outbox rows, moves the
+ * projectors' positions back, and empties the lenses (read-model schemas) that contain the effects of later events. The SQL sequence is not
+ * reset, so event numbers are never reused.
  */
 export async function rewindToEvent(events: EventsConfig, connection: string, manifest: Manifest, target: number): Promise<void> {
   requireSettled(manifest, target)
@@ -113,7 +114,7 @@ export async function rewindToEvent(events: EventsConfig, connection: string, ma
       throw errors.sourceUnfit(`Cannot remove the events after ${target}: ${messageOf(error)}`, {
         object: events.table,
         cause: error,
-        next: 'restore to a new instance without --to-sequence, and find what refers to these events',
+        next: 'restore to a new instance without --to-sequence, and find the rows that reference these events',
       })
     }
     await client.query(triggers.on)
@@ -128,8 +129,8 @@ export async function rewindToEvent(events: EventsConfig, connection: string, ma
 }
 
 /**
- * Returns notes for the operator after an event store was rewound. The notes name the lenses to rebuild, and any other projectors that had
- * processed the deleted events.
+ * Returns notes for the operator after an event store was rewound. The notes name the lenses (read-model schemas) to rebuild, and any other
+ * projectors that had processed the deleted events.
  */
 export function describeRewind(events: EventsConfig, manifest: Manifest, sequence: number): string[] {
   const ahead = findLensesAhead(events, manifest, sequence)
@@ -139,10 +140,12 @@ export function describeRewind(events: EventsConfig, manifest: Manifest, sequenc
     .filter((projector) => !own.has(projector) && (readRecordedWatermark(manifest, projector) ?? 0n) > BigInt(sequence))
   return [
     ...ahead.map(
-      ({ lens, projector, seen, projection }) =>
-        `${lens} had processed events ${seen === undefined ? 'that its watermark does not show' : `up to ${seen}`}, so it was emptied, and the watermark of ${projector} is 0. To rebuild it: ${projection === undefined ? 'run its projector' : `holdfast projection rebuild ${projection} --set from_global_seq=0 --set world_id=all`}`,
+      ({ lens, projector, position, projection }) =>
+        `${lens} had processed events ${position === undefined ? 'that its watermark does not show' : `up to ${position}`}, so it was emptied, and the watermark of ${projector} is 0. To rebuild it: ${projection === undefined ? 'run its projector' : `holdfast projection rebuild ${projection} --set from_global_seq=0 --set world_id=all`}`,
     ),
-    ...others.map((projector) => `${projector} was set back to ${sequence}. If it keeps data elsewhere, that still has the removed events`),
-    `event numbers are not used twice: the next event follows the removed ones`,
+    ...others.map(
+      (projector) => `${projector} was set back to ${sequence}. Any data that it stores elsewhere still has the removed events`,
+    ),
+    `event numbers are not reused: numbering continues after the removed events`,
   ]
 }

@@ -1,4 +1,4 @@
-/** Verifies a restored event store: the checks of any database, the event log's invariants, and the user's check commands. */
+/** Verifies a restored event store. Runs the standard database checks, checks the event log's invariants, and runs the user's commands. */
 import { messageOf } from '../../../core/errors.ts'
 import { parseDurationSeconds } from '../../../core/format.ts'
 import type { Manifest, VerificationCheck } from '../../../core/records.ts'
@@ -41,7 +41,7 @@ async function checkEventLog(client: Client, events: EventsConfig, manifest: Man
   const { count, max } = await readLogSize(client, events)
   const invariants = await checkInvariants(client, events, max)
   if (manifest.imported) {
-    const name = 'event log (not compared: not recorded when it was taken)'
+    const name = 'event log (not compared: imported without statistics)'
     return [{ name, ok: true, expected: 'can be read', actual: describe(count, max) }, ...invariants]
   }
   const log = readRecordedLog(manifest)
@@ -53,7 +53,9 @@ async function checkEventLog(client: Client, events: EventsConfig, manifest: Man
   ]
 }
 
-/** Checks the invariants of any event store: no watermark is past event `max`, and every outbox row has its event. */
+/**
+ * Checks two invariants of an event store: no projector's position is past the last event number `max`, and every outbox row has its event.
+ */
 export async function checkInvariants(client: Client, events: EventsConfig, max: bigint): Promise<VerificationCheck[]> {
   const { table, sequence, outbox, watermarks } = quoteEventNames(events)
   const expectNoRows = async (name: string, expected: string, sql: string, ...values: string[]): Promise<VerificationCheck> => {
@@ -64,7 +66,7 @@ export async function checkInvariants(client: Client, events: EventsConfig, max:
   const orphans = `select format('%s', o.${outbox.sequence}) from ${outbox.table} o
     where not exists (select from ${table} e where e.${sequence} = o.${outbox.sequence})`
   return [
-    await expectNoRows('watermarks', 'none beyond the log', ahead, String(max)),
+    await expectNoRows('watermarks', 'none past the last event', ahead, String(max)),
     await expectNoRows('outbox', 'every row has its event', orphans),
   ]
 }

@@ -18,22 +18,22 @@ import type { LoadJob, LocalArchive } from './load-job.ts'
  * Returns the archive entries of the large tables. A table counts as large if it does not share its repository objects with other tables.
  */
 export function selectLargeTables(entries: readonly TocEntry[], data: readonly Artifact[]): TocEntry[] {
-  const alone = new Set(data.map(({ blocks = [] }) => (blocks.length === 1 ? blocks[0]?.id : undefined)))
+  const unsharedIds = new Set(data.map(({ blocks = [] }) => (blocks.length === 1 ? blocks[0]?.id : undefined)))
   // Skip extension tables, which already have rows and unique indexes. They must not be truncated, and parallel sessions could deadlock on
   // them.
   const created = new Set(entries.filter(({ kind }) => kind === 'TABLE').map(qualifiedEntryName))
-  return entries.filter((entry) => alone.has(entry.id) && created.has(qualifiedEntryName(entry)))
+  return entries.filter((entry) => unsharedIds.has(entry.id) && created.has(qualifiedEntryName(entry)))
 }
 
 /**
- * Returns the tables that should be loaded through several sessions. Such a table spans several repository objects, and is more than 25 %
- * larger than one job's share of the data. pg_restore would load the table in one session and leave its other jobs idle.
+ * Returns the tables that should be loaded through several sessions. A table qualifies if it spans several repository objects and is larger
+ * than 1.25 × (total data size / `jobs`). pg_restore would load such a table in one session while its other jobs are idle.
  */
 export function selectTablesToSplit(entries: readonly TocEntry[], data: readonly Artifact[], jobs: number): TocEntry[] {
   const objects = sizesByEntry(data)
-  const bytesOf = ({ id }: TocEntry) => (objects.get(id) ?? []).reduce((sum, bytes) => sum + bytes, 0)
-  const share = entries.reduce((sum, entry) => sum + bytesOf(entry), 0) / jobs
-  return selectLargeTables(entries, data).filter((entry) => (objects.get(entry.id)?.length ?? 0) > 1 && bytesOf(entry) > 1.25 * share)
+  const entryBytes = ({ id }: TocEntry) => (objects.get(id) ?? []).reduce((sum, bytes) => sum + bytes, 0)
+  const share = entries.reduce((sum, entry) => sum + entryBytes(entry), 0) / jobs
+  return selectLargeTables(entries, data).filter((entry) => (objects.get(entry.id)?.length ?? 0) > 1 && entryBytes(entry) > 1.25 * share)
 }
 
 /**
@@ -88,7 +88,7 @@ export async function* readRowBatches(script: AsyncIterable<Buffer>, batchBytes 
     yield end < 0 ? lines : lines.subarray(0, end)
     if (end >= 0) return
   }
-  throw new Error('pg_restore ended within the rows of a table')
+  throw new Error('the output of pg_restore ended in the middle of table data')
 }
 
 async function* batchWholeLines(stream: AsyncIterable<Buffer>, batchBytes: number): AsyncGenerator<Buffer> {
@@ -108,8 +108,8 @@ async function* batchWholeLines(stream: AsyncIterable<Buffer>, batchBytes: numbe
 }
 
 /**
- * Maximum number of bytes that adding TRUNCATE and FREEZE adds to one COPY statement: a few keywords, and two identifiers of 63 escaped
- * quotes each.
+ * Bytes to reserve per table for rewriting its COPY statement to `TRUNCATE …; COPY … (FREEZE)`. Covers the added keywords and the longest
+ * possible quoted schema and table name.
  */
 export const FREEZE_BYTES = 300
 
@@ -117,8 +117,8 @@ export const FREEZE_BYTES = 300
  * Runs `restore` with a temporarily patched archive that truncates the given tables and loads them with COPY FREEZE. No foreign key may
  * refer to these tables yet.
  *
- * pg_restore has no FREEZE option, but sends the archive's COPY statements unchanged. Frozen rows are written once. Otherwise the first
- * index build and a later VACUUM each rewrite every page. With `wal_level = minimal` the load also needs no WAL.
+ * pg_restore has no FREEZE option, but sends the archive's COPY statements unchanged. With FREEZE, each page is written only once. Without
+ * it, the first index build and a later VACUUM each rewrite every page. With `wal_level = minimal` the load also needs no WAL.
  */
 export async function withFreeze<T>({ path, tocBytes }: LocalArchive, tables: readonly TocEntry[], restore: () => Promise<T>): Promise<T> {
   if (tocBytes === undefined || tables.length === 0) return restore()

@@ -52,7 +52,7 @@ export async function runRestorePass(load: LoadJob, archive: LocalArchive, pass:
   const restore = (run: RestoreRun) => restoreEntries(load, archive, { creates, withoutTriggers, ...run })
   if (archive.entries.length === 0) return formatMissingWarnings((await restore({ args: section ? [`--section=${section}`] : [] })).refused)
 
-  const selected = (pass.entries ?? archive.entries).filter((entry) => (!section || entry.section === section) && !load.leaveOut?.(entry))
+  const selected = (pass.entries ?? archive.entries).filter((entry) => (!section || entry.section === section) && !load.shouldSkip?.(entry))
   const inParallel = async (entries: readonly TocEntry[]) => (await restore({ entries, args: [`--jobs=${load.jobs}`] })).isClean
   const { rest, refused } = await withFreeze(archive, frozen, async () => {
     const entries = load.jobs > 1 ? await restoreInParallel(load, selected, inParallel) : selected
@@ -63,18 +63,18 @@ export async function runRestorePass(load: LoadJob, archive: LocalArchive, pass:
     (await restore({ entries: [entry], args: entry.owner === '' ? [] : [`--role=${entry.owner}`], withoutTriggers: true })).refused[0]
       ?.error
   const rows = await prepareReload(load, [...archive.entries.filter(({ kind }) => kind === 'TABLE'), ...rest], refused)
-  const reloaded = rows.again.length > 0 ? await withDatabaseSearchPath(archive, () => reloadRows(load, rows.again, loadRows)) : []
+  const reloaded = rows.toRetry.length > 0 ? await withDatabaseSearchPath(archive, () => reloadRows(load, rows.toRetry, loadRows)) : []
   const definitions = matchRejectedDefinitions(rest, refused)
-  const missing = formatMissingWarnings([...rows.unknown, ...definitions.unknown])
-  return [...reloaded, ...missing, ...(await retryDefinitions(load, definitions.again))]
+  const missing = formatMissingWarnings([...rows.unresolved, ...definitions.unresolved])
+  return [...reloaded, ...missing, ...(await retryDefinitions(load, definitions.toRetry))]
 }
 
 type RestoreRun = Pick<RestorePass, 'entries' | 'creates' | 'withoutTriggers'> & { args?: string[] }
 
 async function restoreEntries(load: LoadJob, { path }: LocalArchive, run: RestoreRun) {
-  const { binDir, database, dir, quarantined } = load
+  const { binDir, database, dir, isIsolated } = load
   const args = [...(run.args ?? []), ...(run.creates ? ['--create', '--dbname=template1'] : [`--dbname=${databaseArgument(database)}`])]
-  if (quarantined) args.push('--no-tablespaces')
+  if (isIsolated) args.push('--no-tablespaces')
   if (run.entries) {
     const list = join(dir, 'entries')
     await writeFile(list, run.entries.map(({ id }) => `${id};\n`).join(''))
@@ -102,7 +102,7 @@ export async function restoreContents(load: LoadJob, archive: LocalArchive): Pro
   if (lost !== undefined)
     throw errors.sourceUnfit(`Cannot restore ${load.tables.join(', ')}: ${lost}`, {
       object: load.manifest.id,
-      next: 'correct what the message names, or restore another recovery point',
+      next: 'fix the reported problem, or restore another recovery point',
     })
   // A foreign key or CHECK constraint may need rows of tables that were not loaded. A table restore validates them in the target database.
   return warnings.filter((warning) => !NOT_VALID_WARNING.test(warning))
@@ -135,8 +135,8 @@ async function restoreKeysFirst(load: LoadJob, archive: LocalArchive, selected: 
 /**
  * Restores rows, indexes and constraints with parallel jobs, and returns the entries that remain to be restored, in their original order.
  *
- * The jobs' error messages interleave, so after an error the catalog is queried to find out which entries succeeded. Only entries that can
- * be checked in this way run in parallel.
+ * The error messages of parallel jobs interleave and cannot be parsed. After an error, this function therefore queries the system catalogs
+ * to find out which entries succeeded. Entries whose success the catalogs cannot show are not run in parallel.
  *
  * @param restore - Resolves to false if the server rejected anything.
  */
@@ -231,7 +231,7 @@ function resolveTableNames(entries: readonly TocEntry[], names: readonly string[
     if (!match || other)
       throw errors.inputInvalid(`${source}/${id} has ${other ? 'several tables' : 'no table'} ${name}`, {
         object: name,
-        next: `write it as holdfast point show ${source} ${id} lists it. If it was dropped before this backup, name an older recovery point: holdfast point list ${source}`,
+        next: `use a table name from holdfast point show ${source} ${id}. If the table was dropped before this backup, choose an older recovery point: holdfast point list ${source}`,
       })
     found.add(match)
   }

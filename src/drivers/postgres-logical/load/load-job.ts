@@ -16,17 +16,20 @@ export interface LoadJob extends Pick<RestoreJob<unknown>, 'manifest' | 'artifac
   /** An existing folder for the dump's files, removed by the caller. */
   dir: string
   jobs: number
-  /** True for an isolated instance, which ignores tablespaces and must not connect to other servers. */
-  quarantined?: boolean
+  /**
+   * True if the target is an isolated scratch instance and not a live server. The load then ignores tablespaces and must not connect to
+   * other servers.
+   */
+  isIsolated?: boolean
   /** If set, only the rows of these tables (`schema.table`) are loaded. All definitions are still restored. */
   tables?: readonly string[]
   /** Filter that returns true for each archive entry that must not be restored. */
-  leaveOut?: (entry: TocEntry) => boolean
+  shouldSkip?: (entry: TocEntry) => boolean
 }
 
 export type LoadTarget = Pick<LoadJob, 'connection' | 'database' | 'signal'>
 
-/** A downloaded archive. */
+/** A pg_dump archive that has been downloaded to the local disk for pg_restore. */
 export interface LocalArchive {
   /** The file or folder to pass to pg_restore. */
   path: string
@@ -63,9 +66,9 @@ export function loadEnvironment(load: LoadJob, { withoutTriggers = false }): Rec
 }
 
 /**
- * Runs `use` with a session that can write regardless of restored settings and event triggers.
+ * Runs `use` with a session on the database that is being loaded. The session overrides a read-only default and disables triggers.
  *
- * Callers treat a failed statement as a rejected object, so the connection is checked afterwards.
+ * Callers turn statement errors into warnings, which could hide a lost connection. The connection is therefore tested after `use` ends.
  *
  * @throws SOURCE_UNREACHABLE if the connection was lost, or the abort reason if the signal was aborted.
  */
@@ -75,7 +78,7 @@ export function withLoadSession<T>({ connection, database, signal }: LoadTarget,
     throw errors.sourceUnreachable(`Lost the connection to database ${database} while restoring it`, {
       object: database,
       cause,
-      next: 'look for the reason in the log of the server, then restore again',
+      next: 'check the server log for the cause, then restore again',
     })
   }
   return withClient(connection, { database, signal }, async (client) => {

@@ -24,7 +24,9 @@ interface ScriptRange {
 }
 
 interface ScriptFailure {
-  /** Number of the line where the failed statement or its rows end, counted from the start of the executed range. */
+  /**
+   * The line number that psql reported: the last line of the failed statement or of its COPY data. Relative to where psql started reading.
+   */
   line: number
   error: string
 }
@@ -38,18 +40,18 @@ export async function loadScript(load: LoadJob, file: string): Promise<string[]>
   const first = await runPsql(load, file, { settings: [], start: 0, end: Infinity })
   if (!first) return []
   const cursor = new ScriptCursor(file)
-  const refusals: RejectedStatements = { definitions: [], rows: new Map(), settings: new Set() }
+  const rejected: RejectedStatements = { definitions: [], rows: new Map(), settings: new Set() }
   const warnings: string[] = []
   try {
-    await recordFailure(cursor, first, refusals)
+    await recordFailure(cursor, first, rejected)
     for (const end of [...(await findSectionOffsets(file)), Infinity].filter((offset) => offset >= cursor.offset)) {
       while (cursor.offset < end) {
-        const failure = await runPsql(load, file, { settings: acceptedSettings(cursor, refusals), start: cursor.offset, end })
+        const failure = await runPsql(load, file, { settings: acceptedSettings(cursor, rejected), start: cursor.offset, end })
         if (!failure) break
-        await recordFailure(cursor, failure, refusals)
+        await recordFailure(cursor, failure, rejected)
       }
       await cursor.moveUntil(() => cursor.offset >= end)
-      warnings.push(...(await retryRejected(load, file, refusals)))
+      warnings.push(...(await retryRejected(load, file, rejected)))
     }
     return warnings
   } finally {
@@ -67,20 +69,20 @@ const acceptedSettings = (cursor: ScriptCursor, { settings }: RejectedStatements
   cursor.settings().filter((line) => !settings.has(line))
 
 /** Advances the cursor past the failed statement and records it for a retry. */
-async function recordFailure(cursor: ScriptCursor, { line, error }: ScriptFailure, refusals: RejectedStatements): Promise<void> {
+async function recordFailure(cursor: ScriptCursor, { line, error }: ScriptFailure, rejected: RejectedStatements): Promise<void> {
   const last = cursor.line + line
   await cursor.moveUntil(() => cursor.line >= last)
   const { entry, start, offset: end } = cursor
   const sql = Buffer.from(cursor.statement)
   blankAttverOptions(sql)
   const statement = sql.toString('utf8').trim()
-  const final = () => scriptLoadError(`line ${last}: ${error}`, false)
-  if (!cursor.isBetweenStatements) throw final()
+  const fatalError = () => scriptLoadError(`line ${last}: ${error}`, false)
+  if (!cursor.isBetweenStatements) throw fatalError()
   if (entry && /^COPY [^(]*\..* FROM stdin;$/s.test(statement.replace(/"[^"]*"/g, 'name')))
-    refusals.rows.set({ ...entry, copy: statement }, { start, end, settings: acceptedSettings(cursor, refusals) })
-  else if (IGNORABLE_STATEMENT.test(statement)) refusals.settings.add(statement)
-  else if (/^(?:COPY|INSERT) /i.test(statement) || entry?.kind === 'BLOBS') throw final()
-  else refusals.definitions.push({ error, statement, entry })
+    rejected.rows.set({ ...entry, copy: statement }, { start, end, settings: acceptedSettings(cursor, rejected) })
+  else if (IGNORABLE_STATEMENT.test(statement)) rejected.settings.add(statement)
+  else if (/^(?:COPY|INSERT) /i.test(statement) || entry?.kind === 'BLOBS') throw fatalError()
+  else rejected.definitions.push({ error, statement, entry })
 }
 
 /** Retries the statements that were rejected since the previous call. */
@@ -96,8 +98,8 @@ async function retryRejected(load: LoadJob, file: string, { definitions, rows }:
 }
 
 /**
- * Matches the statements whose failure is harmless: a setting from another version, creation of the existing `public` schema, and a
- * statement that is empty after removal of the `pg_attver` column option.
+ * Matches the statements whose failure can be ignored: a SET of a parameter that this server version lacks, and CREATE SCHEMA for the
+ * existing `public` schema. Also matches the empty string, which remains of a statement that only set the internal `pg_attver` option.
  */
 const IGNORABLE_STATEMENT = /^(?:SET \w+ = .*|CREATE SCHEMA public;|)$/
 /** psql's exit code for an error in a script. */
@@ -128,8 +130,8 @@ async function runPsql(load: LoadJob, file: string, { settings, start, end }: Sc
 function parseFailure(stderr: string): ScriptFailure {
   const [first, other] = stderr.matchAll(PSQL_ERROR)
   // An earlier warning may quote a row that looks like an error message, so accept only an unambiguous match.
-  const certain = first?.index === 0 || !other ? first : undefined
-  const { line, error = stderr.trim().slice(-2000) } = certain?.groups ?? {}
+  const match = first?.index === 0 || !other ? first : undefined
+  const { line, error = stderr.trim().slice(-2000) } = match?.groups ?? {}
   if (line === undefined || TRANSIENT_ERROR.test(error)) throw scriptLoadError(error, TRANSIENT_ERROR.test(error))
   return { line: Number(line), error: error.replace(/ at character \d+$/, '') }
 }

@@ -31,12 +31,13 @@ export async function prepareArchive(path: string, tocFile = path): Promise<Loca
  * Refreshes the views in rounds, because they may depend on each other. Returns a warning for each view that remains empty. In an isolated
  * instance, access to foreign tables is blocked on servers that support this.
  *
- * @param views - REFRESH statements, or `all` for every empty view: separate schema and data archives do not record which were populated.
+ * @param views - The REFRESH statements to run, or `all` to refresh every empty view. Use `all` if schema and data were dumped separately,
+ *   because such dumps do not record which views were populated.
  */
 export async function refreshViews(load: LoadJob, views: readonly string[] | 'all'): Promise<string[]> {
   if (views.length === 0) return []
   return withLoadSession(load, async (client) => {
-    if (load.quarantined)
+    if (load.isIsolated)
       await client.query(`select set_config(name, 'foreign-table', false) from pg_settings where name = 'restrict_nonsystem_relation_kind'`)
     let waiting = views === 'all' ? (await listUnpopulatedViews(client)).map((name) => `REFRESH MATERIALIZED VIEW ${name};`) : views
     for (;;) {
@@ -64,7 +65,7 @@ export async function listIncompleteObjects(connection: string): Promise<string[
   const views = await listUnpopulatedViews(connection)
   const constraints = await queryColumn(
     connection,
-    `select pg_catalog.format('%I of %s is NOT VALID: rows break it', conname,
+    `select pg_catalog.format('%I of %s is NOT VALID: existing rows violate it', conname,
        case conrelid when 0 then contypid::pg_catalog.regtype::text else conrelid::pg_catalog.regclass::text end)
      from pg_catalog.pg_constraint where contype in ('f', 'c') and not convalidated order by 1`,
   )

@@ -1,8 +1,8 @@
 /**
  * Parses pg_restore's errors and maps them to the archive entries to retry.
  *
- * Error messages quote rows, and a row can imitate a message. Statements from messages are therefore only looked up in the archive, and
- * never run.
+ * Error messages can include row data, and a malicious row could look like an error message with an SQL statement. A statement from a
+ * message is therefore only used to look up an archive entry, and is never run.
  */
 import { errors } from '../../../core/errors.ts'
 import type { Client } from '../../../postgres/client.ts'
@@ -16,8 +16,8 @@ import { deleteLoadedRows, hasNoLoadedRows, type MissingObject, queryByName, typ
 const MESSAGE = /^pg_restore: (?!detail: )/m
 const ERROR = /^error: (?:(?:could not execute query|COPY failed for table "(?<table>[\s\S]*?)"): ERROR: +)?(?<error>.*)/
 /**
- * Captures the failed statement from an error of pg_restore. Uses the last "Command was" line, because a quoted row earlier in the message
- * could imitate that text.
+ * Captures the failed statement from an error of pg_restore. Uses the last "Command was" line, because row data earlier in the message
+ * could contain the same text.
  */
 const COMMAND = /^[\s\S]*\n(?:pg_restore: detail: )?Command was: ([\s\S]*)/
 /** Matches a statement that loads rows, and captures the table name. */
@@ -42,7 +42,7 @@ export async function runPgRestore(command: Command, signal: AbortSignal): Promi
   const { exitCode, stderr, truncated } = await run(command, { signal, accept: [0, 1] })
   if (exitCode === 0) return { isClean: true, refused: [] }
   const refused = stderr.split(MESSAGE).flatMap(parseRejections)
-  if (truncated) refused.push({ error: 'pg_restore reported more errors than can be read' })
+  if (truncated) refused.push({ error: 'the error output of pg_restore was too long and was truncated' })
   const hasFinished = /pg_restore: warning: errors ignored on restore: \d+\n$/.test(stderr)
   const transient = refused.find(({ error }) => TRANSIENT_ERROR.test(error))
   if (hasFinished && !transient) return { isClean: false, refused }
@@ -56,33 +56,33 @@ export async function runPgRestore(command: Command, signal: AbortSignal): Promi
 function parseRejections(message: string): MissingObject[] {
   const { error = 'the server refused it', table } = ERROR.exec(message)?.groups ?? {}
   const statement = COMMAND.exec(message)?.[1]?.trim()
-  const ofRows = table === undefined ? [] : [{ error, table }]
-  if (statement === undefined) return table === undefined && ERROR.test(message) ? [{ error }] : ofRows
+  const rowErrors = table === undefined ? [] : [{ error, table }]
+  if (statement === undefined) return table === undefined && ERROR.test(message) ? [{ error }] : rowErrors
   // Ignore a rejected setting from a newer version. The server's default is sufficient.
-  if (/^SET \w+ = /.test(statement)) return ofRows
+  if (/^SET \w+ = /.test(statement)) return rowErrors
   const { quoted, plain } = LOAD_STATEMENT.exec(statement)?.groups ?? {}
-  const unfilled = quoted?.replaceAll('""', '"') ?? plain
-  return [...ofRows, unfilled === undefined ? { error, statement } : { error, table: unfilled }]
+  const failedTable = quoted?.replaceAll('""', '"') ?? plain
+  return [...rowErrors, failedTable === undefined ? { error, statement } : { error, table: failedTable }]
 }
 
 /**
- * Finds the archive entry of each rejected statement. Returns the definitions to retry as `again`, and the errors that match no entry as
- * `unknown`.
+ * Finds the archive entry of each rejected statement. Returns the definitions to retry as `toRetry`, and the errors that match no entry as
+ * `unresolved`.
  */
 export function matchRejectedDefinitions(
   entries: readonly TocEntry[],
   refused: readonly MissingObject[],
-): { again: RejectedDefinition[]; unknown: MissingObject[] } {
+): { toRetry: RejectedDefinition[]; unresolved: MissingObject[] } {
   const bySql = new Map(entries.map((entry) => [entry.sql.trim(), entry]))
-  const again = new Map<TocEntry, RejectedDefinition>()
-  const unknown: MissingObject[] = []
+  const toRetry = new Map<TocEntry, RejectedDefinition>()
+  const unresolved: MissingObject[] = []
   for (const { statement, error } of refused) {
     if (statement === undefined) continue
     const entry = bySql.get(statement)
-    if (entry) again.set(entry, { entry, error, statement: statementWithOwner(entry) })
-    else if (!(SETS_OWNER.test(statement) && MISSING_OBJECT.test(error))) unknown.push({ statement, error })
+    if (entry) toRetry.set(entry, { entry, error, statement: statementWithOwner(entry) })
+    else if (!(SETS_OWNER.test(statement) && MISSING_OBJECT.test(error))) unresolved.push({ statement, error })
   }
-  return { again: [...again.values()], unknown }
+  return { toRetry: [...toRetry.values()], unresolved }
 }
 
 const SETS_OWNER = /^ALTER .* OWNER TO /s
@@ -97,32 +97,32 @@ function statementWithOwner({ sql, drop = '', owner }: TocEntry): string {
 }
 
 /**
- * Determines which data entries must be loaded again. The database is queried, because pg_restore names tables without their schema, and a
- * quoted row can imitate any name.
+ * Determines which tables must be loaded again after pg_restore errors. Queries the database instead of trusting the error messages, which
+ * omit the schema and can include row data that looks like a table name.
  *
- * Returns these entries as `again`, with their tables emptied, and the errors that a retry cannot fix as `unknown`.
+ * @returns In `toRetry`, the data entries to load again, whose tables are now empty. In `unresolved`, the errors that a retry cannot fix.
  */
 export async function prepareReload(
   target: LoadTarget,
   entries: readonly TocEntry[],
   refused: readonly MissingObject[],
-): Promise<{ again: TocEntry[]; unknown: MissingObject[] }> {
+): Promise<{ toRetry: TocEntry[]; unresolved: MissingObject[] }> {
   const { TABLE: tables = [], 'TABLE DATA': data = [] } = Object.groupBy(entries, ({ kind }) => kind)
   // A missing table has already been reported.
   const alreadyReported = new Set(tables.map(({ schema, name }) => `relation "${schema}.${name}" does not exist`))
-  const ofRows = refused.filter(({ statement, error }) => statement === undefined && !alreadyReported.has(error))
-  const again = new Set<TocEntry>()
-  const unknown: MissingObject[] = []
-  for (const [table, refusals] of Map.groupBy(ofRows, (refusal) => refusal.table)) {
+  const rowErrors = refused.filter(({ statement, error }) => statement === undefined && !alreadyReported.has(error))
+  const toRetry = new Set<TocEntry>()
+  const unresolved: MissingObject[] = []
+  for (const [table, failures] of Map.groupBy(rowErrors, (failure) => failure.table)) {
     const named = data.filter(({ name }) => name === table)
     const found = await withLoadSession(target, (client) => resetFailedTables(client, named, data))
-    for (const entry of found) again.add(entry)
+    for (const entry of found) toRetry.add(entry)
     const entry = named.length === 1 ? named[0] : undefined
     // Rejected INSERT statements produce one error each, so report at most one error per table.
-    const most = table === undefined ? refusals.length : Math.max(named.length, 1)
-    unknown.push(...refusals.slice(found.length, most).map((refusal) => ({ ...refusal, entry })))
+    const limit = table === undefined ? failures.length : Math.max(named.length, 1)
+    unresolved.push(...failures.slice(found.length, limit).map((failure) => ({ ...failure, entry })))
   }
-  return { again: data.filter((entry) => again.has(entry)), unknown }
+  return { toRetry: data.filter((entry) => toRetry.has(entry)), unresolved }
 }
 
 /**

@@ -1,8 +1,8 @@
 /**
  * Retries definitions and rows that the server rejected during a load.
  *
- * A retry reproduces the conditions at the source: the database's search path and the object's owner. Constraints that existing rows
- * violate are added as NOT VALID. Objects that still fail become warnings.
+ * A retry runs as the object's owner and with the database's search path, as the statement did on the source database. Constraints that
+ * existing rows violate are added as NOT VALID. Objects that still fail become warnings.
  */
 import { errors, messageOf } from '../../../core/errors.ts'
 import { type Client, queryColumn } from '../../../postgres/client.ts'
@@ -38,7 +38,7 @@ export async function retryDefinitions(target: LoadTarget, definitions: readonly
 const notValidWarning = (name: string, error: string): string =>
   `${name} is NOT VALID, because rows of the source violate it: ${error}; correct them, then validate the constraint`
 
-/** Patterns that classify load warnings. A NOT VALID warning does not mean that an object is missing. */
+/** Patterns that classify the warnings of a restore: a constraint that was added as NOT VALID, a missing object, and missing rows. */
 export const NOT_VALID_WARNING = / is NOT VALID, because rows /
 export const MISSING_WARNING = /^(?:also )?missing/
 export const MISSING_ROWS_WARNING = /^(?:also )?missing.*[:,] rows of /
@@ -99,7 +99,7 @@ async function trySql(client: Client, sql: string): Promise<string | undefined> 
     if (!TRANSIENT_SQLSTATES.has((cause as { code?: string }).code ?? '')) return messageOf(cause)
     throw errors.processFailed(`Cannot finish the restore of database ${client.database}: ${messageOf(cause)}`, {
       cause,
-      next: 'correct what the message names, then restore again',
+      next: 'fix the reported problem, then restore again',
     })
   }
 }
@@ -123,7 +123,7 @@ export function formatMissingWarnings(objects: readonly MissingObject[]): string
   const more = names.length > 10 ? ` and ${names.length - 10} more` : ''
   return [
     ...roots.map((object) => `missing: ${describeObject(object)}: ${object.error}; ${suggestFix(object)}`),
-    ...(names.length > 0 ? [`also missing, because it needs something that is: ${names.slice(0, 10).join(', ')}${more}`] : []),
+    ...(names.length > 0 ? [`also missing, because of a missing dependency: ${names.slice(0, 10).join(', ')}${more}`] : []),
   ]
 }
 

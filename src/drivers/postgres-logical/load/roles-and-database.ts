@@ -25,7 +25,7 @@ import { prepareArchive, refreshViews } from './materialized-views.ts'
 export async function loadRoles(load: LoadJob): Promise<string[]> {
   const { manifest, connection } = load
   const existing = await queryColumn(connection, 'select rolname::text from pg_roles')
-  if (findArtifact(manifest, 'globals')) return restoreGlobals(load, new Set(load.quarantined ? [] : existing))
+  if (findArtifact(manifest, 'globals')) return restoreGlobals(load, new Set(load.isIsolated ? [] : existing))
   // Without a globals artifact, only the role names are known.
   const missing = readRecordedSource(manifest).database.roles.filter((role) => !existing.includes(role))
   for (const role of missing) await queryRows(connection, `create role ${quoteIdentifier(role)} nologin`)
@@ -33,7 +33,8 @@ export async function loadRoles(load: LoadJob): Promise<string[]> {
 }
 
 /**
- * Creates the database and loads it from the best available artifact. Returns warnings about missing or incomplete objects.
+ * Creates the database and loads it from the recovery point's pg_dump archive or, if there is none, its SQL script. Returns warnings about
+ * missing or incomplete objects.
  *
  * @param onCreated - Called while the database is still empty. Not called if pg_restore creates the database.
  */
@@ -151,12 +152,12 @@ const LOCATION = /^(CREATE TABLESPACE .* LOCATION) .*;$/
 async function restoreGlobals(load: LoadJob, keep: ReadonlySet<string>): Promise<string[]> {
   const lines = (await readPart(load.manifest, load.artifacts, 'globals'))
     .split('\n')
-    .filter((line) => (load.quarantined || !TABLESPACE.test(line)) && !isAboutKeptRoles(line, keep))
+    .filter((line) => (load.isIsolated || !TABLESPACE.test(line)) && !isAboutKeptRoles(line, keep))
     .map((line) => line.replace(LOCATION, "SET allow_in_place_tablespaces = on; $1 '';"))
   const failed = await runGlobals(load, lines)
   // Retry without GRANTED BY, because the grantor may be missing on this server or lack the privilege.
-  const again = failed.filter(({ line }) => GRANTED_BY.test(line)).map(({ line }) => line.replace(GRANTED_BY, ';'))
-  const remaining = [...failed.filter(({ line }) => !GRANTED_BY.test(line)), ...(again.length > 0 ? await runGlobals(load, again) : [])]
+  const toRetry = failed.filter(({ line }) => GRANTED_BY.test(line)).map(({ line }) => line.replace(GRANTED_BY, ';'))
+  const remaining = [...failed.filter(({ line }) => !GRANTED_BY.test(line)), ...(toRetry.length > 0 ? await runGlobals(load, toRetry) : [])]
   return remaining.map(
     ({ line, error }) => `${/^(?:\S+ ){2}(?:"(?:[^"]|"")+"|[^\s;]+)/.exec(line)?.[0] ?? 'a statement about roles'} failed: ${error}`,
   )

@@ -107,7 +107,7 @@ const ARCHIVED_COUNT_SQL = `select archived_count::text from pg_stat_archiver, p
  * Watches a running backup, and terminates its WAL sender if WAL archiving makes no progress. At the end of a backup, pg_basebackup waits
  * until its WAL is archived, and PostgreSQL has no timeout for that wait.
  *
- * Archiver failures are not counted: PostgreSQL retries after a minute, and a backup that took hours is worth that wait.
+ * A failure of `archive_command` alone does not abort the backup, which may have taken hours, because PostgreSQL retries after a minute.
  *
  * @returns The error to report, or undefined once `signal` aborts.
  */
@@ -118,7 +118,7 @@ async function watchArchiver({ connection, signal, onProgress }: BasebackupJob, 
       const [archived] = await asPolling(() => queryColumn(connection, ARCHIVED_COUNT_SQL, sender))
       if (archived === undefined || signal.aborted) continue
       if (archived !== last?.archived) last = { archived, at: performance.now() }
-      onProgress({ phase: 'wait for the archive' })
+      onProgress({ phase: 'wait for WAL archiving' })
       if (performance.now() - last.at < ARCHIVE_TIMEOUT_MS) continue
       await terminateNamedSessions(connection, [sender])
       const message = `Cannot finish the backup: PostgreSQL has archived no WAL for ${ARCHIVE_TIMEOUT_MS / 1000} s`

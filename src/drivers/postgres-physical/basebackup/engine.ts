@@ -86,18 +86,18 @@ async function checkSupport(client: Client, { schedules }: BasebackupConfig, ver
       (select string_agg(spcname::text, ', ') from pg_tablespace where pg_tablespace_location(oid) <> '') as tablespaces`,
   )
   const major = parseMajorVersion(version)
-  const [obstacle, fix] =
+  const [problem, fix] =
     major < FIRST_INCREMENTAL_VERSION
-      ? [`PostgreSQL ${major} cannot take them`, 'leave schedules.incremental out']
+      ? [`PostgreSQL ${major} has no incremental backups`, 'remove schedules.incremental']
       : [summaries !== 'on' && 'summarize_wal is off', 'alter system set summarize_wal = on; then select pg_reload_conf()']
-  const replication = `the role ${role} may ${canReplicate ? '' : 'not '}replicate, as pg_basebackup does`
+  const replication = `the role ${role} may ${canReplicate ? '' : 'not '}open the replication connection for pg_basebackup`
   const external = tablespaces ? `the cluster has tablespaces: ${tablespaces}` : 'there are no tablespaces outside of the data directory'
-  const incremental = obstacle ? `backups are always full, because ${obstacle}` : 'incremental backups are possible'
+  const incremental = problem ? `backups are always full, because ${problem}` : 'incremental backups are possible'
   return [
     requiredCheck('replication', canReplicate, replication, `alter role ${role} replication`),
     requiredCheck('max_wal_senders', senders > 0, `max_wal_senders is ${senders}`, 'set max_wal_senders = 10 and restart'),
     requiredCheck('tablespaces', !tablespaces, external, 'use engine: pgbackrest, which backs up tablespaces'),
-    adviceCheck('incremental backups', !obstacle || schedules.incremental === undefined, incremental, fix),
+    adviceCheck('incremental backups', !problem || schedules.incremental === undefined, incremental, fix),
   ]
 }
 
@@ -107,22 +107,20 @@ async function restoreFiles(job: RestoreJob<BasebackupConfig>, { dataDir, workDi
   const user = resolvePostgresUser(osUser)
   const archives = listBackupArchives(job.manifest)
   const isChain = archives.length !== 1
-  const folderOf = (index: number) => (isChain ? join(workDir, `backup-${index}`) : dataDir)
+  const extractDir = (index: number) => (isChain ? join(workDir, `backup-${index}`) : dataDir)
   // The extracted backups and the combined result are on disk at the same time.
   if (isChain) await requireSpace(workDir, 2 * job.manifest.sizeBytes)
   for (const [index, archive] of archives.entries()) {
     job.onProgress({ phase: `restore ${archive.part}`, parts: index })
-    await makePostgresFolder(folderOf(index), osUser)
-    await job.artifacts.feed(archive, { program: 'tar', args: ['-x', '-p', '-f', '-', '-C', folderOf(index)], user, cwd: '/' })
+    await makePostgresFolder(extractDir(index), osUser)
+    await job.artifacts.feed(archive, { program: 'tar', args: ['-x', '-p', '-f', '-', '-C', extractDir(index)], user, cwd: '/' })
   }
   if (isChain) {
     job.onProgress({ phase: 'combine' })
-    const folders = archives.map((_, index) => folderOf(index))
+    const folders = archives.map((_, index) => extractDir(index))
     const program = join(await resolveServerBinDir(job), 'pg_combinebackup')
-    await run(
-      { program, args: ['--no-sync', '--output', dataDir, ...folders], user, cwd: '/', env: { LC_ALL: 'C' } },
-      { signal: job.signal },
-    )
+    const args = ['--no-sync', '--output', dataDir, ...folders]
+    await run({ program, args, user, cwd: '/', env: { LC_ALL: 'C' } }, { signal: job.signal })
     for (const folder of folders) await rm(folder, { recursive: true, force: true })
   }
   await installWalRequestScript(workDir, osUser)

@@ -22,7 +22,7 @@ const REQUEST_SUFFIX = '.asked'
  * Number of WAL files to keep after their delivery to the recovering server. The server reads its last segment again at the end of
  * recovery.
  */
-const KEPT_FILES = 2
+const RETAINED_FILES = 2
 
 /** The `restore_command` script. Exits with 1 if the archive does not have the file, and with 2 if no worker is answering. */
 const SCRIPT = `#!/bin/sh
@@ -96,7 +96,7 @@ async function answerRequests(folder: string, archive: ServedArchive, signal: Ab
     if (!(await prefetch) && !(await fetch(name))) return
     await rename(join(folder, `${name}.fetched`), join(folder, name))
     delivered.push(name)
-    if (delivered.length > KEPT_FILES) await rm(join(folder, delivered.shift() ?? ''), { force: true })
+    if (delivered.length > RETAINED_FILES) await rm(join(folder, delivered.shift() ?? ''), { force: true })
     const segment = parseSegmentName(name, segmentBytes)
     if (!segment) return
     const next = segmentName({ ...segment, number: segment.number + 1 }, segmentBytes)

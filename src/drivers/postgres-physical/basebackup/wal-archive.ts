@@ -75,8 +75,8 @@ export const getArchiveName = ({ consistency }: Manifest): string | undefined =>
   (consistency['backup'] as PhysicalBackup | undefined)?.archive
 
 /**
- * Returns the base backups that cover all times from `since` (epoch milliseconds): the newest backup completed by then and all later
- * backups, oldest first.
+ * Returns the base backups that are needed to recover to any time after `since` (epoch milliseconds), oldest first. These are the last
+ * backup that completed before `since`, and all later backups.
  */
 export function selectBasesSince(points: readonly Manifest[], since: number): Manifest[] {
   const sorted = points.toSorted((a, b) => Date.parse(a.completedAt) - Date.parse(b.completedAt))
@@ -95,15 +95,15 @@ export function planWalPruning(
   const usable = own.filter(({ id }) => !unusable.includes(id))
   const bases = [...selectBasesSince(own, since), ...selectBasesSince(usable, since)]
   const segmentBytes = bases[0] && getPhysicalBackup(bases[0]).segmentBytes
-  const numberOf = (name: string) => parseSegmentName(name.slice(0, 24), segmentBytes)?.number ?? 0
+  const segmentNumber = (name: string) => parseSegmentName(name.slice(0, 24), segmentBytes)?.number ?? 0
   // Take the minimum over all bases. After a restore in place to an earlier time, a newer backup may start at a lower WAL position.
   const [oldest] = bases
-    .map((manifest) => ({ id: manifest.id, position: numberOf(getPhysicalBackup(manifest).walStart) }))
+    .map((manifest) => ({ id: manifest.id, position: segmentNumber(getPhysicalBackup(manifest).walStart) }))
     .sort((a, b) => a.position - b.position)
-  // Timelines overlap, so a recent file may precede expired ones. It is left out here, or it would stop the pruning.
+  // Skip recent files. After a timeline switch, a recent file can have a lower WAL position than expired files, and would block pruning.
   const expired = files
     .filter(({ name, archivedAt }) => archivedAt < before && !['history', 'other'].includes(parseWalName(name).kind))
-    .map((file) => ({ ...file, position: numberOf(file.name) }))
+    .map((file) => ({ ...file, position: segmentNumber(file.name) }))
     .sort((a, b) => a.position - b.position || (a.name < b.name ? -1 : 1))
   return planArchivePruning(expired, { before, oldest, isCurrent: archive === wal.archive })
 }

@@ -78,8 +78,8 @@ async function takeOrReuseBackup(job: PgbackrestJob, stanza: Stanza) {
 }
 
 /**
- * Finds a base backup that has no recovery point, and so is not protected from deletion. Searches the backups that a new incremental or
- * differential backup would depend on, and returns the label.
+ * Checks the backups that a new incremental or differential backup would depend on. Returns the label of the first backup that has no
+ * recovery point, because nothing protects such a backup from deletion.
  */
 function findUnprotectedBase(backups: readonly StanzaBackup[], requested: BackupType, known: readonly string[] | undefined) {
   const base = backups.findLast(({ type }) => requested === 'incremental' || type === 'full')

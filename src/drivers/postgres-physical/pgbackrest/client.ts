@@ -22,8 +22,8 @@ const NO_CONSOLE_LOG = '--log-level-console=off'
 const MAX_OUTPUT_BYTES = 512 * 1024 * 1024
 
 /**
- * Creates a client that runs pgBackRest commands for one stanza. Its general methods take the name of a command, followed by options and
- * operands.
+ * Creates a client that runs pgBackRest commands for one stanza. The methods `call`, `watch` and `stream` take a command name and its
+ * arguments.
  */
 export function createPgbackrestClient({ pgbackrestConfig, stanza, osUser }: StanzaLocation) {
   const user = resolvePostgresUser(osUser)
@@ -95,7 +95,7 @@ export interface StanzaBackup extends PitrBase {
   startedAt: string
   /** Labels of the backups that this backup depends on, oldest first. */
   needs: string[]
-  /** The size of the cluster in bytes. `addedBytes` is the stored size that this backup added to the repository. */
+  /** The size of the cluster in bytes. In contrast, `addedBytes` is the repository space that this backup uses. */
   sizeBytes: number
   addedBytes: number
   /** True if any page failed its checksum during the backup. */

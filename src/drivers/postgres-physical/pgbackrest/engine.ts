@@ -88,7 +88,7 @@ export const pgbackrestEngine: PhysicalEngine<PgbackrestConfig> = {
         return openStanza(config).verify(signal, reference && [reference.label, ...reference.needs])
       },
       delete: ({ config }, label) => deleteBackup(openStanza(config), label),
-      dependents: ({ config }, label) => openStanza(config).dependentsOf(label),
+      dependents: ({ config }, label) => openStanza(config).listDependents(label),
       discard: discardBackups,
     },
   },

@@ -17,7 +17,7 @@ const ERROR_RULES: ErrorRule[] = [
   {
     code: 'BUSY',
     exits: [50],
-    next: 'wait until the other pgBackRest command has finished: pgbackrest info shows whether one runs',
+    next: 'wait until the other pgBackRest command has finished: pgbackrest info shows whether it is still running',
     retryable: true,
   },
   {
@@ -37,7 +37,7 @@ const ERROR_RULES: ErrorRule[] = [
   {
     code: 'SPACE_SHORT',
     pattern: /No space left on device|unable to write '[^']*'$/m,
-    next: 'free space on the disk that the message names',
+    next: 'free up space on the disk named in the message',
   },
   {
     code: 'STORE_DENIED',
@@ -57,7 +57,7 @@ const ERROR_RULES: ErrorRule[] = [
     code: 'ARCHIVE_UNHEALTHY',
     exits: [82, 68, 87],
     pattern: /was not archived before/,
-    next: 'find out why archive_command fails: see pg_stat_archiver and the log of PostgreSQL',
+    next: 'find out why archive_command fails: see pg_stat_archiver and the PostgreSQL log',
   },
   {
     code: 'SOURCE_UNFIT',
@@ -70,10 +70,10 @@ const ERROR_RULES: ErrorRule[] = [
   {
     code: 'SOURCE_UNREACHABLE',
     exits: [56, 80],
-    next: 'check that PostgreSQL runs, and pg1-socket-path, pg1-port and pg1-user of the pgBackRest configuration',
+    next: 'check that PostgreSQL is running, and check pg1-socket-path, pg1-port and pg1-user in the pgBackRest configuration',
     retryable: true,
   },
-  { code: 'INTEGRITY', exits: [26, 29], next: 'do not restore from it; verify the other recovery points' },
+  { code: 'INTEGRITY', exits: [26, 29], next: 'do not restore from this backup; verify the other recovery points' },
   { code: 'CONFIG_INVALID', exits: [27, 31, 32, 37], next: 'correct the pgBackRest configuration of the source' },
 ]
 

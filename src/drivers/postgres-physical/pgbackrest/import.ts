@@ -12,7 +12,7 @@ export const importer: Importer<PgbackrestConfig> = {
     if (otherStanza !== undefined)
       throw errors.inputInvalid(`Cannot import the stanza ${otherStanza}: this source has the stanza ${config.stanza}`, {
         object: otherStanza,
-        next: 'leave it out',
+        next: 'omit the stanza name',
       })
     return classifyBackups(config.stanza, await openStanza(config).info(), known, own)
   },
@@ -23,7 +23,7 @@ export const importer: Importer<PgbackrestConfig> = {
     if (!backup)
       throw errors.notFound(`the stanza ${stanza.name} no longer has the backup ${origin}`, {
         object: origin,
-        next: 'switch off the retention of pgBackRest itself, then start the import again',
+        next: 'disable the retention settings of pgBackRest, then start the import again',
       })
     const versions = { ...(postgresVersion && { postgresql: postgresVersion }), pgbackrest: await stanza.version() }
     return { ...(await describeBackup(job, stanza, backup, sink)), warnings, versions }

@@ -18,17 +18,15 @@ export async function expireArchive(
 ): Promise<ArchiveExpiry> {
   const [{ backups, busy }, archive] = await Promise.all([stanza.info(), stanza.archive()])
   if (busy) return { ...NOTHING_PRUNED, skipReason: BACKUP_RUNNING }
-  const gone = new Set(pruned.flatMap(({ reference }) => reference?.label ?? []))
-  const remaining = backups.filter(({ label }) => !gone.has(label))
+  const prunedLabels = new Set(pruned.flatMap(({ reference }) => reference?.label ?? []))
+  const remaining = backups.filter(({ label }) => !prunedLabels.has(label))
   const plan = planWalExpiry(archive, remaining.map(toArchivedBackup(points)), now - parseDurationSeconds(window) * 1000)
   if ('skipReason' in plan) return { ...NOTHING_PRUNED, ...plan }
-  const pointWithoutWal = points.find(({ manifest }) => plan.alone.includes(labelOf(manifest)) && !hasBundledWal(manifest))
-  if (pointWithoutWal)
-    return {
-      segments: 0,
-      bytes: 0,
-      skipReason: `${pointWithoutWal.manifest.id} needs the archive, because an old version of Holdfast stored it without its own WAL`,
-    }
+  const pointWithoutWal = points.find(({ manifest }) => plan.alone.includes(getLabel(manifest)) && !hasBundledWal(manifest))
+  if (pointWithoutWal) {
+    const skipReason = `${pointWithoutWal.manifest.id} needs the archive, because an old version of Holdfast stored it without its own WAL`
+    return { ...NOTHING_PRUNED, skipReason }
+  }
   const expired = new Set(plan.segments)
   const bytes = archive.segments.reduce((sum, segment) => sum + (expired.has(segment.wal) ? (segment.bytes ?? 0) : 0), 0)
   if (!dryRun && expired.size > 0) {
@@ -41,7 +39,7 @@ export async function expireArchive(
   return { segments: expired.size, bytes }
 }
 
-const labelOf = ({ reference }: Manifest) => reference?.label ?? ''
+const getLabel = ({ reference }: Manifest) => reference?.label ?? ''
 
 /**
  * Returns the labels of the base backups that the point-in-time recovery window needs, even if retention rules would prune their recovery
@@ -59,11 +57,11 @@ export async function findBases(
 }
 
 /**
- * Returns a function that converts a pgBackRest backup to the input for planning WAL expiry. Each backup is dated by the completion time of
- * its recovery point, because retention uses that time to find the start of the recovery window.
+ * Returns a function that converts a pgBackRest backup to the input for planning WAL expiry. The function replaces pgBackRest's stop time
+ * with the recovery point's completion time, so that WAL expiry and retention agree on where the recovery window starts.
  */
 function toArchivedBackup(points: WalRetentionRequest['points']): (backup: StanzaBackup) => ArchivedBackup {
-  const bases = new Map(points.filter(({ usable }) => usable).map(({ manifest }) => [labelOf(manifest), manifest.completedAt]))
+  const bases = new Map(points.filter(({ usable }) => usable).map(({ manifest }) => [getLabel(manifest), manifest.completedAt]))
   return (backup) => {
     const completedAt = bases.get(backup.label)
     return { ...backup, base: completedAt !== undefined, stoppedAt: completedAt ?? backup.stoppedAt }

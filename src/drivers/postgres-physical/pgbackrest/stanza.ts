@@ -52,7 +52,7 @@ export function openStanza(location: StanzaLocation) {
   }
 }
 
-/** Groups backups and WAL archives by database system, newest first. Each major upgrade of PostgreSQL creates a new system. */
+/** Groups backups and WAL archives by PostgreSQL system identifier, newest first. A major upgrade gives the cluster a new identifier. */
 export async function listDatabaseSystems(stanza: Stanza): Promise<{ archive: WalArchiveListing; backups: StanzaBackup[] }[]> {
   const { backups, systemId } = await stanza.info()
   const ids = new Set([systemId, ...backups.map((backup) => backup.systemId).reverse()])
@@ -64,8 +64,8 @@ export async function listDatabaseSystems(stanza: Stanza): Promise<{ archive: Wa
 const PGBACKREST_TYPES = { full: 'full', incremental: 'incr', differential: 'diff' } as const
 
 /**
- * Takes a backup. The result has the actual type, which may differ from `type`. A failed or killed backup leaves no lock and no backup mode
- * behind, and its partial files do not count as a backup.
+ * Takes a pgBackRest backup, which may be a full backup even if another `type` was requested. A failed or killed backup needs no cleanup:
+ * its lock is released, the server leaves backup mode, and pgBackRest ignores the partial files.
  *
  * @throws BUSY if another backup is running.
  */
@@ -80,8 +80,8 @@ async function takeBackup(client: PgbackrestClient, type: BackupType, pointId: s
     if (type !== 'full' && isStaleLabel) return take('full')
     throw error
   })
-  const taken = (await client.info()).backups.findLast((backup) => backup.pointId === pointId)
-  if (taken) return taken
+  const created = (await client.info()).backups.findLast((backup) => backup.pointId === pointId)
+  if (created) return created
   throw errors.integrity(`pgBackRest reported success, but ${client.stanza} has no backup with the annotation ${annotation}`, {
     object: client.stanza,
   })
@@ -124,16 +124,16 @@ function createExpiryMethods({ call, info }: PgbackrestClient) {
    * Returns the labels of the backups that depend on the given backup. Reads pgBackRest's own list, which includes backups without a
    * recovery point.
    */
-  const dependentsOf = async (label: string) =>
+  const listDependents = async (label: string) =>
     (await info()).backups.filter(({ needs }) => needs.includes(label)).map((backup) => backup.label)
   return {
-    dependentsOf,
+    listDependents,
     markOrphan: (label: string) => call('annotate', [`--set=${label}`, `--annotation=${ORPHAN_ANNOTATION}=yes`]),
     /** Removes a backup if it exists. Throws POINT_PROTECTED for the last full backup, and for a backup that other backups depend on. */
     async expire(label: string): Promise<void> {
       if (!(await info()).backups.some((backup) => backup.label === label)) return
       // pgBackRest would silently remove the dependent backups as well.
-      const dependents = await dependentsOf(label)
+      const dependents = await listDependents(label)
       if (dependents.length > 0)
         throw errors.pointProtected(`Cannot delete the backup ${label}: it is needed by ${dependents.join(', ')}`, {
           object: label,
@@ -164,7 +164,7 @@ function createManifestMethods({ stream, stanza }: PgbackrestClient) {
         else if (section === heading && line.includes('=')) visit(line.slice(0, line.indexOf('=')))
       }
     })
-  /** Returns the digest of pgBackRest's manifest of a backup, as stored. */
+  /** Returns the BLAKE3 digest of a backup's `backup.manifest` file, computed over the raw bytes in the pgBackRest repository. */
   async function manifestDigest(label: string): Promise<string> {
     const hasher = new Blake3Hasher()
     await stream('repo-get', ['--raw', manifestPath(label)], async (stdout) => {
