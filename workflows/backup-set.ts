@@ -16,7 +16,7 @@ import type { Run } from './lib/run-state.ts'
  */
 export const backupSet = defineWorkflow('backupSet', {
   kind: 'set',
-  lock: ({ set }) => ({ resources: [`set/${set}`], work: 'backup', what: `backup of the set ${set}` }),
+  lock: ({ set }) => ({ resources: [`set/${set}`], operation: 'backup', description: `backup of the set ${set}` }),
   async execute({ set, kind }, run) {
     const { workflowId, runId } = workflowInfo()
     const plan = await control.planSet({ set })

@@ -38,7 +38,9 @@ export const backup = defineWorkflow('backup', {
   async execute(input, run) {
     const { source, kind } = input
     const { point, resolved } = await withinBackupWindow(run, source, () =>
-      withLocks(run, { resources: [`source/${source}`], work: 'backup', what: `backup of ${source}` }, () => backUpOrDiscard(run, input)),
+      withLocks(run, { resources: [`source/${source}`], operation: 'backup', description: `backup of ${source}` }, () =>
+        backUpOrDiscard(run, input),
+      ),
     )
     // A restore is waiting for its safety backup, and holds the lock that retention needs.
     const isSafetyBackup = kind === 'pre_restore'
@@ -138,7 +140,7 @@ async function replicate(run: Run, { source, id }: PublishedPoint, repositories:
       }),
     )
     if (!report) continue
-    if (report.replicas.some(({ copied }) => copied.includes(id))) replicas.push(to)
+    if (report.replicas.some(({ replicated }) => replicated.includes(id))) replicas.push(to)
     pruned.push(...report.replicas.flatMap((replica) => replica.pruned ?? []))
     run.warn(...report.warnings.map((warning) => `replication to ${warning}`))
   }

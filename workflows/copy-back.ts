@@ -11,11 +11,15 @@ export const copyBack = defineWorkflow('copyBack', {
     const { source, tables } = input
     const host = await findInstanceHost(input)
     // The lock prevents a concurrent restore in place from replacing the database.
-    return withLocks(run, { resources: [`source/${source}`], work: 'restore', wait: true, what: `copy-back to ${source}` }, async () => {
-      run.phase('copy back')
-      const result = await dataWorker(host, 'restore').copyBack(input, tables.join(', '))
-      run.warn(...result.warnings)
-      return result
-    })
+    return withLocks(
+      run,
+      { resources: [`source/${source}`], operation: 'restore', wait: true, description: `copy-back to ${source}` },
+      async () => {
+        run.phase('copy back')
+        const result = await dataWorker(host, 'restore').copyBack(input, tables.join(', '))
+        run.warn(...result.warnings)
+        return result
+      },
+    )
   },
 })

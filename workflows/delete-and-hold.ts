@@ -19,12 +19,12 @@ export const deleteRecoveryPoint = defineWorkflow('deleteRecoveryPoint', {
         next: `holdfast point delete ${source} ${id} --confirm ${id}${repository === undefined ? '' : ` --repository ${repository}`}`,
         details: { fingerprint: id },
       })
-    return withLocks(run, { resources: [`points/${source}`], work: 'retention', what: `delete ${id}` }, async () => {
+    return withLocks(run, { resources: [`points/${source}`], operation: 'retention', description: `delete ${id}` }, async () => {
       const { label } = await control.checkDeletable({ source, id, repository })
       const { worker } = await findRepositoryWorker(source, 'retention')
       const point = { id, reason: `requested by ${requestedBy}`, label }
       const report = await worker.deletePoints({ source, repository, keep: [], delete: [point], locked: [], held: [] }, id)
-      run.degradeIf(report.locked.length + report.held.length > 0 || report.needed !== undefined)
+      run.degradeIf(report.locked.length + report.held.length > 0 || report.withDependents !== undefined)
       return report
     })
   },
@@ -37,7 +37,12 @@ export const deleteRecoveryPoint = defineWorkflow('deleteRecoveryPoint', {
 export const holdRecoveryPoint = defineWorkflow('holdRecoveryPoint', {
   kind: 'hold',
   isAudited: false,
-  lock: ({ source, recoveryPoint }) => ({ resources: [`points/${source}`], work: 'verify', wait: true, what: `hold ${recoveryPoint}` }),
+  lock: ({ source, recoveryPoint }) => ({
+    resources: [`points/${source}`],
+    operation: 'verify',
+    wait: true,
+    description: `hold ${recoveryPoint}`,
+  }),
   async execute({ recoveryPoint, acceptShrink, ...input }) {
     const held = input.held && !acceptShrink
     await control.holdPoint({ ...input, id: recoveryPoint, held, acceptShrink: acceptShrink || undefined, at: new Date().toISOString() })

@@ -19,7 +19,7 @@ export const failback = defineWorkflow('failback', {
     const steps = createStepRunner(run, operator)
     const { source, sources, slot, sites } = await control.describeGroup({ group })
     const request = { group, sites, mode: 'planned', acceptLoss: false, requestedBy } as const
-    const lock = { work: 'failover', what: `failback of ${group}` } as const
+    const lock = { operation: 'failover', description: `failback of ${group}` } as const
 
     // Does not wait for the group, because a failback must not start when another switch ends.
     const report = await withLocks(run, { ...lock, resources: [`group/${group}`] }, () =>
@@ -40,7 +40,7 @@ export const failback = defineWorkflow('failback', {
       backup = (await steps.skippable('backup', 'the new primary has no backup yet', takeBackup))?.id
     }
     run.phase('ended')
-    run.degradeIf(!report.lost.known)
+    run.degradeIf(!report.lostWrites.known)
     return { ...report, backup, seconds: run.seconds, approvals: run.view.plan?.approvals ?? [], guaranteesLost: steps.guaranteesLost }
   },
 })

@@ -22,7 +22,7 @@ export const failover = defineWorkflow('failover', {
     const clock = createPhaseTimer(failedAt ? Date.parse(failedAt) : Date.now())
     const { sources, sites } = await control.describeGroup({ group })
     const request = { group, sites, mode, acceptLoss, requestedBy }
-    const lock = { work: 'failover', what: `failover of ${group}` } as const
+    const lock = { operation: 'failover', description: `failover of ${group}` } as const
 
     // Does not wait for the group, because a second failover must not start when the first one ends.
     return withLocks(run, { ...lock, resources: [`group/${group}`] }, async () => {

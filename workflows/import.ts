@@ -14,12 +14,13 @@ import type { Run } from './lib/run-state.ts'
  */
 export const importBackups = defineWorkflow('importBackups', {
   kind: 'import',
-  lock: ({ source }) => ({ resources: [`source/${source}`], work: 'backup', what: `import into ${source}` }),
+  lock: ({ source }) => ({ resources: [`source/${source}`], operation: 'backup', description: `import into ${source}` }),
   async execute({ source, from, dryRun }, run) {
     run.phase('scan')
-    const { worker } = await findRepositoryWorker(source, 'copy')
+    const { worker } = await findRepositoryWorker(source, 'replicate')
     const { backups, ...scan } = await run.step('scan', () => worker.findBackups({ source, from }, from.join(', ') || source), {
-      describe: ({ backups, already, skippedCount }) => `${backups.length} to import, ${already} imported before, ${skippedCount} skipped`,
+      describe: ({ backups, alreadyImported, skippedCount }) =>
+        `${backups.length} to import, ${alreadyImported} imported before, ${skippedCount} skipped`,
     })
 
     if (!dryRun) run.phase('import')
@@ -29,7 +30,7 @@ export const importBackups = defineWorkflow('importBackups', {
       const id = dryRun ? undefined : await run.withRollback(() => importBackup(run, worker, source, backup))
       imported.push({ id, from: backup.from, kind, createdAt, sizeBytes, warnings })
     }
-    run.degradeIf(scan.more + scan.brokenCount > 0)
+    run.degradeIf(scan.remaining + scan.damagedCount > 0)
     return { source, dryRun, imported, ...scan }
   },
 })

@@ -68,8 +68,8 @@ function describeKeyCheck({ point, archived }: DecryptionCheck): string {
  * Runs a key operation while holding the lock on a source's recovery points. Uses the worker that runs restores, because that worker is the
  * most likely to have the age identity (the private key).
  */
-function onKeyWorker<T>(run: Run, source: string, what: string, action: (worker: DataWorker) => Promise<T>): Promise<T> {
-  return withLocks(run, { resources: [`points/${source}`], work: 'verify', wait: true, what }, async () => {
+function onKeyWorker<T>(run: Run, source: string, description: string, action: (worker: DataWorker) => Promise<T>): Promise<T> {
+  return withLocks(run, { resources: [`points/${source}`], operation: 'verify', wait: true, description }, async () => {
     const { worker } = await findRepositoryWorker(source, 'verify')
     return action(worker)
   })

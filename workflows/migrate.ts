@@ -19,8 +19,8 @@ export const migrate = defineWorkflow('migrate', {
   kind: 'migrate',
   lock: ({ source, run, schemaVersion }) => ({
     resources: [`source/${source}`],
-    work: 'migrate',
-    what: `migration ${run} of ${source} to ${schemaVersion}`,
+    operation: 'migrate',
+    description: `migration ${run} of ${source} to ${schemaVersion}`,
   }),
   async execute(input, run) {
     const { source, run: name, schemaVersion, from, description = `Pre-migration to v${schemaVersion}` } = input

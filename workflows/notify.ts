@@ -22,18 +22,18 @@ export const notify = defineWorkflow('notify', {
   kind: 'notify',
   isAudited: false,
   async execute(_, run) {
-    const { watch, messages, pings, heartbeat } = await control.detectIncidents((workflowInfo().lastResult as NotifyState) ?? null)
+    const { state, messages, pings, heartbeat } = await control.detectIncidents((workflowInfo().lastResult as NotifyState) ?? null)
     const channels = [...Map.groupBy(messages, ({ channel }) => channel).values()]
-    const deliveries = [...channels.map((queue) => sendToChannel(watch, queue)), ...pings.map((due) => sendSourcePing(watch, due))]
-    const unsent = (await Promise.all(deliveries)).flat()
-    for (const { to, about, why } of unsent) run.setStep(`${to}: ${about}`, 'failed', why)
+    const deliveries = [...channels.map((queue) => sendToChannel(state, queue)), ...pings.map((due) => sendSourcePing(state, due))]
+    const deliveryFailures = (await Promise.all(deliveries)).flat()
+    for (const { to, title, error } of deliveryFailures) run.setStep(`${to}: ${title}`, 'failed', error)
     if (heartbeat) {
       // The heartbeat reports undelivered messages, so that an external monitor notices when notifications fail.
-      const signal = unsent.length > 0 ? 'fail' : 'success'
-      unsent.push(...(await tryDelivery('heartbeat', signal, () => ping({ signal }, `heartbeat: ${signal}`))))
+      const signal = deliveryFailures.length > 0 ? 'fail' : 'success'
+      deliveryFailures.push(...(await tryDelivery('heartbeat', signal, () => ping({ signal }, `heartbeat: ${signal}`))))
     }
-    run.degradeIf(unsent.length > 0)
-    return { ...watch, unsent, outcome: run.outcome }
+    run.degradeIf(deliveryFailures.length > 0)
+    return { ...state, deliveryFailures, outcome: run.outcome }
   },
 })
 
@@ -51,7 +51,7 @@ async function sendToChannel(watch: NotifyState, messages: readonly Notification
     const failures = await tryDelivery(channel, title, async () => {
       const { problem } = await sendMessage(message, `${channel}: ${title}`.slice(0, 100))
       delivered[channel] = state
-      if (problem !== undefined) unsent.push({ to: channel, about: title, why: problem })
+      if (problem !== undefined) unsent.push({ to: channel, title, error: problem })
     })
     unsent.push(...failures)
     // A rejected message does not block the following messages.
@@ -71,5 +71,5 @@ function sendSourcePing(watch: NotifyState, { source, signal, state }: BackupPin
 function tryDelivery(to: string, about: string, deliver: () => Promise<void>): Promise<DeliveryFailure[]> {
   return deliver()
     .then(() => [])
-    .catch(tolerate(({ code, reason }) => [{ to, about, why: reason, code }]))
+    .catch(tolerate(({ code, reason }) => [{ to, title: about, error: reason, code }]))
 }

@@ -15,9 +15,9 @@ import type { Run } from './lib/run-state.ts'
 export const pointInTimeRecovery = defineWorkflow('pointInTimeRecovery', {
   kind: 'pitr',
   execute(input, run) {
-    const what = `point-in-time recovery of ${input.source}`
+    const description = `point-in-time recovery of ${input.source}`
     run.phase('recover')
-    return withLocksAndRetrieval(run, { resources: [`points/${input.source}`], work: 'restore', wait: true, what }, () =>
+    return withLocksAndRetrieval(run, { resources: [`points/${input.source}`], operation: 'restore', wait: true, description }, () =>
       recover(run, input),
     )
   },

@@ -9,7 +9,7 @@ import { defineWorkflow } from './lib/define-workflow.ts'
  */
 export const rebuildProjection = defineWorkflow('rebuildProjection', {
   kind: 'rebuild',
-  lock: ({ projection }) => ({ resources: [`projection/${projection}`], work: 'restore', what: `rebuild of ${projection}` }),
+  lock: ({ projection }) => ({ resources: [`projection/${projection}`], operation: 'restore', description: `rebuild of ${projection}` }),
   async execute({ projection, parameters }, run) {
     run.phase('rebuild')
     const { host } = await control.locateProjection({ projection })

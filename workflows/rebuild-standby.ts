@@ -20,22 +20,26 @@ const RESTART_TIMEOUT_MS = 30_000
  */
 export const rebuildStandby = defineWorkflow('rebuildStandby', {
   kind: 'rebuildStandby',
-  async execute({ group, streamed }, run) {
+  async execute({ group, discardOldData }, run) {
     // A child run never waits for an operator. Its parent reports the failure.
     const steps = createStepRunner(run, workflowInfo().parent ? undefined : createOperatorControl(run))
     const { sites } = await control.describeGroup({ group })
-    return withLocks(run, { resources: [`group/${group}`], work: 'rebuild', what: `rebuild of the standby of ${group}` }, async () => {
-      run.phase('readiness')
-      const plan = await probeAndPlan(group, sites, 'rebuild')
-      const rebuilt = await rebuildIfNeeded({ run, steps, plan }, streamed)
-      run.phase('ended')
-      run.degradeIf(!rebuilt.lost.known)
-      return { group, primary: plan.from, standby: plan.to, ...rebuilt, seconds: run.seconds }
-    })
+    return withLocks(
+      run,
+      { resources: [`group/${group}`], operation: 'rebuild', description: `rebuild of the standby of ${group}` },
+      async () => {
+        run.phase('readiness')
+        const plan = await probeAndPlan(group, sites, 'rebuild')
+        const rebuilt = await rebuildIfNeeded({ run, steps, plan }, discardOldData)
+        run.phase('ended')
+        run.degradeIf(!rebuilt.lostWrites.known)
+        return { group, primary: plan.from, standby: plan.to, ...rebuilt, seconds: run.seconds }
+      },
+    )
   },
 })
 
-type RebuildOutcome = Pick<StandbyReport, 'method' | 'methodReason' | 'lost' | 'kept'>
+type RebuildOutcome = Pick<StandbyReport, 'method' | 'methodReason' | 'lostWrites' | 'keptDataDir'>
 
 /**
  * Rebuilds the standby site, unless the standby is healthy or only needs a restart.
@@ -86,5 +90,5 @@ function tryRestartStandby({ run, plan: { group, from: primary, fromHost, to: si
 
 /** Ends the workflow for a standby that needs no rebuild. Deletes any old data directory left by an interrupted rebuild. */
 async function finishWithoutRebuild(job: GroupJob): Promise<RebuildOutcome> {
-  return { method: 'none', lost: NO_LOST_WRITES, kept: await removeOldData(job) }
+  return { method: 'none', lostWrites: NO_LOST_WRITES, keptDataDir: await removeOldData(job) }
 }

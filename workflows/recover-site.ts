@@ -16,7 +16,7 @@ import type { Run } from './lib/run-state.ts'
  */
 export const recoverSite = defineWorkflow('recoverSite', {
   kind: 'recoverSite',
-  lock: ({ set }) => ({ resources: [`set/${set}`], work: 'restore', wait: true, what: `recovery of the set ${set}` }),
+  lock: ({ set }) => ({ resources: [`set/${set}`], operation: 'restore', wait: true, description: `recovery of the set ${set}` }),
   async execute({ set, recoverySet, confirm, requestedBy }, run) {
     const started = Date.now()
     run.phase('check')

@@ -29,10 +29,10 @@ interface ReplicationJob {
  * repository's retention rules. The outcome is degraded if only some repositories or recovery points fail.
  */
 export const replicate = defineWorkflow('replicate', {
-  kind: 'copy',
+  kind: 'replicate',
   async execute({ source, to, retrieve }, run) {
     const { targets } = await control.listReplicaTargets({ source, to })
-    const { worker } = await findRepositoryWorker(source, 'copy')
+    const { worker } = await findRepositoryWorker(source, 'replicate')
     const job: ReplicationJob = { run, worker, source, retrieve, summaries: new Map() }
     const failures: unknown[] = []
     const recordFailure = ({ to }: ReplicaTarget, error: unknown): ArchivedPoint[] => {
@@ -44,8 +44,10 @@ export const replicate = defineWorkflow('replicate', {
       return []
     }
     const replicateWithLock = (target: ReplicaTarget, wait: boolean) => {
-      const lock = { resources: [`replicas/${source}/${target.to}`], wait, what: `replication of ${source} to ${target.to}` }
-      return withLocks(run, { ...lock, work: 'copy' }, () => replicateTo(job, target)).catch((error) => recordFailure(target, error))
+      const lock = { resources: [`replicas/${source}/${target.to}`], wait, description: `replication of ${source} to ${target.to}` }
+      return withLocks(run, { ...lock, operation: 'replicate' }, () => replicateTo(job, target)).catch((error) =>
+        recordFailure(target, error),
+      )
     }
     const report = () => ({ source, replicas: [...job.summaries.values()], warnings: run.warnings })
 
@@ -91,7 +93,7 @@ async function replicateTo({ run, worker, source, retrieve, summaries }: Replica
     left,
     toRetrieve = [],
   } = await worker.planReplication({ source, to, retrieve }, to)
-  const summary: ReplicationSummary = { to, copied: [], bytes: 0, verified: 0, ...summaries.get(to), skipped, unlistedSkips }
+  const summary: ReplicationSummary = { to, replicated: [], bytes: 0, verified: 0, ...summaries.get(to), skipped, unlistedSkips }
   summaries.set(to, summary)
 
   const copied: string[] = []
@@ -100,7 +102,7 @@ async function replicateTo({ run, worker, source, retrieve, summaries }: Replica
     const sent = await worker.replicatePoint({ source, to, ...point }, `${id} to ${to}`).catch(warnOnFailure(`Cannot replicate ${id}`))
     if (!sent) continue
     copied.push(id)
-    summary.copied.push(id)
+    summary.replicated.push(id)
     summary.bytes += sent.bytes
     warn(...sent.problems)
     run.setStep(to, 'running', `${copied.length} of ${points.length}`)
@@ -108,10 +110,13 @@ async function replicateTo({ run, worker, source, retrieve, summaries }: Replica
 
   // The WAL follows the recovery points, because they determine which segments the replica needs.
   const logs =
-    target.log &&
+    target.wal &&
     (await worker.replicateWalArchives({ source, to }, `WAL of ${source} to ${to}`).catch(warnOnFailure('Cannot replicate the WAL')))
   if (logs) {
-    summary.logs = [...(summary.logs ?? []), ...logs.map(({ problems: _, ...log }) => log).filter(({ segments }) => segments > 0)]
+    summary.walArchives = [
+      ...(summary.walArchives ?? []),
+      ...logs.map(({ problems: _, ...log }) => log).filter(({ segments }) => segments > 0),
+    ]
     warn(...logs.flatMap(({ problems = [] }) => problems))
   }
 
@@ -135,6 +140,6 @@ async function replicateTo({ run, worker, source, retrieve, summaries }: Replica
   if (reports) summary.pruned = unlessEmpty([...(summary.pruned ?? []), ...listPruned(reports)])
 
   await worker.removeIncompleteReplicas({ source, to }, to)
-  run.setStep(to, 'done', `${summary.copied.length} replicated, ${summary.verified} verified`)
+  run.setStep(to, 'done', `${summary.replicated.length} replicated, ${summary.verified} verified`)
   return toRetrieve.map((point) => ({ source, ...point }))
 }

@@ -78,7 +78,9 @@ export async function resourceLock(initialState: LockState): Promise<void> {
     } else if (state.holder) await condition(() => inbox.length > 0 || !state.holder)
     else return
     const { holder, waiting } = state
-    setCurrentDetails(holder ? `held by ${holder.what} since ${new Date(holder.since).toISOString()}; ${waiting.length} waiting` : 'free')
+    setCurrentDetails(
+      holder ? `held by ${holder.description} since ${new Date(holder.since).toISOString()}; ${waiting.length} waiting` : 'free',
+    )
     if (workflowInfo().continueAsNewSuggested && inbox.length === 0) {
       await condition(allHandlersFinished)
       await continueAsNew<typeof resourceLock>(state)
@@ -92,7 +94,7 @@ const isSameRun = (a: RunRef, b: RunRef) => a.workflowId === b.workflowId && a.r
 /** Signals a run that its lock request was granted or refused. Returns false if the run has ended and cannot receive the signal. */
 function sendAnswer({ resource, granted: number, holder }: LockState, to: LockRequest, granted: boolean): Promise<boolean> {
   const refusal = holder && {
-    holder: `${holder.what} (${holder.workflowId})`,
+    holder: `${holder.description} (${holder.workflowId})`,
     holderId: holder.workflowId,
     since: new Date(holder.since).toISOString(),
   }
@@ -107,14 +109,14 @@ async function handleRequest(state: LockState, request: LockRequest): Promise<vo
   const isReentrant = holder && (isSameRun(holder, request) || (request.parent && isSameRun(holder, request.parent)))
   if (isReentrant) return void (await sendAnswer(state, request, true))
   if (holder && !(await isRunOpen({ workflowId: holder.workflowId, runId: holder.runId }))) state.holder = undefined
-  const preempts = state.holder !== undefined && request.work === 'failover' && request.priority > state.holder.priority
+  const preempts = state.holder !== undefined && request.operation === 'failover' && request.priority > state.holder.priority
   if (state.holder && !request.wait && !preempts) return void (await sendAnswer(state, request, false))
   state.waiting.push(request)
   state.waiting.sort((a, b) => b.priority - a.priority)
   if (preempts && state.holder && !state.holder.preempted) {
-    state.holder.preempted = { by: request.what, at: Date.now() }
+    state.holder.preempted = { by: request.description, at: Date.now() }
     await getExternalWorkflowHandle(state.holder.workflowId, state.holder.runId)
-      .signal(preemptSignal, { resource: state.resource, by: request.what })
+      .signal(preemptSignal, { resource: state.resource, by: request.description })
       .catch(() => undefined)
   }
 }
@@ -142,13 +144,13 @@ function describeLock({ resource, holder, waiting }: LockState): LockView {
     resource,
     holder: holder && {
       workflowId: holder.workflowId,
-      what: holder.what,
-      work: holder.work,
+      description: holder.description,
+      operation: holder.operation,
       since: new Date(holder.since).toISOString(),
       // In a query, the workflow's own clock still shows the time of its last event.
       ageSeconds: Math.max(0, workflowInfo().unsafe.now() - holder.since) / 1000,
       mayBePreemptedBy: PRIORITY.failover > holder.priority ? ['failover'] : [],
     },
-    waiting: waiting.map(({ what }) => what),
+    waiting: waiting.map(({ description }) => description),
   }
 }

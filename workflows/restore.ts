@@ -35,7 +35,7 @@ export const restore = defineWorkflow('restore', {
   async execute(input, run) {
     const { source } = input
     const inPlace = input.target === 'in-place'
-    const lock = { work: 'restore', wait: true, what: `restore of ${source}` } as const
+    const lock = { operation: 'restore', wait: true, description: `restore of ${source}` } as const
     // A restore in place also locks the source, which blocks concurrent backups.
     const resources = inPlace ? [`points/${source}`, `source/${source}`] : [`points/${source}`]
     const report = await withLocksAndRetrieval(run, { ...lock, resources }, async (recoveryPoint = input.recoveryPoint) => {

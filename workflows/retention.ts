@@ -22,7 +22,7 @@ export const retention = defineWorkflow('retention', {
     const failures: unknown[] = []
     for (const source of input.source ? [input.source] : await control.listSources()) {
       const prune = () =>
-        withLocks(run, { resources: [`points/${source}`], work: 'retention', what: `retention of ${source}` }, () =>
+        withLocks(run, { resources: [`points/${source}`], operation: 'retention', description: `retention of ${source}` }, () =>
           pruneSource(run, source, input),
         )
       try {
@@ -43,9 +43,9 @@ export const retention = defineWorkflow('retention', {
 async function pruneSource(run: Run, source: string, input: ParsedInput<'retention'>): Promise<RetentionReport> {
   const { dryRun } = input
   const plan = await control.planRetention({ source, repository: input.repository })
-  const { repository, pitrWindow, keepSnapshots, walRetention = [], move = [] } = plan
+  const { repository, pitrWindow, keepSnapshots, walRetention = [], transitions = [] } = plan
   const prunesEngineData = pitrWindow !== undefined || keepSnapshots !== undefined || walRetention.length > 0
-  if (!prunesEngineData && (dryRun || plan.delete.length + move.length === 0)) return plan
+  if (!prunesEngineData && (dryRun || plan.delete.length + transitions.length === 0)) return plan
   const { worker } = await findRepositoryWorker(source, 'retention')
   const record = async (report: object) => {
     const problem = await writeAuditRecord(run, { workflow: 'retention', source }, 'success', report)
@@ -59,12 +59,12 @@ async function pruneSource(run: Run, source: string, input: ParsedInput<'retenti
     await record(report)
   }
 
-  if (!dryRun && move.length > 0) {
-    report.moved = await worker.movePoints(
-      { source, repository, move },
-      `${move.length} recovery points of ${source} to other storage classes`,
+  if (!dryRun && transitions.length > 0) {
+    report.transitioned = await worker.movePoints(
+      { source, repository, transitions },
+      `${transitions.length} recovery points of ${source} to other storage classes`,
     )
-    if (report.moved.objects > 0) await record({ source, repository, move, moved: report.moved })
+    if (report.transitioned.objects > 0) await record({ source, repository, transitions, transitioned: report.transitioned })
   }
 
   if (keepSnapshots !== undefined) {
@@ -91,35 +91,37 @@ async function pruneSource(run: Run, source: string, input: ParsedInput<'retenti
     report.archive = await worker.expireArchive({ source, prunedIds, dryRun }, `WAL of ${source} older than ${pitrWindow}`)
     if (!dryRun && report.archive.segments > 0) await record({ source, archive: report.archive })
   }
-  return { ...report, logs: unlessEmpty(logs) }
+  return { ...report, walArchives: unlessEmpty(logs) }
 }
 
 /**
  * Lists the recovery points that a retention run deleted. Omits planned deletions that were skipped because the recovery point was locked,
  * on hold or needed by another backup.
  */
-function listDeleted({ delete: planned, locked, held, needed = [] }: RetentionReport): RetentionReport['delete'] {
-  const skippedIds = new Set([...locked, ...held, ...needed.map(({ id }) => id)])
+function listDeleted({ delete: planned, locked, held, withDependents = [] }: RetentionReport): RetentionReport['delete'] {
+  const skippedIds = new Set([...locked, ...held, ...withDependents.map(({ id }) => id)])
   return planned.filter(({ id }) => !skippedIds.has(id))
 }
 
 /** Summarizes the report of one source for the progress display. */
 function describeReport(report: RetentionReport, dryRun: boolean): string {
-  const { keep, move = [], moved, archive, logs = [] } = report
+  const { keep, transitions = [], transitioned, archive, walArchives = [] } = report
   const deleted = dryRun ? 'would be deleted' : 'deleted'
   const count = listDeleted(report).length
   const skipped = report.delete.length - count
   const parts = [`${count} ${deleted}, ${keep.length} kept${skipped > 0 ? `, ${skipped} kept: locked, on hold or needed` : ''}`]
-  if (move.length > 0) {
-    const locked = moved?.locked ? `, ${moved.locked} objects still locked` : ''
-    const mismatchNote = moved?.mismatched ? `, ${moved.mismatched.objects} objects not moved: ${moved.mismatched.first}` : ''
+  if (transitions.length > 0) {
+    const locked = transitioned?.locked ? `, ${transitioned.locked} objects still locked` : ''
+    const mismatchNote = transitioned?.mismatched
+      ? `, ${transitioned.mismatched.objects} objects not moved: ${transitioned.mismatched.first}`
+      : ''
     parts.push(
-      `${move.length} ${moved ? `moved (${moved.objects} objects)` : 'would move'} to another storage class${locked}${mismatchNote}`,
+      `${transitions.length} ${transitioned ? `moved (${transitioned.objects} objects)` : 'would move'} to another storage class${locked}${mismatchNote}`,
     )
   }
   if (archive)
     parts.push(archive.skipReason === undefined ? `${archive.segments} WAL segments ${deleted}` : `no WAL pruned: ${archive.skipReason}`)
-  for (const log of logs) {
+  for (const log of walArchives) {
     if (log.skipReason !== undefined) parts.push(`${log.archive} not pruned: ${log.skipReason}`)
     else if (log.locked !== undefined) parts.push(`${log.archive} pruned only up to ${log.locked}, which is locked`)
     else parts.push(`${log.segments} segments of ${log.archive} ${deleted}`)
@@ -130,10 +132,10 @@ function describeReport(report: RetentionReport, dryRun: boolean): string {
 /** Summarizes retention reports for a parent workflow. */
 export function listPruned(reports: readonly RetentionReport[]): PruneSummary[] {
   return reports.flatMap((report) => {
-    const { repository, archive, logs = [] } = report
+    const { repository, archive, walArchives = [] } = report
     const recoveryPoints = listDeleted(report).map(({ id, reason }) => ({ id, reason }))
     // If an object lock stopped the deletion of WAL, the number of deleted segments is unknown.
-    const segments = logs.reduce((sum, log) => sum + (log.locked === undefined ? log.segments : 0), archive?.segments ?? 0)
+    const segments = walArchives.reduce((sum, log) => sum + (log.locked === undefined ? log.segments : 0), archive?.segments ?? 0)
     return recoveryPoints.length + segments > 0 ? [{ repository, recoveryPoints, segments }] : []
   })
 }

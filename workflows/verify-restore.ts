@@ -25,7 +25,7 @@ export const verifyRestore = defineWorkflow('verifyRestore', {
     run.phase('verification')
     const result = await withLocksAndRetrieval(
       run,
-      { resources: [`points/${source}`], work: 'verify', wait: true, what: `verification of ${source}` },
+      { resources: [`points/${source}`], operation: 'verify', wait: true, description: `verification of ${source}` },
       (recoveryPoint = input.recoveryPoint) => verifyPoint(run, { ...input, recoveryPoint }),
     )
     if (!result.ok) throw verificationError(source, result)
@@ -75,13 +75,13 @@ const findRepositoryDamage = ({ ok, depth, failures }: VerificationResult): stri
  * objects that were not restored, whereas a failed check may only report a differing digest.
  */
 function verificationError(source: string, verification: VerificationResult) {
-  const { id, failures, notes = [], kept, instance } = verification
+  const { id, failures, notes = [], connection, instance } = verification
   const problems = [...notes.slice(0, 20), ...failures, describeMissingRecord(verification)].filter(Boolean)
   return workflowFailure('VERIFY_FAILED', `The verification of ${source} ${id} failed: ${problems.join('; ')}`, {
     object: id,
     details: { verification },
     next:
-      kept &&
-      `inspect the restored instance, which still runs at ${doubleQuote(kept)}; then: holdfast instance discard ${source} ${instance}`,
+      connection &&
+      `inspect the restored instance, which still runs at ${doubleQuote(connection)}; then: holdfast instance discard ${source} ${instance}`,
   })
 }

@@ -89,10 +89,10 @@ export function createBackupActivities(services: Services) {
     async checkBackupWindow({ source, at }: { source: string; at: string }): Promise<{ opensAt?: string; closesAt?: string }> {
       const { windows } = getSourceConfig(config, source)
       if (!windows) return {}
-      const { open, closed, timezone, finish } = windows
+      const { open, closed, timezone, cancelOnClose } = windows
       const state = getWindowState({ open: open.map(parseWeeklyWindow), closed: closed.map(parseDateRange), timezone }, new Date(at))
       const until = state.until?.toISOString()
-      if (state.open) return finish ? { closesAt: until } : {}
+      if (state.open) return cancelOnClose ? { closesAt: until } : {}
       if (until !== undefined) return { opensAt: until }
       throw errors.windowClosed(`Cannot back up ${source}: none of its backup windows opens within the next eight days`, {
         object: source,

@@ -12,7 +12,7 @@ const MAX_BACKUPS_PER_RUN = 200
 /** Maximum number of skipped entries that the result lists. */
 const MAX_SKIPPED_LISTED = 50
 
-/** The backups that an import found. `skippedCount` and `brokenCount` are totals, even if the list `skipped` is truncated. */
+/** The backups that an import found. `skippedCount` and `damagedCount` are totals, even if the list `skipped` is truncated. */
 export type ImportScan = Omit<ImportResult, 'source' | 'dryRun' | 'imported'> & { backups: ImportableBackup[] }
 
 /** Creates the activities of the import workflow. */
@@ -46,15 +46,15 @@ export function createImportActivities(services: Services) {
     findBackups: withContext(async ({ source, from }: { source: string; from: string[] }, context): Promise<ImportScan> => {
       const importer = await getImporter(source, context.host)
       const { known, own } = await listKnownBackups(source)
-      const { backups, already, left: skipped } = await importer.scan(context, from, known, own)
+      const { backups, already: alreadyImported, left: skipped } = await importer.scan(context, from, known, own)
       return {
         backups: backups.slice(0, MAX_BACKUPS_PER_RUN),
-        more: Math.max(0, backups.length - MAX_BACKUPS_PER_RUN),
-        already,
-        // Broken backups come first, so that they survive the truncation.
-        skipped: skipped.toSorted((a, b) => Number(b.broken) - Number(a.broken)).slice(0, MAX_SKIPPED_LISTED),
+        remaining: Math.max(0, backups.length - MAX_BACKUPS_PER_RUN),
+        alreadyImported,
+        // Damaged backups come first, so that they survive the truncation.
+        skipped: skipped.toSorted((a, b) => Number(b.damaged) - Number(a.damaged)).slice(0, MAX_SKIPPED_LISTED),
         skippedCount: skipped.length,
-        brokenCount: skipped.filter(({ broken }) => broken).length,
+        damagedCount: skipped.filter(({ damaged }) => damaged).length,
       }
     }),
 

@@ -84,7 +84,7 @@ export function createPublishActivities(services: Services) {
         points,
         threshold,
       )
-      const parents = [...resolveParentIds(source, staged.reference?.needs ?? [], points), ...listObjectOwners(id, staged.artifacts)]
+      const parents = [...resolveParentIds(source, staged.reference?.dependsOn ?? [], points), ...listObjectOwners(id, staged.artifacts)]
       const manifest: Manifest = {
         format: 'holdfast/v1',
         type: 'manifest',

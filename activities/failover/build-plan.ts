@@ -37,10 +37,10 @@ export async function buildPlan(config: Config, { group: name, mode, facts }: Pl
   // Skipped in an unplanned failover, where these checks would prolong the outage without changing the decision.
   if (mode === 'planned') checks.push(...(await checkRunningServers([primary, standby], facts)))
   if ((mode === 'planned' || mode === 'rebuild') && !measured.streaming)
-    checks.push({ name: 'standby streams', ok: false, blocks: true, detail: `${to} does not stream from ${from}` })
+    checks.push({ name: 'standby streams', ok: false, blocking: true, detail: `${to} does not stream from ${from}` })
   // Blocks a planned switchover: clients would have no service while the standby fails to catch up with the fenced primary.
   if (isSwitch && measured.held)
-    checks.push({ name: 'standby replays', ok: false, blocks: mode === 'planned', detail: `${to}: ${measured.held}` })
+    checks.push({ name: 'standby replays', ok: false, blocking: mode === 'planned', detail: `${to}: ${measured.held}` })
   // A rebuild does not change DNS. A failed DNS check must not cause a healthy standby to be rebuilt.
   const records = mode === 'rebuild' ? [] : await Promise.all(group.traffic.map((traffic) => inspectTraffic(traffic, signal)))
   checks.push(...records.flatMap((record) => record.checks))
@@ -77,7 +77,7 @@ export async function buildPlan(config: Config, { group: name, mode, facts }: Pl
 async function checkRunningServers(sites: Site[], facts: FactsBySite): Promise<FailoverPlan['checks']> {
   const running = sites.filter(({ name }) => ['primary', 'standby'].includes(facts[name]?.role ?? 'down'))
   const results = (await Promise.all(running.map(checkServerHealth))).flat()
-  return results.map(({ name, ok, detail, next }) => ({ name, ok, blocks: false, detail: next ? `${detail}; ${next}` : detail }))
+  return results.map(({ name, ok, detail, next }) => ({ name, ok, blocking: false, detail: next ? `${detail}; ${next}` : detail }))
 }
 
 /**
@@ -87,7 +87,7 @@ async function probeUnreachableSites(group: FailoverGroupConfig, facts: FactsByS
   const probes = Object.entries(facts).map(async ([name, siteFacts]) => {
     if (siteFacts.reachable) return [name, siteFacts] as const
     const site = await resolveSite(group, name, signal)
-    return [name, (await isListening(site)) ? { ...siteFacts, listensAt: `${site.address}:${site.port}` } : siteFacts] as const
+    return [name, (await isListening(site)) ? { ...siteFacts, listenAddress: `${site.address}:${site.port}` } : siteFacts] as const
   })
   return Object.fromEntries(await Promise.all(probes))
 }
@@ -116,7 +116,7 @@ function summarizeLag(lag: ReplicationLag, facts: FactsBySite, { from, to }: Fai
  * record is read again when it is updated.
  */
 async function inspectTraffic(config: TrafficConfig, signal: AbortSignal) {
-  const check = (name: string, detail: string) => ({ name: `traffic: ${name}`, ok: false, blocks: false, detail })
+  const check = (name: string, detail: string) => ({ name: `traffic: ${name}`, ok: false, blocking: false, detail })
   try {
     const traffic = await createDnsProvider(config)
     const failed = (await traffic.precheck({ signal })).filter(({ ok }) => !ok)

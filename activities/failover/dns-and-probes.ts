@@ -21,7 +21,7 @@ export type FailoverActivities = ReturnType<typeof createFailoverActivities>
 export function createFailoverActivities(services: Services) {
   const { config } = services
   return {
-    ...createSiteActivities(services, { firstGoodWrite, signsOfLife }),
+    ...createSiteActivities(services, { firstWrite, signsOfLife }),
 
     planSwitch: withContext((request: PlanRequest, { signal }) => buildPlan(config, request, signal)),
 
@@ -42,20 +42,20 @@ export function createFailoverActivities(services: Services) {
     updateDns: withContext(async ({ group, to, previous }: { group: string; to: string; previous: unknown[] }, { signal }) => {
       const { traffic, sites } = getFailoverGroup(config, group)
       const destination = { site: to, address: sites[to]?.address ?? '' }
-      const summary: TrafficSummary = { changed: false, confirmedBy: [], oldAnswersUntil: '', previous: [] }
+      const summary: TrafficSummary = { changed: false, confirmedBy: [], dnsCacheExpiresAt: '', previous: [] }
       for (const [index, record] of traffic.entries()) {
         const expected = (previous[index] as DnsRecordState | null) ?? undefined
         const report = await (await createDnsProvider(record)).move(destination, { signal, previous: expected })
         summary.changed ||= report.changed
         summary.confirmedBy.push(...report.confirmedBy)
         summary.previous.push(report.previous)
-        summary.oldAnswersUntil = [summary.oldAnswersUntil, report.oldAnswersUntil].sort().at(-1) ?? ''
+        summary.dnsCacheExpiresAt = [summary.dnsCacheExpiresAt, report.dnsCacheExpiresAt].sort().at(-1) ?? ''
       }
       return summary
     }),
 
     /**
-     * Powers off or isolates an unreachable host with the configured command, and confirms the effect with the configured `readBack`
+     * Powers off or isolates an unreachable host with the configured command, and confirms the effect with the configured `verify`
      * command.
      *
      * @throws FENCE_UNVERIFIED if the site has no such command.
@@ -66,7 +66,7 @@ export function createFailoverActivities(services: Services) {
       const started = Date.now()
       await fenceByCommand({ ...fence, signal })
       const seconds = { command: (Date.now() - started) / 1000 }
-      return { verified: true, how: 'command', clean: false, killed: 0, preparedTransactions: [], seconds }
+      return { verified: true, method: 'command', clean: false, killed: 0, preparedTransactions: [], seconds }
     }),
 
     /**
@@ -92,7 +92,7 @@ export function createFailoverActivities(services: Services) {
  *
  * @throws CHECK_FAILED if a check fails.
  */
-async function firstGoodWrite({ group, site, signal }: SiteJob, input: SiteRef & { epoch: number }): Promise<FirstWriteSummary> {
+async function firstWrite({ group, site, signal }: SiteJob, input: SiteRef & { epoch: number }): Promise<FirstWriteSummary> {
   const { at } = await writeCanaryAsClient(site, { epoch: input.epoch, note: 'first successful write' })
   const checks = await runServiceChecks(group.checks, { connection: siteConnectionString(site) }, signal)
   const failures = checks.filter(({ ok }) => !ok).map(({ name, detail }) => `${name}: ${detail}`)

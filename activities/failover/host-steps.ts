@@ -50,10 +50,24 @@ const ARCHIVE_BACKLOG_TIMEOUT_MS = 60_000
 
 const HOST_STEPS = {
   async inspect({ site }: SiteJob): Promise<SiteFacts> {
-    const { running, role, pinned, epoch, answer: why, timeline, lsn, walLevel, waitsFor } = await inspectSite(site)
+    const { running, role, pinned, epoch, answer: reason, timeline, lsn, walLevel, synchronousStandbyNames } = await inspectSite(site)
     const walReadable = await isAccessiblePath(join(site.dataDir, 'pg_wal'))
     const slots = await readSlotFiles(site.dataDir)
-    return { reachable: true, running, role, pinned, epoch, walReadable, streaming: false, slots, why, timeline, lsn, walLevel, waitsFor }
+    return {
+      reachable: true,
+      running,
+      role,
+      pinned,
+      epoch,
+      walReadable,
+      streaming: false,
+      slots,
+      reason,
+      timeline,
+      lsn,
+      walLevel,
+      synchronousStandbyNames,
+    }
   },
 
   /** Prepares a running primary for a quick shutdown. Returns the number of WAL segments that are still not archived. */
@@ -63,7 +77,7 @@ const HOST_STEPS = {
     const report = await fenceSite(job.site, { epoch, mode, timeoutMs: getStopTimeoutMs(job.group), onStep: job.reportPhase })
     return {
       verified: report.verified,
-      how: 'stop-instance',
+      method: 'stop-instance',
       clean: report.cleanShutdown && report.controlState === 'shut down',
       lsn: report.lsn,
       timeline: report.timeline,

@@ -147,7 +147,7 @@ async function archivePendingWal(site: Site, archive: SiteWalCommands | undefine
 }
 
 function toLostWrites(report: LostWritesReport): LostWrites {
-  if (report.unknown) return { known: false, why: report.why, ...EMPTY_EXPORT }
+  if (report.unknown) return { known: false, reason: report.reason, ...EMPTY_EXPORT }
   const { transactions, files, bytes, warnings } = report
   const tables = report.tables.map(({ database, name, rows, deletes }) => ({ name: `${database}.${name}`, rows, deletes }))
   return { known: true, transactions, tables, exported: files, bytes, warnings }

@@ -154,7 +154,7 @@ async function rotateKeys(
     points: encrypted.length,
     rotated: rotated.length,
     ids: rotated.slice(0, MAX_LISTED),
-    former: countFormerRecipients(encrypted, recipients),
+    formerRecipients: countFormerRecipients(encrypted, recipients),
     problems: problems.slice(0, MAX_LISTED),
     toRetrieve: toRetrieve.length > 0 ? toRetrieve.slice(0, MAX_RETRIEVED_PER_RUN) : undefined,
   }

@@ -38,9 +38,9 @@ const MAX_POINTS_PER_RUN = 500
 const ORPHAN_AGE_MS = 24 * 3600 * 1000
 
 /**
- * A replica repository and the depth at which its replicas are verified. `log` is true if the repository also receives the source's WAL.
+ * A replica repository and the depth at which its replicas are verified. `wal` is true if the repository also receives the source's WAL.
  */
-type ReplicaTargetInfo = Pick<ReplicaSettings, 'to' | 'verify'> & { log?: true }
+type ReplicaTargetInfo = Pick<ReplicaSettings, 'to' | 'verify'> & { wal?: true }
 
 /** Creates the activities of the replication workflow. */
 export function createReplicationActivities(services: Services) {
@@ -66,7 +66,7 @@ export function createReplicationActivities(services: Services) {
       const targets = to === undefined ? listReplicaTargets(getSourceConfig(config, source)) : [getReplicaTarget({ source, to })]
       if (targets.length === 0) getReplicaTarget({ source, to: '' })
       const hasWal = (to: string) => listReplicatedArchives(config, getSourceConfig(config, source), to).length > 0
-      return { targets: targets.map((target) => ({ to: target.to, verify: target.verify, ...(hasWal(target.to) && { log: true }) })) }
+      return { targets: targets.map((target) => ({ to: target.to, verify: target.verify, ...(hasWal(target.to) && { wal: true }) })) }
     },
 
     /** Lists the recovery points to replicate and the replicas to verify. With `retrieve`, also lists the recovery points to retrieve first. */

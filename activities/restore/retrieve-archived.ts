@@ -35,7 +35,7 @@ export function createRetrievalActivities(services: Services) {
     retrievePoint: withContext(async (input: RecoveryPointRef & { request: boolean }, { signal }): Promise<RetrievalStatus> => {
       const { source, id, repository, request } = input
       const configured = config.repositories[resolveRepositoryName(config, source, repository)]
-      const { tier, days, look: pollInterval } = retrievalSchema.unwrap().parse((configured?.type === 's3' && configured.retrieval) || {})
+      const { tier, days, pollInterval } = retrievalSchema.unwrap().parse((configured?.type === 's3' && configured.retrieval) || {})
       const { store, catalog } = await openSourceRepository(services, source, repository)
       const { manifest } = await catalog.readManifest(source, id)
       const states = await mapConcurrently(manifest.artifacts, async ({ key }) => {

@@ -14,7 +14,7 @@ import { type Store, listObjects } from '../../src/repository/stores/store.ts'
 import { withProgress, type AttemptContext } from '../runtime/heartbeat-context.ts'
 import { openSourceRepository, type Services } from '../runtime/services.ts'
 
-type MovePointsInput = { source: string; repository?: string; move: TransitionPlan['move'] }
+type MovePointsInput = { source: string; repository?: string; transitions: TransitionPlan['transitions'] }
 
 /** Returns the storage class transitions of a repository. Only S3 repositories have any. */
 export function getTransitions({ repositories }: Config, repository: string): readonly Transition[] {
@@ -29,11 +29,11 @@ export function createStorageClassActivities(services: Services) {
      * Moves the listed recovery points to their target storage classes. Idempotent: objects that are already in the target class are
      * skipped.
      */
-    async movePoints({ source, repository, move }: MovePointsInput): Promise<TransitionSummary> {
+    async movePoints({ source, repository, transitions }: MovePointsInput): Promise<TransitionSummary> {
       return withProgress(async (context) => {
         const { store, catalog } = await openSourceRepository(services, source, repository)
         const moved: TransitionSummary = { objects: 0, bytes: 0, locked: 0 }
-        for (const { id, storageClass } of move) {
+        for (const { id, storageClass } of transitions) {
           await context.requireCurrent()
           const manifest = await catalog.findManifest(source, id)
           if (manifest && isArchiveClass(storageClass)) await saveEncryptionHeaders(store, catalog, manifest, context)

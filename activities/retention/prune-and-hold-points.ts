@@ -76,7 +76,7 @@ export function createRetentionActivities(services: Services) {
         const shrinkHold = findShrinkHold(await catalog.listPoints(source))
         const locked: string[] = []
         const held: string[] = []
-        const needed: { id: string; by: string[] }[] = []
+        const needed: { id: string; dependents: string[] }[] = []
         for (const [index, { id, label }] of report.delete.entries()) {
           context.onProgress({ phase: `delete ${id}`, parts: index })
           if (id === shrinkHold?.id) {
@@ -85,9 +85,9 @@ export function createRetentionActivities(services: Services) {
           }
           // Checked before the manifest is deleted. If the engine later refused the deletion, its backup would be left without a recovery
           // point.
-          const by = label === undefined ? [] : ((await driver.externalRepository?.dependents(context, label)) ?? [])
-          if (by.length > 0) {
-            needed.push({ id, by })
+          const dependents = label === undefined ? [] : ((await driver.externalRepository?.dependents(context, label)) ?? [])
+          if (dependents.length > 0) {
+            needed.push({ id, dependents })
             continue
           }
           const result = await catalog.deletePoint(source, id).catch(ignoreErrorCodes('POINT_PROTECTED'))
@@ -96,7 +96,7 @@ export function createRetentionActivities(services: Services) {
           // Uses the label from the plan, because the manifest no longer exists if this step is retried.
           else if (label !== undefined) await driver.externalRepository?.delete(context, label)
         }
-        return { ...report, locked, held, needed: unlessEmpty(needed) }
+        return { ...report, locked, held, withDependents: unlessEmpty(needed) }
       })
     },
 
@@ -176,7 +176,7 @@ async function buildRetentionPlan(services: Services, source: string, replica: s
   const keepDeclineReference = !isReplica && parseShrinkThreshold(configured.shrinkThreshold) !== undefined
   const plan = planRetention(points, { ...resolveRetentionRules(configured, repository), keepDeclineReference }, now, { healthy })
   const keptPoints = points.filter((point) => plan.keep.some(({ id }) => id === point.id))
-  const { move, stay } = planTransitions(keptPoints, getTransitions(config, repository), now, { healthy })
+  const { transitions, skippedTransitions } = planTransitions(keptPoints, getTransitions(config, repository), now, { healthy })
   const labels = new Map(points.map(({ id, label }) => [id, label]))
   const archives = listArchiveRetention(config, configured).filter(
     ({ archive }) => !isReplica || listReplicatedArchives(config, configured, repository).includes(archive),
@@ -188,8 +188,8 @@ async function buildRetentionPlan(services: Services, source: string, replica: s
     locked: [],
     held: [],
     failed: unlessEmpty(failed),
-    move: unlessEmpty(move),
-    stay: unlessEmpty(stay),
+    transitions: unlessEmpty(transitions),
+    skippedTransitions: unlessEmpty(skippedTransitions),
     walRetention: unlessEmpty(archives),
   }
   if (isReplica) return { ...report, repository }

@@ -26,11 +26,11 @@ export function createLockActivities({ client }: { client: Client }) {
         staticSummary: `lock of ${resource}`,
       })
       // A failover preempts the holder within seconds, and must not be delayed by a query.
-      if (!request.wait || request.work === 'failover') return {}
+      if (!request.wait || request.operation === 'failover') return {}
       const { holder } = await client.connection
         .withDeadline(Date.now() + QUERY_TIMEOUT_MS, () => lock.query(lockQuery))
         .catch((): Partial<LockView> => ({}))
-      return holder && holder.workflowId !== request.workflowId ? { behind: `${holder.what} (${holder.workflowId})` } : {}
+      return holder && holder.workflowId !== request.workflowId ? { behind: `${holder.description} (${holder.workflowId})` } : {}
     },
     async isRunOpen({ workflowId, runId }: { workflowId: string; runId: string }): Promise<boolean> {
       try {

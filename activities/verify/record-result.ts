@@ -21,7 +21,7 @@ export async function recordVerification(catalog: Catalog, verification: Finishe
   const ok = checks.every((check) => check.ok)
   const now = Date.now()
   const times = { startedAt: new Date(now - seconds * 1000).toISOString(), completedAt: new Date(now).toISOString() }
-  const record: VerificationRecord = { format: 'holdfast/v1', type: 'verification', ...verification, ...times, ok, where: hostname() }
+  const record: VerificationRecord = { format: 'holdfast/v1', type: 'verification', ...verification, ...times, ok, location: hostname() }
   const existing = await catalog.listVerifications(source, id)
   if (existing.some((other) => other.runId === runId && other.depth === depth && other.ok === ok)) return undefined
   return (await writeIfPossible(() => catalog.appendVerification(record))).error

@@ -23,7 +23,7 @@ interface VerificationJob extends VerifyPointInput, Awaited<ReturnType<typeof op
   context: AttemptContext
 }
 
-type CheckResults = Pick<VerificationResult, 'kept' | 'instance' | 'notes'> & { checks: VerificationCheck[] }
+type CheckResults = Pick<VerificationResult, 'connection' | 'instance' | 'notes'> & { checks: VerificationCheck[] }
 
 /** Maximum number of problems in the result. A lost disk can cause thousands. */
 const MAX_PROBLEMS_LISTED = 20
@@ -89,7 +89,7 @@ async function restoreAndCompare(job: VerificationJob, depth: 'restore' | 'full'
     const { target, warnings: notes } = restored
     const checks = await driver.verify(context, manifest, target, { depth, checks: source.verify.checks.map(withDefaultName) })
     isKept = job.keep
-    return isKept ? { checks, notes, kept: target.connection, instance: basename(dir) } : { checks, notes }
+    return isKept ? { checks, notes, connection: target.connection, instance: basename(dir) } : { checks, notes }
   } finally {
     if (!isKept) {
       await driver.destroy({ dir })

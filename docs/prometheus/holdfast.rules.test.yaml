@@ -10,13 +10,13 @@ tests:
       - { series: 'holdfast_recovery_points{source="orders"}', values: "1+1x240" }
       - { series: 'backup_size_bytes{source="orders"}', values: "1000+1x240" }
       - { series: 'holdfast_source_health{source="orders"}', values: "5x240" }
-      - { series: 'holdfast_group_ready{group="shop"}', values: "1x240" }
+      - { series: 'holdfast_failover_group_ready{group="shop"}', values: "1x240" }
       - { series: "holdfast_runs_waiting", values: "0x240" }
-      - { series: 'holdfast_log_gaps{source="orders"}', values: "0x240" }
-      - { series: 'holdfast_loss_seconds{source="orders"}', values: "300x240" }
-      - { series: 'holdfast_loss_objective_seconds{source="orders"}', values: "900x240" }
+      - { series: 'holdfast_wal_gaps{source="orders"}', values: "0x240" }
+      - { series: 'holdfast_potential_data_loss_seconds{source="orders"}', values: "300x240" }
+      - { series: 'holdfast_rpo_seconds{source="orders"}', values: "900x240" }
       - { series: 'holdfast_restore_seconds{source="orders"}', values: "600x240" }
-      - { series: 'holdfast_restore_objective_seconds{source="orders"}', values: "3600x240" }
+      - { series: 'holdfast_rto_seconds{source="orders"}', values: "3600x240" }
       - { series: 'holdfast_schedule_missed{schedule="orders/full"}', values: "0x240" }
       - { series: 'holdfast_repository_bytes{repository="hot"}', values: "1000+1x240" }
       - { series: 'holdfast_repository_limit_bytes{repository="hot"}', values: "2000x240" }
@@ -24,8 +24,8 @@ tests:
       - { series: 'holdfast_replication_lag_limit_bytes{group="shop"}', values: "1000x240" }
       - { series: 'holdfast_replication_lag_seconds{group="shop"}', values: "2x240" }
       - { series: 'holdfast_replication_lag_limit_seconds{group="shop"}', values: "300x240" }
-      - { series: 'holdfast_certificate_end_timestamp_seconds{file="/etc/ssl/s3.pem"}', values: "8640000x240" }
-      - { series: "holdfast_problems", values: "0x240" }
+      - { series: 'holdfast_certificate_expiry_timestamp_seconds{file="/etc/ssl/s3.pem"}', values: "8640000x240" }
+      - { series: "holdfast_repository_problems", values: "0x240" }
       - { series: "holdfast_temporal_up", values: "1x240" }
     alert_rule_test:
       - { eval_time: 9d, alertname: HoldfastUnhealthy }
@@ -36,16 +36,16 @@ tests:
       - { eval_time: 9d, alertname: BackupSizeAnomaly }
       - { eval_time: 9d, alertname: SourceFailing }
       - { eval_time: 9d, alertname: FailoverNotReady }
-      - { eval_time: 9d, alertname: RunWaitsForPerson }
+      - { eval_time: 9d, alertname: RunAwaitingOperator }
       - { eval_time: 9d, alertname: HoldfastUnknown }
-      - { eval_time: 9d, alertname: LogGap }
+      - { eval_time: 9d, alertname: WalGap }
       - { eval_time: 9d, alertname: RpoMissed }
       - { eval_time: 9d, alertname: RtoMissed }
       - { eval_time: 9d, alertname: ScheduleMissed }
       - { eval_time: 9d, alertname: RepositoryTooLarge }
       - { eval_time: 9d, alertname: ReplicationLag }
-      - { eval_time: 9d, alertname: ReplicationLate }
-      - { eval_time: 9d, alertname: CertificateEndsSoon }
+      - { eval_time: 9d, alertname: ReplicationLagTime }
+      - { eval_time: 9d, alertname: CertificateExpiresSoon }
       - { eval_time: 9d, alertname: RecordsNotTrusted }
       - { eval_time: 9d, alertname: TemporalUnreachable }
   - name: a source that is no longer backed up
@@ -92,13 +92,13 @@ tests:
       - { series: 'holdfast_recovery_points{source="new"}', values: "0x576" }
       - { series: 'backup_size_bytes{source="orders"}', values: "1000x287 400x288" }
       - { series: 'holdfast_source_health{source="orders"}', values: "0x576" }
-      - { series: 'holdfast_group_ready{group="shop"}', values: "0x576" }
+      - { series: 'holdfast_failover_group_ready{group="shop"}', values: "0x576" }
       - { series: "holdfast_runs_waiting", values: "2x576" }
-      - { series: 'holdfast_log_gaps{source="orders"}', values: "2x576" }
-      - { series: 'holdfast_loss_seconds{source="orders"}', values: "2400x576" }
-      - { series: 'holdfast_loss_objective_seconds{source="orders"}', values: "900x576" }
+      - { series: 'holdfast_wal_gaps{source="orders"}', values: "2x576" }
+      - { series: 'holdfast_potential_data_loss_seconds{source="orders"}', values: "2400x576" }
+      - { series: 'holdfast_rpo_seconds{source="orders"}', values: "900x576" }
       - { series: 'holdfast_restore_seconds{source="orders"}', values: "7200x576" }
-      - { series: 'holdfast_restore_objective_seconds{source="orders"}', values: "3600x576" }
+      - { series: 'holdfast_rto_seconds{source="orders"}', values: "3600x576" }
       - { series: 'holdfast_schedule_missed{schedule="orders/full"}', values: "1x576" }
       - { series: 'holdfast_repository_bytes{repository="hot"}', values: "3221225472x576" }
       - { series: 'holdfast_repository_limit_bytes{repository="hot"}', values: "1073741824x576" }
@@ -106,12 +106,12 @@ tests:
       - { series: 'holdfast_replication_lag_limit_bytes{group="shop"}', values: "16777216x576" }
       - { series: 'holdfast_replication_lag_seconds{group="shop"}', values: "400x576" }
       - { series: 'holdfast_replication_lag_limit_seconds{group="shop"}', values: "300x576" }
-      - { series: 'holdfast_certificate_end_timestamp_seconds{file="/etc/ssl/s3.pem"}', values: "871200x576" }
-      - { series: "holdfast_problems", values: "3x576" }
+      - { series: 'holdfast_certificate_expiry_timestamp_seconds{file="/etc/ssl/s3.pem"}', values: "871200x576" }
+      - { series: "holdfast_repository_problems", values: "3x576" }
       - { series: "holdfast_temporal_up", values: "0x576" }
     alert_rule_test:
       - eval_time: 2h
-        alertname: LogGap
+        alertname: WalGap
         exp_alerts:
           - exp_labels: { severity: critical, source: orders }
             exp_annotations:
@@ -153,14 +153,14 @@ tests:
               summary: "The standby of shop lacks 32MiB, more than a failover accepts"
               action: holdfast standby check shop
       - eval_time: 2h
-        alertname: ReplicationLate
+        alertname: ReplicationLagTime
         exp_alerts:
           - exp_labels: { severity: critical, group: shop }
             exp_annotations:
               summary: "The standby of shop is further behind than a failover accepts"
               action: holdfast standby check shop
       - eval_time: 2h
-        alertname: CertificateEndsSoon
+        alertname: CertificateExpiresSoon
         exp_alerts:
           - exp_labels: { severity: warning, file: /etc/ssl/s3.pem }
             exp_annotations:
@@ -197,7 +197,7 @@ tests:
           - exp_labels: { severity: warning, group: shop }
             exp_annotations: { summary: "The failover group shop could not be switched now", action: holdfast standby check shop }
       - eval_time: 2h
-        alertname: RunWaitsForPerson
+        alertname: RunAwaitingOperator
         exp_alerts:
           - exp_labels: { severity: critical }
             exp_annotations: { summary: 2 runs wait for a person, action: holdfast status }

@@ -55,20 +55,20 @@ groups:
           summary: "The last backup or verification of {{ $labels.source }} failed, or its repository accepts no backups"
           action: "holdfast status"
       - alert: RpoMissed
-        expr: holdfast_loss_seconds > holdfast_loss_objective_seconds
+        expr: holdfast_potential_data_loss_seconds > holdfast_rpo_seconds
         for: 5m
         labels: { severity: critical }
         annotations:
           summary: "{{ $value | humanizeDuration }} of {{ $labels.source }} would be lost now, more than its objective allows"
           action: "holdfast status"
       - alert: RtoMissed
-        expr: holdfast_restore_seconds > holdfast_restore_objective_seconds
+        expr: holdfast_restore_seconds > holdfast_rto_seconds
         labels: { severity: warning }
         annotations:
           summary: "A restore of {{ $labels.source }} takes {{ $value | humanizeDuration }}, longer than its objective allows"
           action: "holdfast status"
-      - alert: LogGap
-        expr: holdfast_log_gaps > 0
+      - alert: WalGap
+        expr: holdfast_wal_gaps > 0
         labels: { severity: critical }
         annotations:
           summary: "The archived log of {{ $labels.source }} has {{ $value }} gaps: moments in them cannot be recovered"
@@ -87,14 +87,14 @@ groups:
           summary: "The repository {{ $labels.repository }} holds {{ $value | humanize1024 }}B, more than its limit"
           action: "holdfast prune --dry-run"
       - alert: RecordsNotTrusted
-        expr: holdfast_problems > 0
+        expr: holdfast_repository_problems > 0
         for: 10m
         labels: { severity: critical }
         annotations:
           summary: "{{ $value }} records cannot be trusted, or repositories do not answer"
           action: "holdfast status"
       - alert: FailoverNotReady
-        expr: holdfast_group_ready == 0
+        expr: holdfast_failover_group_ready == 0
         for: 1h
         labels: { severity: warning }
         annotations:
@@ -107,20 +107,20 @@ groups:
         annotations:
           summary: "The standby of {{ $labels.group }} lacks {{ $value | humanize1024 }}B, more than a failover accepts"
           action: "holdfast standby check {{ $labels.group }}"
-      - alert: ReplicationLate
+      - alert: ReplicationLagTime
         expr: holdfast_replication_lag_bytes > 0 and holdfast_replication_lag_seconds > holdfast_replication_lag_limit_seconds
         for: 10m
         labels: { severity: critical }
         annotations:
           summary: "The standby of {{ $labels.group }} is further behind than a failover accepts"
           action: "holdfast standby check {{ $labels.group }}"
-      - alert: CertificateEndsSoon
-        expr: holdfast_certificate_end_timestamp_seconds - time() < 14 * 24 * 3600
+      - alert: CertificateExpiresSoon
+        expr: holdfast_certificate_expiry_timestamp_seconds - time() < 14 * 24 * 3600
         labels: { severity: warning }
         annotations:
           summary: "The certificate {{ $labels.file }} ends in {{ $value | humanizeDuration }}"
           action: "openssl x509 -enddate -noout -in {{ $labels.file }}"
-      - alert: RunWaitsForPerson
+      - alert: RunAwaitingOperator
         expr: holdfast_runs_waiting > 0
         for: 5m
         labels: { severity: critical }

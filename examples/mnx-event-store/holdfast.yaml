@@ -34,7 +34,7 @@ sources:
         lens_sem: { projector: sem, projection: sem }
         lens_graph: { projector: graph, projection: graph }
         lens_emo: { projector: emo, projection: emo }
-      baseline: { run: [make, baseline], in: /srv/mnx }
+      baseline: { run: [make, baseline], cwd: /srv/mnx }
     schedules:
       logical: { calendar: "daily 02:00", retention: 30d, weekly: 52 }
     windows: { open: ["daily 02:00-05:00"] } # the maintenance window

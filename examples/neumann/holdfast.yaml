@@ -17,7 +17,7 @@ signing:
   publicKeys: { neumann-1: thePublicKeyThatHoldfastInitPrints }
 
 archives:
-  neumann-1: { repository: near, keep: 30d } # a restored cluster needs a new archive: neumann-2, with this one in wal.earlier
+  neumann-1: { repository: near, keep: 30d } # a restored cluster needs a new archive: neumann-2, with this one in wal.previousArchives
 
 sources:
   neumann:
@@ -51,7 +51,7 @@ sources:
       full: { calendar: "daily 02:00", retention: 30d }
       retention: { calendar: "daily 03:00" }
     replicas:
-      - { to: offsite, kinds: [full], newest: 1, log: false, schedule: { calendar: "Sun 04:00" } } # without the WAL, which would be kept for a year, too
+      - { to: offsite, kinds: [full], newest: 1, wal: false, schedule: { calendar: "Sun 04:00" } } # without the WAL, which would be kept for a year, too
     retention:
       kinds: { snapshot: { keepWithin: 7d } }
       repositories: { offsite: { keepWithin: 365d } }

@@ -210,7 +210,7 @@ failoverGroups:
       - type: command # if the host does not answer
         site: us-east-1
         isolate: [aws, ec2, stop-instances, --force, --instance-ids, i-0east]
-        readBack:
+        verify:
           [
             sh,
             -c,

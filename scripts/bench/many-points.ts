@@ -73,7 +73,13 @@ function buildManifest(source: string, at: Date): Manifest {
     ...{ createdAt: at.toISOString(), completedAt: new Date(at.getTime() + 60_000).toISOString(), tags: [], parents: [], warnings: [] },
     ...{ sizeBytes: 1e9, storedBytes: 2e8, fileCount: artifacts.length, artifacts, consistency: { time: at.toISOString() } },
     ...{ versions: { postgres: '15.14' }, encryption: { recipients: [RECIPIENT] }, workflowId: `backup/${source}`, runId: id },
-    content: { measure: 'copy-1', tables, sequences: {}, largeObjects: { count: 0, digest: '' }, schema: blake3Hex(Buffer.from(source)) },
+    content: {
+      digestMethod: 'copy-1',
+      tables,
+      sequences: {},
+      largeObjects: { count: 0, digest: '' },
+      schema: blake3Hex(Buffer.from(source)),
+    },
   }
 }
 
@@ -90,7 +96,7 @@ function buildVerification({ source, id, completedAt }: Manifest, manifestDigest
       completedAt,
       seconds: 30,
     },
-    ...{ where: 'bench', manifestDigest, workflowId: `verify/${source}`, runId: id },
+    ...{ location: 'bench', manifestDigest, workflowId: `verify/${source}`, runId: id },
     checks: [{ name: 'rows', ok: true, expected: '20000', actual: '20000' }],
   }
 }

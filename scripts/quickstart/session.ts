@@ -66,7 +66,7 @@ export async function awaitUnattendedResult<T>(handle: WorkflowHandle): Promise<
   const operatorWatch = until(
     async () => {
       const { awaiting } = (await handle.query(viewQuery)) as RunView
-      if (awaiting) throw new Error(`the run waits for an operator: ${awaiting.what}: ${awaiting.why}`)
+      if (awaiting) throw new Error(`the run waits for an operator: ${awaiting.subject}: ${awaiting.reason}`)
       return ended
     },
     { timeoutMs: 1_800_000, everyMs: 500, what: 'the run to end' },

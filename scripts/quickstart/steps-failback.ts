@@ -35,7 +35,7 @@ export async function failBack(session: QuickstartSession): Promise<string> {
   const seconds = (ended - started) / 1000
   report.failback = { method: result.method, seconds, acknowledged: acknowledged.size, lost: lost.length }
   if (report.failover)
-    report.failover.reportedLost = result.lost.tables
+    report.failover.reportedLost = result.lostWrites.tables
       .filter((table) => table.name.endsWith('public.writes'))
       .reduce((sum, table) => sum + table.rows, 0)
   await awaitStreaming(session.primary)

@@ -49,7 +49,7 @@ export async function crashAndFailOver(session: QuickstartSession): Promise<stri
   await load.stop()
   session.primary = standby
   session.standby = primary
-  const writesAgain = await awaitWrites(session.writerLog, Date.parse(result.firstGoodWrite.at), 100)
+  const writesAgain = await awaitWrites(session.writerLog, Date.parse(result.firstWrite.at), 100)
   const outcomes = await readWriterLog(session.writerLog)
   const before = await readWriterLog(session.writerLog, 0, crashedAt + 10_000)
   const lost = findMissingIds(outcomes.acknowledged, await readWrittenIds(session.primary))
@@ -88,7 +88,7 @@ export async function approveAs(
   const plan = await until(
     async () => {
       const view = (await handle.query(viewQuery)) as RunView
-      if (view.awaiting) throw new Error(`the run waits for an operator: ${view.awaiting.what}: ${view.awaiting.why}`)
+      if (view.awaiting) throw new Error(`the run waits for an operator: ${view.awaiting.subject}: ${view.awaiting.reason}`)
       const { status } = await handle.describe()
       if (status.name !== 'RUNNING') await handle.result()
       return view.phase === 'approval' ? view.plan : false

@@ -39,9 +39,9 @@ export async function runRound(session: QuickstartSession, { round, random, paus
   await load.stop()
   session.primary = other
   session.standby = home
-  await awaitWrites(session.writerLog, Date.parse(failover.firstGoodWrite.at), 100)
+  await awaitWrites(session.writerLog, Date.parse(failover.firstWrite.at), 100)
   const lost = await findLostWrites(session)
-  if (failover.loss.zero && lost.length > 0) throw new Error(`the failover says that nothing is lost, and ${lost.length} writes are`)
+  if (failover.loss.isZero && lost.length > 0) throw new Error(`the failover says that nothing is lost, and ${lost.length} writes are`)
 
   await awaitArchived(other)
   await generateWalTraffic(other, random)
@@ -52,7 +52,7 @@ export async function runRound(session: QuickstartSession, { round, random, paus
   session.standby = other
   await awaitWrites(session.writerLog, Date.now(), 50)
   await backups.end()
-  const after = await checkGuarantees(session, { lostBefore: lost, exported: failback.lost })
+  const after = await checkGuarantees(session, { lostBefore: lost, exported: failback.lostWrites })
   await session.writer?.stop()
   return {
     round,

@@ -17,7 +17,7 @@ const BALLAST = Array.from(
 
 /** Adds four logical sources that are dumped on the primary's host, and a repository with limited bandwidth. */
 export function addSlowSources({ repositories, sources }: AdjustableConfig): void {
-  repositories[REPOSITORY] = { ...repositories['hot'], prefix: 'slow', uploads: 1, bandwidth: { limit: '1MB' } }
+  repositories[REPOSITORY] = { ...repositories['hot'], prefix: 'slow', uploadConcurrency: 1, bandwidth: { limit: '1MB' } }
   const { group: _, schedules: __, ...source } = sources['shop-logical'] as Record<string, unknown>
   for (const name of NAMES) sources[name] = { ...source, host: 'east', repository: REPOSITORY }
 }

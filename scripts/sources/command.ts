@@ -19,7 +19,7 @@ export const ledgerCommands = (root: string): Record<string, string[]> =>
 
 export async function runLedger(verb: string, root: string): Promise<void> {
   const [program = '', ...args] = ledgerCommandLine(verb, root)
-  await run({ program, args, env: { LEDGER_WORD: TOKEN, HOLDFAST_TARGET: 'live' } })
+  await run({ program, args, env: { LEDGER_WORD: TOKEN, HOLDFAST_TARGET: 'source' } })
 }
 
 /** All entries, as text. */

@@ -57,7 +57,7 @@ function createSample(server: TemporalServer, client: Client): TemporalSample {
     config: {
       address: server.address,
       namespace: NAMESPACE,
-      settle: '0s',
+      visibilityDelay: '0s',
       programs: { temporal: findProgram('temporal') },
       verify: {
         checks: [

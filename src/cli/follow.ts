@@ -151,11 +151,11 @@ export function formatStep({ name, status, seconds, detail }: StepView): string 
 
 /** Formats the current phase of a run, or the approval or event that it waits for. */
 export function formatRunPhase(view: RunView): string {
-  if (view.awaiting) return `waiting for you: ${view.awaiting.what}: ${view.awaiting.why} (${view.awaiting.can.join(', ')})`
+  if (view.awaiting) return `waiting for you: ${view.awaiting.subject}: ${view.awaiting.reason} (${view.awaiting.actions.join(', ')})`
   if (view.phase === 'approval' && view.plan) {
-    return `approval: plan ${view.plan.hash}: ${view.plan.text.join('; ')} (${view.plan.approvals.length} of ${view.plan.needed})`
+    return `approval: plan ${view.plan.hash}: ${view.plan.text.join('; ')} (${view.plan.approvals.length} of ${view.plan.requiredApprovals})`
   }
-  if (view.waitsFor) return `${view.phase}: waiting for ${view.waitsFor}`
+  if (view.blockedBy) return `${view.phase}: waiting for ${view.blockedBy}`
   const running = view.steps.findLast((step) => step.status === 'running')
   return [view.paused ? 'paused' : view.phase, running?.name].filter(Boolean).join(': ')
 }

@@ -27,7 +27,7 @@ export type ReplicaSettings = Exclude<SourceConfig['replicas'][number], string>
 
 /** Returns the replica repositories of a source with defaults applied, in the order in which a restore falls back to them. */
 export function listReplicaTargets({ replicas = [] }: Partial<Pick<SourceConfig, 'replicas'>>): ReplicaSettings[] {
-  return replicas.map((replica) => (typeof replica === 'string' ? { to: replica, log: true, verify: 'read' } : replica))
+  return replicas.map((replica) => (typeof replica === 'string' ? { to: replica, wal: true, verify: 'read' } : replica))
 }
 
 /** Returns the names of the source's own repository and of its replica repositories, in fallback order. */
@@ -58,7 +58,7 @@ export function selectRepositories(
 /** Returns the names of the source's `holdfast wal push` archives: the current archive first, then the archives that it used earlier. */
 export function listSourceArchives(source: SourceConfig): string[] {
   const wal = 'wal' in source ? source.wal : undefined
-  return wal && 'archive' in wal ? [wal.archive, ...wal.earlier] : []
+  return wal && 'archive' in wal ? [wal.archive, ...wal.previousArchives] : []
 }
 
 /** Returns the names of the sources that use the archive. */
@@ -72,7 +72,7 @@ export const listArchiveOwners = ({ sources }: Pick<Config, 'sources'>, archive:
 export function getSegmentNamePattern(config: Pick<Config, 'sources'>, archive: string): string | undefined {
   const [owner] = listArchiveOwners(config, archive).map((name) => config.sources[name])
   const wal = owner && 'wal' in owner ? owner.wal : undefined
-  return wal && 'earlier' in wal ? ENTRY_RANGE_PATTERN : undefined
+  return wal && 'previousArchives' in wal ? ENTRY_RANGE_PATTERN : undefined
 }
 
 /** Returns the archives of the source that have a retention period (`keep`). */
@@ -85,16 +85,16 @@ export function listArchiveRetention({ archives }: Pick<Config, 'archives'>, sou
 
 /** Returns the archives of the source that are replicated to the repository `to`. */
 export function listReplicatedArchives({ archives }: Pick<Config, 'archives'>, source: SourceConfig, to: string): string[] {
-  const replicatesWal = listReplicaTargets(source).some((replica) => replica.to === to && replica.log)
+  const replicatesWal = listReplicaTargets(source).some((replica) => replica.to === to && replica.wal)
   return replicatesWal ? listSourceArchives(source).filter((archive) => archives[archive]?.repository !== to) : []
 }
 
 /**
  * Returns the source's replica repositories that need no replica of the WAL archive, because they store the original archive. The list has
- * at most one entry, and includes only repositories with WAL replication (`log`) enabled.
+ * at most one entry, and includes only repositories with WAL replication (`wal`) enabled.
  */
 export function listReplicasSharingArchive({ archives }: Pick<Config, 'archives'>, source: SourceConfig, archive: string): string[] {
-  return listReplicaTargets(source).flatMap(({ to, log }) => (log && archives[archive]?.repository === to ? [to] : []))
+  return listReplicaTargets(source).flatMap(({ to, wal }) => (wal && archives[archive]?.repository === to ? [to] : []))
 }
 
 /** Returns the repositories that store the archive: its own repository first, then its replica repositories. */

@@ -19,7 +19,7 @@ const proxySchema = z.strictObject({
   secret: secret.describe('secret that the proxy sends in X-Holdfast-Proxy, so that it cannot be bypassed; a secret reference'),
   userHeader: z.string().default('x-forwarded-user').describe('header with the name of the signed-in user'),
   roles: z.record(z.string(), z.enum(ROLES)).default({}).describe('role of each user'),
-  otherwise: z.enum(ROLES).default('viewer').describe('role of all other signed-in users'),
+  defaultRole: z.enum(ROLES).default('viewer').describe('role of all other signed-in users'),
 })
 
 /** Authentication and roles for the web UI and API of `holdfast serve`. */

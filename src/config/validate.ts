@@ -63,7 +63,7 @@ function checkSource(key: string, source: Fields, sections: Fields, report: Repo
   checkReference(['repository'], source.repository, 'repository', repositories, report)
   checkReference(['group'], source.group, 'failover group', failoverGroups, report)
   checkReference(['wal', 'archive'], asFields(source.wal).archive, 'archive', archives, report)
-  checkReferences(['wal', 'earlier'], asFields(source.wal).earlier, 'archive', archives, report)
+  checkReferences(['wal', 'previousArchives'], asFields(source.wal).previousArchives, 'archive', archives, report)
   for (const [name, schedule] of asEntries(source.schedules)) checkSchedule(['schedules', name], schedule, report)
   for (const depth of ['read', 'restore']) checkSyntax(['verify', depth], asFields(source.verify)[depth], parseCalendar, report)
   checkReplicaTargets(source, repositories, report)

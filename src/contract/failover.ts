@@ -24,8 +24,8 @@ export interface FailoverPlan {
   /** The maximum replication lag that a failover accepts. Only one of `maxLagBytes` and `maxLagSeconds` is set. */
   maxLagBytes?: number
   maxLagSeconds?: number
-  /** The results of the readiness checks, most severe first. The failover is refused if a check with `blocks: true` failed. */
-  checks: { name: string; ok: boolean; blocks: boolean; detail: string }[]
+  /** The results of the readiness checks, most severe first. The failover is refused if a check with `blocking: true` failed. */
+  checks: { name: string; ok: boolean; blocking: boolean; detail: string }[]
   text: string[]
   hash: string
   approvals: { count: number; withinMs: number }
@@ -38,7 +38,7 @@ export interface FailoverPlan {
 /** The result of fencing the old primary, so that it accepts no more writes. */
 export interface FenceSummary {
   verified: boolean
-  how: 'stop-instance' | 'command' | 'attested'
+  method: 'stop-instance' | 'command' | 'attested'
   clean: boolean
   /** End of the old primary's WAL, from its control file. In a planned switchover, the standby must replay up to this position. */
   lsn?: string
@@ -70,7 +70,7 @@ export interface TrafficSummary {
   changed: boolean
   confirmedBy: string[]
   /** The time until which DNS resolvers may still return the old primary's address from their cache. */
-  oldAnswersUntil: string
+  dnsCacheExpiresAt: string
   previous: unknown[]
 }
 /** The first successful write on the new primary, and the results of the group's checks. */
@@ -81,7 +81,7 @@ export interface FirstWriteSummary {
 }
 
 /** The phases of a failover, in order. */
-export const FAILOVER_PHASES = ['detect', 'approval', 'fence', 'drain', 'promote', 'traffic', 'firstGoodWrite'] as const
+export const FAILOVER_PHASES = ['detect', 'approval', 'fence', 'drain', 'promote', 'traffic', 'firstWrite'] as const
 /** Duration of each phase, in seconds. */
 export type PhaseDurations = Record<(typeof FAILOVER_PHASES)[number], number>
 
@@ -101,8 +101,8 @@ export interface SwitchReport {
   drain: DrainSummary
   promote: PromoteSummary
   /** Upper bound of the data loss, as far as it is known without reading the old primary's data. */
-  loss: { zero: boolean; boundBytes?: number; lastCanary?: string; text: string }
-  firstGoodWrite: FirstWriteSummary
+  loss: { isZero: boolean; boundBytes?: number; lastCanary?: string; text: string }
+  firstWrite: FirstWriteSummary
   /** Warnings from the approved plan that may need action now, such as replication slots to recreate. */
   notes?: string[]
 }
@@ -117,7 +117,7 @@ export interface FailoverReport extends SwitchReport {
 export interface LostWrites {
   /** True if the lost writes could be determined. False if the old primary's WAL is unreadable. */
   known: boolean
-  why?: string
+  reason?: string
   transactions: number
   tables: { name: string; rows: number; deletes: number }[]
   /** Object keys of the exported rows in the repository. */
@@ -128,7 +128,7 @@ export interface LostWrites {
 }
 
 /** The report of a completed failback, which first rebuilds the original primary as a standby. */
-export interface FailbackReport extends Pick<StandbyReport, 'group' | 'methodReason' | 'lost' | 'kept' | 'seconds'> {
+export interface FailbackReport extends Pick<StandbyReport, 'group' | 'methodReason' | 'lostWrites' | 'keptDataDir' | 'seconds'> {
   from: string
   to: string
   method: 'rewind' | 'reclone'
@@ -151,9 +151,9 @@ export interface StandbyReport {
   method: RebuildMethod
   methodReason?: string
   /** The writes that existed only on the rebuilt site. Empty if the site was already a standby. */
-  lost: LostWrites
+  lostWrites: LostWrites
   /** The path of the rebuilt site's old data directory. The directory is kept only if the lost writes could not be exported completely. */
-  kept?: string
+  keptDataDir?: string
   seconds: number
 }
 
@@ -162,13 +162,13 @@ export interface SiteFacts {
   reachable: boolean
   running: boolean
   role: 'primary' | 'standby' | 'down'
-  why?: string
+  reason?: string
   timeline?: number
   lsn?: string
   pinned: boolean
   epoch: number
   /** The value of `synchronous_standby_names`, if it is set. */
-  waitsFor?: string
+  synchronousStandbyNames?: string
   /** True if the site's pg_wal directory is readable. A disk failure is one cause of false. */
   walReadable: boolean
   /** True for a standby that is streaming. */
@@ -178,5 +178,5 @@ export interface SiteFacts {
   /** The `wal_level` from the control file. If the level is `logical`, the site may have logical replication consumers. */
   walLevel?: string
   /** The address at which PostgreSQL still answers. Only set if the worker on the same host does not answer. */
-  listensAt?: string
+  listenAddress?: string
 }

@@ -209,7 +209,7 @@ export const WORKFLOWS = {
     schema: z.strictObject({
       group,
       requestedBy: person,
-      streamed: z
+      discardOldData: z
         .boolean()
         .default(false)
         .describe('set by a restore in place: the standby has no data of its own, so nothing is exported or kept'),

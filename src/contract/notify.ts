@@ -22,7 +22,7 @@ export const INCIDENT_KINDS = {
   /** The incident kind for scheduled work that does not run: a schedule is missing, paused or skipping runs, or no worker is running. */
   schedule: 'P2',
   /** The incident kind for missing WAL or log segments, which make a time range unrecoverable. */
-  log: 'P2',
+  wal: 'P2',
   /** The incident kind for a repository with records that cannot be trusted. */
   records: 'P2',
   /** The incident kind for a notification channel that messages cannot be delivered to. */
@@ -36,9 +36,9 @@ export type IncidentKind = keyof typeof INCIDENT_KINDS
 
 /** The description of an incident. The text may quote output of databases and other programs, so each channel must escape it. */
 export interface IncidentText {
-  what: string
+  summary: string
   /** The consequence of the incident for people who rely on the backups. */
-  meaning?: string
+  impact?: string
   /** Suggested commands, in the order in which to run them. */
   commands?: string[]
   /** Path of the related page in the web UI. */
@@ -98,8 +98,8 @@ export interface DeliveryFailure {
   /** The channel, or the target of the ping. */
   to: string
   /** Title of the message. */
-  about: string
-  why: string
+  title: string
+  error: string
   /** The error code. Absent if the message was sent but did not reach every recipient. */
   code?: string
 }
@@ -115,12 +115,12 @@ export interface NotifyState {
   ended: Record<string, string>
   /** The backup run and status last reported to each source's `ping` URL, by source name. */
   pinged: Record<string, string>
-  unsent: DeliveryFailure[]
+  deliveryFailures: DeliveryFailure[]
 }
 
 /** The messages, pings and heartbeat to send now, with the updated state. */
 export interface PendingNotifications {
-  watch: NotifyState
+  state: NotifyState
   messages: NotificationMessage[]
   pings: BackupPing[]
   heartbeat: boolean

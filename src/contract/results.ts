@@ -63,7 +63,7 @@ export interface VerificationResult {
   /** Known differences between a restore and the source, including harmless differences. */
   notes?: string[]
   /** The connection string of the restored instance, if the instance was left running. `instance` is the name for discarding it. */
-  kept?: string
+  connection?: string
   instance?: string
   /** The replica repository, if a replica was verified. */
   repository?: string
@@ -128,7 +128,7 @@ export interface CopiedTable {
   name: string
   /** The live table that received the rows. */
   target: string
-  way: 'recreate' | 'merge' | 'new table'
+  method: 'recreate' | 'merge' | 'new table'
   /** Number of inserted rows. */
   rows: number
 }
@@ -207,14 +207,14 @@ export interface ReplicationSummary {
   /** Data that retention deleted in the replica repository after the replication. */
   pruned?: PruneSummary[]
   to: string
-  copied: string[]
+  replicated: string[]
   /** Number of bytes transferred. */
   bytes: number
   /** Number of replicas that this run verified. */
   verified: number
-  skipped: { id: string; why: string }[]
+  skipped: { id: string; reason: string }[]
   /** The replicated log segments, one entry per archive. */
-  logs?: { archive: string; segments: number; bytes: number }[]
+  walArchives?: { archive: string; segments: number; bytes: number }[]
   /** Number of skipped recovery points that were left out of the `skipped` list to keep the result small. */
   unlistedSkips: number
 }
@@ -272,18 +272,18 @@ export interface RetentionReport {
    * depth passes.
    */
   failed?: string[]
-  /** Recovery points that were not deleted because pgBackRest backups taken outside Holdfast depend on them. `by` lists those backups. */
-  needed?: { id: string; by: string[] }[]
-  /** The recovery points to move to another storage class. `stay` lists recovery points that are old enough, but must remain readable. */
-  move?: TransitionPlan['move']
-  stay?: TransitionPlan['stay']
-  moved?: TransitionSummary
+  /** Recovery points that were not deleted because pgBackRest backups taken outside Holdfast depend on them. `dependents` lists those backups. */
+  withDependents?: { id: string; dependents: string[] }[]
+  /** The recovery points to move to another storage class. `skippedTransitions` lists recovery points that are old enough, but must remain readable. */
+  transitions?: TransitionPlan['transitions']
+  skippedTransitions?: TransitionPlan['skippedTransitions']
+  transitioned?: TransitionSummary
   /** The length of the point-in-time recovery window, such as `7d`. Older WAL may be pruned. */
   pitrWindow?: string
   archive?: ArchiveExpiry
-  /** The retention period of each `holdfast wal push` archive that has one. `logs` reports the pruning of these archives. */
+  /** The retention period of each `holdfast wal push` archive that has one. `walArchives` reports the pruning of these archives. */
   walRetention?: { archive: string; keep: string }[]
-  logs?: WalPruneReport[]
+  walArchives?: WalPruneReport[]
   /** The retention period of the engine's snapshots on the source host. */
   keepSnapshots?: string
   snapshots?: SnapshotExpiry
@@ -306,13 +306,13 @@ export interface ImportResult {
   dryRun: boolean
   imported: ImportedBackup[]
   /** Number of backups that were imported earlier. */
-  already: number
+  alreadyImported: number
   /** Number of backups that are left for the next import run. */
-  more: number
-  /** Skipped items with the reason. `broken` is true for a damaged backup, and false for an item that is not a backup of this source. */
-  skipped: { from: string; why: string; broken: boolean }[]
+  remaining: number
+  /** Skipped items with the reason. `damaged` is true for a damaged backup, and false for an item that is not a backup of this source. */
+  skipped: { from: string; reason: string; damaged: boolean }[]
   skippedCount: number
-  brokenCount: number
+  damagedCount: number
 }
 
 /** The result of test-decrypting the oldest recovery point in one repository. */
@@ -347,7 +347,7 @@ export interface RotationReport {
   /**
    * The age recipients that were removed from the configuration, each with the number of recovery points that its key can still decrypt.
    */
-  former: Record<string, number>
+  formerRecipients: Record<string, number>
   /** Recovery points that were not rotated because they are damaged, archived, or cannot be decrypted with this worker's identity. */
   problems: { id: string; repository?: string; code: string; message: string }[]
   /** The archived recovery points to retrieve before the rotation, with their storage class. Only set if the user requested retrieval. */

@@ -54,12 +54,12 @@ export interface RunView {
   steps: StepView[]
   paused: boolean
   /** The other run that blocks this run by holding a lock. */
-  waitsFor?: string
+  blockedBy?: string
   /** The decision that the run needs from an operator, if any: the step, the reason and the available actions. */
-  awaiting?: { what: string; why: string; can: string[] }
-  plan?: { hash: string; text: string[]; approvals: string[]; needed: number; expiresAt?: string }
+  awaiting?: { subject: string; reason: string; actions: string[] }
+  plan?: { hash: string; text: string[]; approvals: string[]; requiredApprovals: number; expiresAt?: string }
   log: { at: string; actor: string; action: string; reason: string; refused?: string }[]
-  noReturn: boolean
+  isIrreversible: boolean
 }
 /** Returns the current progress of a run. */
 export const viewQuery = defineQuery<RunView>('view')
@@ -68,10 +68,10 @@ export const viewQuery = defineQuery<RunView>('view')
 export interface LockRequest {
   workflowId: string
   runId: string
-  work: string
+  operation: string
   priority: number
   wait: boolean
-  what: string
+  description: string
   /** The parent of the requesting workflow, if any. A child workflow shares the lock that its parent holds. */
   parent?: { workflowId: string; runId: string }
 }
@@ -95,7 +95,7 @@ export const preemptSignal = defineSignal<[{ resource: string; by: string }]>('p
 /** The holder of a lock and the waiting runs. */
 export interface LockView {
   resource: string
-  holder?: { workflowId: string; what: string; work: string; since: string; ageSeconds: number; mayBePreemptedBy: string[] }
+  holder?: { workflowId: string; description: string; operation: string; since: string; ageSeconds: number; mayBePreemptedBy: string[] }
   waiting: string[]
 }
 /** Returns the current state of a lock. */

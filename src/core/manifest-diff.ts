@@ -12,8 +12,8 @@ interface FileChange {
   after?: number
 }
 interface FactChange {
-  thing: string
-  fact: string
+  item: string
+  metric: string
   before?: string | number
   after?: string | number
 }
@@ -66,10 +66,12 @@ function collectFacts({ inventory = {}, content, schemaVersion }: Manifest): Inv
 }
 
 function diffFacts(from: Inventory, to: Inventory): FactChange[] {
-  const things = [...new Set([...Object.keys(from), ...Object.keys(to)])].sort()
-  return things.flatMap((thing) => {
-    const [before = {}, after = {}] = [from[thing], to[thing]]
-    const facts = [...new Set([...Object.keys(before), ...Object.keys(after)])]
-    return facts.filter((fact) => before[fact] !== after[fact]).map((fact) => ({ thing, fact, before: before[fact], after: after[fact] }))
+  const items = [...new Set([...Object.keys(from), ...Object.keys(to)])].sort()
+  return items.flatMap((item) => {
+    const [before = {}, after = {}] = [from[item], to[item]]
+    const metrics = [...new Set([...Object.keys(before), ...Object.keys(after)])]
+    return metrics
+      .filter((metric) => before[metric] !== after[metric])
+      .map((metric) => ({ item, metric, before: before[metric], after: after[metric] }))
   })
 }

@@ -9,7 +9,7 @@ import type { PointSummary } from './records.ts'
 /** The `limit` setting of a repository, with sizes like `80GB`. */
 export interface RepositoryLimit {
   warn?: string
-  cap?: string
+  max?: string
 }
 
 /** The space that the recovery points of a repository use, and its limits. */
@@ -25,11 +25,11 @@ export interface RepositoryUsage {
 /** Sums the stored bytes of the recovery points in a repository, and compares the total with its limits. */
 export function computeRepositoryUsage(
   repository: string,
-  { warn, cap }: RepositoryLimit,
+  { warn, max }: RepositoryLimit,
   points: readonly PointSummary[],
 ): RepositoryUsage {
   const usedBytes = points.reduce((sum, { storedBytes }) => sum + storedBytes, 0)
-  const [warnBytes, capBytes] = [warn, cap].map((size) => (size === undefined ? undefined : parseSizeBytes(size)))
+  const [warnBytes, capBytes] = [warn, max].map((size) => (size === undefined ? undefined : parseSizeBytes(size)))
   const usage = { repository, usedBytes, warnBytes, capBytes }
   if (capBytes !== undefined && usedBytes >= capBytes) return { ...usage, state: 'full' }
   return { ...usage, state: warnBytes !== undefined && usedBytes > warnBytes ? 'warn' : 'ok' }
@@ -69,7 +69,7 @@ export function checkRepositoryQuota(
       `${holds}, and this backup would bring it to about ${formatConfigSize(projectedBytes)}: its limit is ${formatConfigSize(capBytes)}`,
       {
         object: repository,
-        next: `see what pruning would free: holdfast prune --dry-run. Or release holds, keep less, or raise repositories.${repository}.limit.cap if the store has space${describeBlockedPruning(points)}`,
+        next: `see what pruning would free: holdfast prune --dry-run. Or release holds, keep less, or raise repositories.${repository}.limit.max if the store has space${describeBlockedPruning(points)}`,
       },
     )
   if (warnBytes === undefined || projectedBytes <= warnBytes) return undefined

@@ -55,7 +55,7 @@ const contentSchema = z.object({
    * The method that computed the table digests: `copy-1` hashes the output of COPY, and an absent value means an SQL query. Only digests of
    * the same method are comparable.
    */
-  measure: z.string().optional(),
+  digestMethod: z.string().optional(),
   /** Row count and order-independent digest, by `schema.table`. */
   tables: z.record(
     z.string(),
@@ -70,10 +70,10 @@ const contentSchema = z.object({
     }),
   ),
   /**
-   * The state of each sequence, by name. `value` is the next result of `nextval`. Sequences ignore snapshots, so `until` is set if the
+   * The state of each sequence, by name. `value` is the next result of `nextval`. Sequences ignore snapshots, so `endValue` is set if the
    * sequence advanced during the dump.
    */
-  sequences: z.record(z.string(), z.object({ value: z.string(), increment: z.string(), until: z.string().optional() })),
+  sequences: z.record(z.string(), z.object({ value: z.string(), increment: z.string(), endValue: z.string().optional() })),
   largeObjects: z.object({ count: z.number().int(), digest: z.string() }),
   /** SHA-256 of the normalised DDL. */
   schema: z.string(),
@@ -97,7 +97,7 @@ export const referenceSchema = z.looseObject({
   walStart: z.string(),
   walStop: z.string(),
   /** Labels of the backups that this one depends on, oldest first. */
-  needs: z.array(z.string()),
+  dependsOn: z.array(z.string()),
   /** BLAKE3 of pgBackRest's own manifest of this backup. */
   manifestDigest: hex,
 })
@@ -114,7 +114,7 @@ const shrinkSchema = z.object({
    * The quantity that dropped: `bytes`, or a counted unit such as `rows`. `before` and `after` are its values before and after the data
    * loss.
    */
-  measure: z.string(),
+  unit: z.string(),
   before: z.number(),
   after: z.number(),
 })
@@ -210,7 +210,7 @@ export const verificationRecordSchema = defineRecord('verification', {
   startedAt: isoTime,
   completedAt: isoTime,
   seconds: z.number(),
-  where: z.string(),
+  location: z.string(),
   /** BLAKE3 of the verified manifest. */
   manifestDigest: hex,
   checks: z.array(checkResultSchema),

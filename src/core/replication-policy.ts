@@ -29,7 +29,7 @@ export interface ReplicationSelection {
    * The recovery points that are not replicated because they failed verification or are in an archive storage class, newest first. Lists
    * only recovery points that the replica repository would retain.
    */
-  skipped: { id: string; why: string }[]
+  skipped: { id: string; reason: string }[]
   /** Number of skipped recovery points that were left out of the `skipped` list to keep the result small. */
   unlistedSkips: number
   /** Number of recovery points that are left for the next replication run. */
@@ -54,8 +54,8 @@ export function selectPointsToReplicate(
   const candidates = primary
     .filter(({ kind }) => isReplicatedKind(kind, options.kinds))
     .sort(newestFirst)
-    .map((point) => ({ point, why: describeVerificationFailure(point, primary) ?? describeArchived(point, primary, options.retrieved) }))
-  const usable = candidates.flatMap(({ point, why }) => (why === undefined ? [point] : []))
+    .map((point) => ({ point, reason: describeVerificationFailure(point, primary) ?? describeArchived(point, primary, options.retrieved) }))
+  const usable = candidates.flatMap(({ point, reason }) => (reason === undefined ? [point] : []))
   const missing = selectRetainedMissing(usable.slice(0, options.newest), replica, options.rules, now)
   const damaged = usable.filter(({ id }) => replica.some((copy) => copy.id === id && isDamaged(copy)))
   const points = [
@@ -63,7 +63,7 @@ export function selectPointsToReplicate(
     ...withParents(missing, primary, replica).map((id) => ({ id })),
   ]
   const kept = selectRetainedMissing(limitToNewest(candidates, usable, options.newest), replica, options.rules, now)
-  const skipped = candidates.flatMap(({ point, why }) => (why !== undefined && kept.includes(point) ? [{ id: point.id, why }] : []))
+  const skipped = candidates.flatMap(({ point, reason }) => (reason && kept.includes(point) ? [{ id: point.id, reason }] : []))
   return {
     points: points.slice(0, options.most),
     skipped: skipped.slice(0, MAX_LISTED_SKIPS),

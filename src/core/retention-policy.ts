@@ -44,23 +44,31 @@ export const SAFETY_BACKUP_DAYS = 7
 interface RetentionOutcome {
   delete: readonly unknown[]
   locked: readonly unknown[]
-  needed?: readonly unknown[]
+  withDependents?: readonly unknown[]
   failed?: readonly unknown[]
   archive?: { unhealthy?: true }
-  logs?: readonly { unhealthy?: true; locked?: string }[]
-  moved?: { mismatched?: unknown }
+  walArchives?: readonly { unhealthy?: true; locked?: string }[]
+  transitioned?: { mismatched?: unknown }
 }
 
 /**
  * Returns true if a retention run needs attention. That is the case if the run was blocked, could not prune archived WAL, or found an
  * object that does not match its manifest. It is also the case if all expired recovery points are locked, or if any is still needed.
  */
-export const isRetentionDegraded = ({ failed, needed, locked, archive, logs = [], moved, delete: listed }: RetentionOutcome): boolean =>
+export const isRetentionDegraded = ({
+  failed,
+  withDependents,
+  locked,
+  archive,
+  walArchives = [],
+  transitioned,
+  delete: listed,
+}: RetentionOutcome): boolean =>
   failed !== undefined ||
   archive?.unhealthy === true ||
-  logs.some((log) => log.unhealthy === true || log.locked !== undefined) ||
-  needed !== undefined ||
-  moved?.mismatched !== undefined ||
+  walArchives.some((log) => log.unhealthy === true || log.locked !== undefined) ||
+  withDependents !== undefined ||
+  transitioned?.mismatched !== undefined ||
   (locked.length > 0 && locked.length === listed.length)
 
 type KeepReasons = Map<PointSummary, string[]>

@@ -72,12 +72,12 @@ export function sortByDependencies<T extends { name: string; after: readonly str
 export interface SetCheckOperand {
   source: string
   item: string
-  fact: string
+  metric: string
 }
 export interface SetCheck {
   name: string
   left: SetCheckOperand
-  is: '=' | '<=' | '>='
+  operator: '=' | '<=' | '>='
   right: SetCheckOperand
 }
 
@@ -85,20 +85,20 @@ export interface SetCheck {
  * Compares two values, such as row counts, from two sources of a set. `points` has the manifests by source name. The check fails if either
  * value is unknown.
  */
-export function evaluateSetCheck({ name, left, is, right }: SetCheck, points: ReadonlyMap<string, Manifest>): VerificationCheck {
-  const read = ({ source, item, fact }: SetCheckOperand) => {
+export function evaluateSetCheck({ name, left, operator, right }: SetCheck, points: ReadonlyMap<string, Manifest>): VerificationCheck {
+  const read = ({ source, item, metric }: SetCheckOperand) => {
     const manifest = points.get(source)
     const table = manifest?.content?.tables[item]
-    return table && fact === 'rows' ? table.rows : manifest?.inventory?.[item]?.[fact]
+    return table && metric === 'rows' ? table.rows : manifest?.inventory?.[item]?.[metric]
   }
   const [a, b] = [read(left), read(right)]
-  const ok = a !== undefined && b !== undefined && compare(a, b, is)
+  const ok = a !== undefined && b !== undefined && compare(a, b, operator)
   const describe = (fact: SetCheckOperand, value: string | number | undefined) =>
-    `${fact.source} ${fact.item} ${fact.fact} ${value ?? 'not known'}`
-  return { name, ok, expected: `${left.source} ${left.item} ${left.fact} ${is} ${describe(right, b)}`, actual: describe(left, a) }
+    `${fact.source} ${fact.item} ${fact.metric} ${value ?? 'not known'}`
+  return { name, ok, expected: `${left.source} ${left.item} ${left.metric} ${operator} ${describe(right, b)}`, actual: describe(left, a) }
 }
 
-function compare(a: string | number, b: string | number, is: SetCheck['is']): boolean {
+function compare(a: string | number, b: string | number, is: SetCheck['operator']): boolean {
   if (is === '=') return String(a) === String(b)
   // A value that is not a number becomes NaN, which fails both comparisons.
   return is === '<=' ? Number(a) <= Number(b) : Number(a) >= Number(b)

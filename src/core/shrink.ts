@@ -20,7 +20,7 @@ const NEARLY_COMPLETE = 0.9
 const MIN_DECLINE = 0.01
 
 type MeasuredPoint = Pick<PointSummary, 'id' | 'kind' | 'driver' | 'label' | 'createdAt' | 'sizeBytes' | 'counts'>
-type Loss = Pick<Shrink, 'measure' | 'before' | 'after'> & { reference: PointSummary; fraction: number }
+type Loss = Pick<Shrink, 'unit' | 'before' | 'after'> & { reference: PointSummary; fraction: number }
 
 /** Converts the setting `shrinkThreshold`, such as `50%`, to a fraction. Returns undefined for `off`. */
 export const parseShrinkThreshold = (setting: string): number | undefined =>
@@ -95,13 +95,13 @@ export function findSecondShrink(points: readonly PointSummary[], threshold: num
   const reference = findUnacceptedShrink(points) && findDeclineReference(points)
   const [loss] = newest && reference ? listLosses(newest, [reference]) : []
   if (!newest || !loss || loss.fraction <= threshold) return undefined
-  const { measure, before, after } = loss
-  return { id: newest.id, at: newest.createdAt, heldId: loss.reference.id, measure, before, after }
+  const { unit, before, after } = loss
+  return { id: newest.id, at: newest.createdAt, heldId: loss.reference.id, unit, before, after }
 }
 
 /** Describes how much a source shrank and which recovery point is held as a result. The text has no final period. */
-export function describeShrink({ measure, before, after, id, heldId }: Shrink): string {
-  const amounts = measure === 'bytes' ? `${formatBytes(before)} to ${formatBytes(after)}` : `${before} to ${after} ${measure}`
+export function describeShrink({ unit, before, after, id, heldId }: Shrink): string {
+  const amounts = unit === 'bytes' ? `${formatBytes(before)} to ${formatBytes(after)}` : `${before} to ${after} ${unit}`
   return `The source shrank from ${amounts} in ${id}. ${heldId} is held until you accept the change`
 }
 
@@ -131,28 +131,28 @@ function detectShrink(point: MeasuredPoint, points: readonly PointSummary[], thr
   const losses = listLosses(point, selectReferences(point, points)).filter(({ fraction }) => fraction > threshold)
   const [worst] = losses
   if (!worst) return undefined
-  const comparable = losses.filter(({ measure }) => measure === worst.measure)
+  const comparable = losses.filter(({ unit }) => unit === worst.unit)
   const largest = Math.max(...comparable.map(({ before }) => before))
   // The previous backup has the latest writes, but it may have been taken while the data was being deleted.
   const complete = comparable
     .filter(({ before }) => before >= largest * NEARLY_COMPLETE)
     .sort((a, b) => newestFirst(a.reference, b.reference))
-  const { reference, measure, before, after } =
+  const { reference, unit, before, after } =
     complete.find((loss) => describeVerificationFailure(loss.reference, points) === undefined) ?? complete[0] ?? worst
-  return { id: point.id, at: point.createdAt, heldId: reference.id, measure, before, after }
+  return { id: point.id, at: point.createdAt, heldId: reference.id, unit, before, after }
 }
 
 /**
- * Lists each measure, such as bytes or rows, that is smaller in `point` than in one of the `references`. The largest relative loss comes
+ * Lists each unit, such as bytes or rows, that is smaller in `point` than in one of the `references`. The largest relative loss comes
  * first. Equal losses keep the order of `references`.
  */
 function listLosses(point: MeasuredPoint, references: readonly PointSummary[]): Loss[] {
   const current = measuresOf(point)
   return references
     .flatMap((reference) =>
-      Object.entries(measuresOf(reference)).flatMap(([measure, before]) => {
-        const after = current[measure]
-        return after !== undefined && after < before ? [{ reference, measure, before, after, fraction: (before - after) / before }] : []
+      Object.entries(measuresOf(reference)).flatMap(([unit, before]) => {
+        const after = current[unit]
+        return after !== undefined && after < before ? [{ reference, unit, before, after, fraction: (before - after) / before }] : []
       }),
     )
     .sort((a, b) => b.fraction - a.fraction)

@@ -27,9 +27,9 @@ export interface Transition {
 /** The storage class transitions to perform now, and the postponed transitions. */
 export interface TransitionPlan {
   /** The recovery points to move, newest first, so that a dependency is moved after the recovery points that need it. */
-  move: { id: string; storageClass: StorageClass }[]
+  transitions: { id: string; storageClass: StorageClass }[]
   /** Recovery points that are old enough to be archived, but must remain readable. */
-  stay: { id: string; why: string }[]
+  skippedTransitions: { id: string; reason: string }[]
 }
 
 /**
@@ -44,7 +44,7 @@ export function planTransitions(
   now: Date,
   { healthy }: { healthy: boolean },
 ): TransitionPlan {
-  const plan: TransitionPlan = { move: [], stay: [] }
+  const plan: TransitionPlan = { transitions: [], skippedTransitions: [] }
   const sorted = [...points].sort(newestFirst)
   const archived = new Set(sorted.filter(isArchived).map(({ id }) => id))
   for (const point of sorted) {
@@ -54,12 +54,12 @@ export function planTransitions(
     if (isArchiveClass(to)) {
       const reason = healthy ? findReasonToStayReadable(point, sorted, archived) : 'a verification of the source failed'
       if (reason !== undefined) {
-        plan.stay.push({ id, why: reason })
+        plan.skippedTransitions.push({ id, reason })
         continue
       }
       archived.add(id)
     }
-    plan.move.push({ id, storageClass: to })
+    plan.transitions.push({ id, storageClass: to })
   }
   return plan
 }

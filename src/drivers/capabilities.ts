@@ -156,8 +156,8 @@ export interface ImportScanResult {
   /** Number of backups that were imported earlier. */
   already: number
   /**
-   * The files or backups that the scan skipped, each with the reason. `broken` is true for a damaged backup, and false for an item that is
+   * The files or backups that the scan skipped, each with the reason. `damaged` is true for a damaged backup, and false for an item that is
    * not a backup of this source.
    */
-  left: { from: string; why: string; broken: boolean }[]
+  left: { from: string; reason: string; damaged: boolean }[]
 }

@@ -12,7 +12,7 @@ export interface FailoverPlanInput {
 
 type PlanChecks = FailoverPlan['checks']
 
-/** The old and new primary site, the new epoch, and the precondition checks. A failed check with `blocks` prevents the run. */
+/** The old and new primary site, the new epoch, and the precondition checks. A failed check with `blocking` prevents the run. */
 export interface FailoverDecision {
   from: string
   to: string
@@ -52,14 +52,14 @@ function checkTargetSite(mode: FailoverMode, to: string, target: SiteFacts | und
   if (mode === 'failback') return []
   const ok = target?.reachable ?? false
   const detail = ok ? `${to} answers` : `the worker on the host of ${to} does not answer`
-  return [{ name: 'host answers', ok, blocks: true, detail }, ...(mode === 'rebuild' ? [] : checkStandby(to, target))]
+  return [{ name: 'host answers', ok, blocking: true, detail }, ...(mode === 'rebuild' ? [] : checkStandby(to, target))]
 }
 
 /** Returns a non-blocking failed check if the old primary's server still answers and only its worker is down. */
 function checkOldPrimaryDown(from: string, old: SiteFacts | undefined): PlanChecks {
-  if (old?.listensAt === undefined) return []
-  const detail = `the server of ${from} answers at ${old.listensAt}; only the worker on its host is down. Start that worker: you may not need a failover`
-  return [{ name: 'old primary is down', ok: false, blocks: false, detail }]
+  if (old?.listenAddress === undefined) return []
+  const detail = `the server of ${from} answers at ${old.listenAddress}; only the worker on its host is down. Start that worker: you may not need a failover`
+  return [{ name: 'old primary is down', ok: false, blocking: false, detail }]
 }
 
 function checkStandby(to: string, target: SiteFacts | undefined): PlanChecks {
@@ -68,20 +68,20 @@ function checkStandby(to: string, target: SiteFacts | undefined): PlanChecks {
     {
       name: 'standby is healthy',
       ok: standby,
-      blocks: true,
+      blocking: true,
       detail: standby
         ? `${to} is a standby on timeline ${target.timeline}`
-        : `${to} is ${target?.role ?? 'unknown'}${target?.why ? `: ${target.why}` : ''}`,
+        : `${to} is ${target?.role ?? 'unknown'}${target?.reason ? `: ${target.reason}` : ''}`,
     },
     {
       name: 'no synchronous standby',
-      ok: target?.waitsFor === undefined,
-      blocks: false,
-      detail: target?.waitsFor
-        ? `when ${to} is the primary, its commits wait for synchronous_standby_names = '${target.waitsFor}': clear it, or clients hang until such a standby is back`
+      ok: target?.synchronousStandbyNames === undefined,
+      blocking: false,
+      detail: target?.synchronousStandbyNames
+        ? `when ${to} is the primary, its commits wait for synchronous_standby_names = '${target.synchronousStandbyNames}': clear it, or clients hang until such a standby is back`
         : `${to} does not wait for a standby`,
     },
-    { name: 'not fenced', ok: !target?.pinned, blocks: true, detail: target?.pinned ? `${to} is fenced` : `${to} is not fenced` },
+    { name: 'not fenced', ok: !target?.pinned, blocking: true, detail: target?.pinned ? `${to} is fenced` : `${to} is not fenced` },
   ]
 }
 
@@ -89,13 +89,13 @@ function checkStandby(to: string, target: SiteFacts | undefined): PlanChecks {
 function noPrimaryError(group: string, facts: FailoverPlanInput['facts']): HoldfastError {
   const silent = Object.entries(facts).filter(([, { reachable, running, role }]) => !reachable || (running && role === 'down'))
   if (silent.length === 0) return notReadyError(group, 'no site accepts writes', `holdfast failover ${group} --reason <text>`)
-  const reasons = silent.map(([name, { why }]) => `${name} does not answer${why === undefined ? '' : ` (${why})`}`)
-  const [alive] = silent.filter(([, { listensAt }]) => listensAt !== undefined)
+  const reasons = silent.map(([name, { reason }]) => `${name} does not answer${reason === undefined ? '' : ` (${reason})`}`)
+  const [alive] = silent.filter(([, { listenAddress }]) => listenAddress !== undefined)
   if (alive) {
-    const [name, { why, listensAt }] = alive
+    const [name, { reason: why, listenAddress }] = alive
     return notReadyError(
       group,
-      `the server of ${name} answers at ${listensAt}, but the worker on its host does not${why === undefined ? '' : ` (${why})`}`,
+      `the server of ${name} answers at ${listenAddress}, but the worker on its host does not${why === undefined ? '' : ` (${why})`}`,
       `start or restart the worker on the host of ${name}, then try again: an unplanned failover is for a primary that is down`,
     )
   }
@@ -120,7 +120,7 @@ export interface SlotCheckInput {
 
 /** Warns about replication slots that the new primary lacks, because their consumers would silently miss changes. Never blocks the run. */
 export function checkMissingSlots({ from, to, facts, own }: SlotCheckInput): PlanChecks {
-  const check = (ok: boolean, detail: string) => [{ name: 'replication slots', ok, blocks: false, detail }]
+  const check = (ok: boolean, detail: string) => [{ name: 'replication slots', ok, blocking: false, detail }]
   const old = facts[from]?.slots
   if (!old) {
     if (facts[to]?.walLevel !== 'logical') return []

@@ -27,10 +27,10 @@ const formatHeadline = (message: NotificationMessage): string => `${EVENT_PREFIX
 
 /** Returns the text of a message: the event, its impact, the commands to run, the contacts and the times. */
 export function formatBody(message: NotificationMessage): string {
-  const { what, meaning, commands = [], link, owner, contacts = [], customers } = message
+  const { summary, impact, commands = [], link, owner, contacts = [], customers } = message
   const parts = [
-    `${customers ? '' : EVENT_PREFIXES[message.event]}${formatParagraph(what)}`,
-    meaning && formatParagraph(meaning),
+    `${customers ? '' : EVENT_PREFIXES[message.event]}${formatParagraph(summary)}`,
+    impact && formatParagraph(impact),
     commands.length > 0 && ['What to do:', ...commands.map((command) => `  ${toSingleLine(command)}`)].join('\n'),
     [link, owner && `Owner: ${toSingleLine(owner)}`, ...contacts.map((contact) => `Emergency contact: ${toSingleLine(contact)}`)]
       .filter(Boolean)
@@ -60,11 +60,11 @@ export const slackBody = (message: NotificationMessage): object => ({
 
 /** Returns the request body for a generic webhook, as documented in docs/notifications.md. */
 export function webhookBody(message: NotificationMessage): object {
-  const { event, key, title, what, openedAt, endedAt, customers } = message
-  const common = { event, thread: key, title: toSingleLine(title), what: toSingleLine(what), openedAt, endedAt }
+  const { event, key, title, summary, openedAt, endedAt, customers } = message
+  const common = { event, thread: key, title: toSingleLine(title), summary: toSingleLine(summary), openedAt, endedAt }
   if (customers) return common
-  const { id, severity, meaning, commands, link, owner, contacts } = message
-  return { ...common, incident: id, severity, meaning, commands, link, owner, contacts }
+  const { id, severity, impact, commands, link, owner, contacts } = message
+  return { ...common, incident: id, severity, impact, commands, link, owner, contacts }
 }
 
 const PAGERDUTY_SEVERITY = { P1: 'critical', P2: 'error', P3: 'warning', P4: 'info' } as const

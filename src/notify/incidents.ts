@@ -65,25 +65,27 @@ function operatorSwitchIncidents(run: RunListing, status: GroupOverview, { waiti
   const reason = reasons.get(workflowId)
   const details = `holdfast run show ${id}`
   if (isStuck(run, status)) {
-    const what = `${name} stopped before it finished${reason === undefined ? '.' : `: ${reason}`}`
-    const meaning = 'It is possible that no site accepts writes now.'
-    return [{ ...base, state: 'failed', text: { what, meaning, commands: [details, `holdfast standby check ${status.group}`] } }]
+    const summary = `${name} stopped before it finished${reason === undefined ? '.' : `: ${reason}`}`
+    const impact = 'It is possible that no site accepts writes now.'
+    return [{ ...base, state: 'failed', text: { summary, impact, commands: [details, `holdfast standby check ${status.group}`] } }]
   }
   if (endedAt !== undefined) {
     const what = `${name} ${hasSucceeded(run) ? 'is done' : 'did not succeed'}${reason === undefined ? '.' : `: ${reason}`}`
-    return [{ ...base, state: 'ended', endedAt, ...(!hasSucceeded(run) && { isQuiet: true }), text: { what, commands: [details] } }]
+    return [
+      { ...base, state: 'ended', endedAt, ...(!hasSucceeded(run) && { isQuiet: true }), text: { summary: what, commands: [details] } },
+    ]
   }
   const waitingRun = waiting.find((entry) => entry.run.workflowId === workflowId)
   if (waitingRun) {
     const what = `${name} is waiting for an operator: ${waitingRun.text.join('; ') || 'see its details'}`
     const meaning = 'It continues after an operator decides.'
-    return [{ ...base, state: 'waiting', text: { what, meaning, commands: waitingRun.commands } }]
+    return [{ ...base, state: 'waiting', text: { summary: what, impact: meaning, commands: waitingRun.commands } }]
   }
   // Too early to report: the run may still be refused, or wait for approval.
   if (run.phase === undefined || CHECK_PHASES.includes(run.phase)) return []
   const text = {
-    what: `${name} has begun.`,
-    meaning: 'The database may reject writes for a short time.',
+    summary: `${name} has begun.`,
+    impact: 'The database may reject writes for a short time.',
     commands: [`holdfast run follow ${id}`],
   }
   return [{ ...base, state: 'running', text }]
@@ -93,15 +95,15 @@ function operatorSwitchIncidents(run: RunListing, status: GroupOverview, { waiti
 function customerSwitchIncidents(run: RunListing, status: GroupOverview, service: string): Incident[] {
   const base = { id: `customers/${status.group}`, kind: 'switch', customers: true, title: `${service}: short interruption` } as const
   if (isStuck(run, status) || (run.endedAt === undefined && isInterrupting(run))) {
-    const what = `${service} is being moved to another site. Requests may fail until that is done. You do not have to do anything.`
-    return [{ ...base, state: 'interrupted', text: { what } }]
+    const summary = `${service} is being moved to another site. Requests may fail until that is done. You do not have to do anything.`
+    return [{ ...base, state: 'interrupted', text: { summary } }]
   }
   const isOver =
     hasSucceeded(run) ||
     (run.endedAt === undefined && run.phase !== undefined && !PREPARATION_PHASES.includes(run.phase) && run.type === 'failover')
   if (!isOver) return []
   const what = `${service} runs normally. It was moved to another site, and requests may have failed for a short time.`
-  return [{ ...base, state: 'ended', endedAt: run.startedAt, text: { what } }]
+  return [{ ...base, state: 'ended', endedAt: run.startedAt, text: { summary: what } }]
 }
 
 /** Explains the impact of a health problem in notifications. Problems with an obvious impact have no entry. */
@@ -137,8 +139,8 @@ export function healthIncidents({ reasons, sources }: Overview, config: Config, 
       state: group.map(getReasonState).join(' ').slice(0, 500),
       title: formatReasonTitle(worst),
       text: {
-        what: group.map(formatReasonSentence).join(' '),
-        meaning,
+        summary: group.map(formatReasonSentence).join(' '),
+        impact: meaning,
         commands: [...new Set(group.map(({ command }) => command))],
         ...(source && { path: `sources/${encodeURIComponent(subject)}` }),
         owner,
@@ -169,7 +171,7 @@ export function waitingIncidents({ waiting }: Pick<Overview, 'waiting'>): Incide
       kind: 'waiting',
       state: 'waiting',
       title: `${runName(run)} is waiting for an operator`,
-      text: { what: text.join('; ') || `${runName(run)} continues after an operator decides.`, commands },
+      text: { summary: text.join('; ') || `${runName(run)} continues after an operator decides.`, commands },
     }))
 }
 
@@ -183,7 +185,7 @@ export function runIncidents(overview: Overview, reasons: RunSummaries): Inciden
       state: 'failed',
       title: `${runName(run)} failed`,
       text: {
-        what: reasons.get(run.workflowId) ?? `${runName(run)} failed.`,
+        summary: reasons.get(run.workflowId) ?? `${runName(run)} failed.`,
         commands: [`holdfast run show ${quoteShellArg(run.workflowId)}`],
       },
       once: true,
@@ -191,7 +193,7 @@ export function runIncidents(overview: Overview, reasons: RunSummaries): Inciden
 }
 
 /** Returns an incident for each channel with undelivered messages, so that other channels report the failure. */
-export function channelIncidents(unsent: readonly { to: string; why: string }[], channels: readonly string[]): Incident[] {
+export function channelIncidents(unsent: readonly { to: string; error: string }[], channels: readonly string[]): Incident[] {
   const failed = unsent.filter(({ to }) => channels.includes(to))
   return [...Map.groupBy(failed, ({ to }) => to)].map(([channel, failures]) => ({
     id: `channel/${channel}`,
@@ -199,8 +201,8 @@ export function channelIncidents(unsent: readonly { to: string; why: string }[],
     state: 'unreachable',
     title: `Messages cannot be delivered to ${channel}`,
     text: {
-      what: `${plural(failures.length, 'message')} could not be sent to ${channel}: ${failures[0]?.why}`,
-      meaning: 'Recipients of this channel are not notified of incidents. Holdfast retries every minute.',
+      summary: `${plural(failures.length, 'message')} could not be sent to ${channel}: ${failures[0]?.error}`,
+      impact: 'Recipients of this channel are not notified of incidents. Holdfast retries every minute.',
       commands: [`holdfast notify --test --channel ${channel}`],
     },
   }))

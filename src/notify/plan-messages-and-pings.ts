@@ -21,20 +21,20 @@ export function planNotifications({ overview, reasons }: NotificationInput, conf
   const { at } = overview
   const hasUnreachable = Object.keys(overview.unreachable).length > 0
   const { notifications } = config
-  const last = previous ?? { since: at, threads: [], ended: {}, pinged: {}, unsent: [] }
+  const last = previous ?? { since: at, threads: [], ended: {}, pinged: {}, deliveryFailures: [] }
   const known = { ...overview, sources: overview.sources.filter(({ isUnknown }) => !isUnknown) }
   const incidents = [
     ...waitingIncidents(known),
     ...groupIncidents(known, config, reasons),
     ...healthIncidents(overview, config, reasons),
     ...runIncidents(known, reasons),
-    ...channelIncidents(last.unsent, Object.keys(notifications.channels)),
+    ...channelIncidents(last.deliveryFailures, Object.keys(notifications.channels)),
   ]
   const unknown = new Set(overview.sources.flatMap(({ source, isUnknown }) => (isUnknown ? [`source/${source}`] : [])))
   const isUnknown = (id: string) => unknown.has(id) || (hasUnreachable && (id === 'records' || /^(log|replica)\//.test(id)))
   const updated = updateThreads(last, { at, incidents, isUnknown }, notifications)
   return {
-    watch: { since: last.since, ...updated, pinged: last.pinged, unsent: [] },
+    state: { since: last.since, ...updated, pinged: last.pinged, deliveryFailures: [] },
     messages: listDueMessages(updated.threads, at, notifications),
     pings: planPings(known, config, last),
     heartbeat: notifications.heartbeat !== undefined,

@@ -67,8 +67,8 @@ function updateThread(thread: IncidentThread, { kind, text, state }: Incident, a
 
 /** Returns the closing text for an incident that is no longer observed. */
 function createResolvedText({ title, customers, text: { path, owner } }: IncidentThread): IncidentText {
-  const what = customers ? 'The interruption is over.' : `This incident is resolved: ${title}.`
-  return { what, path, owner }
+  const summary = customers ? 'The interruption is over.' : `This incident is resolved: ${title}.`
+  return { summary, path, owner }
 }
 
 /** Returns the messages that are due for these threads, in thread order. */

@@ -18,14 +18,14 @@ export type NotifyConfig = Pick<Config, 'notifications' | 'sources'>
  * @throws MESSAGE_REFUSED if the failure is permanent.
  */
 export async function send(config: NotifyConfig, message: NotificationMessage, signal?: AbortSignal): Promise<string | undefined> {
-  const { channels, privateAddresses } = config.notifications
+  const { channels, allowPrivateAddresses } = config.notifications
   const channel = getConfigEntry('channel', channels, message.channel)
   if (channel.type === 'email') {
     // Imported lazily, so that the SMTP library loads only if an email channel is used.
     const { sendEmail } = await import('./email.ts')
     return sendEmail(channel, message)
   }
-  await post({ ...(await buildChannelRequest(channel, message)), privateAddresses, signal })
+  await post({ ...(await buildChannelRequest(channel, message)), allowPrivateAddresses, signal })
   return undefined
 }
 
@@ -60,12 +60,12 @@ export async function sendPing({ notifications, sources }: NotifyConfig, { sourc
   if (configured === undefined) return
   const url = parseReceiverUrl(await resolveSecret(configured))
   if (signal !== 'success') url.pathname = `${url.pathname.replace(/\/$/, '')}/${signal}`
-  await post({ url: url.href, privateAddresses: notifications.privateAddresses })
+  await post({ url: url.href, allowPrivateAddresses: notifications.allowPrivateAddresses })
 }
 
 /** Link-local addresses and cloud metadata services, which expose credentials. They are always blocked. */
 const BLOCKED_ADDRESSES = createBlockList(['169.254.0.0/16', '100.100.100.200/32', '168.63.129.16/32', 'fe80::/10', 'fd00:ec2::254/128'])
-/** Loopback and private networks. They are blocked unless `notifications.privateAddresses` is set. */
+/** Loopback and private networks. They are blocked unless `notifications.allowPrivateAddresses` is set. */
 const PRIVATE_ADDRESSES = createBlockList([
   ...['0.0.0.0/8', '10.0.0.0/8', '100.64.0.0/10', '127.0.0.0/8', '172.16.0.0/12', '192.168.0.0/16'],
   ...['::/128', '::1/128', 'fc00::/7'],
@@ -85,7 +85,7 @@ function createBlockList(ranges: readonly string[]): BlockList {
  *
  * @throws MESSAGE_REFUSED if the address is blocked.
  */
-function requireAllowedAddress(host: string, privateAddresses: boolean): void {
+function requireAllowedAddress(host: string, allowPrivateAddresses: boolean): void {
   const address = host.replace(/^\[|\]$/g, '')
   if (isIP(address) === 0) return
   const family = isIP(address) === 4 ? 'ipv4' : 'ipv6'
@@ -93,17 +93,17 @@ function requireAllowedAddress(host: string, privateAddresses: boolean): void {
     throw errors.messageRefused(`Cannot send to ${address}: ${reason}`, { object: address, next })
   }
   if (BLOCKED_ADDRESSES.check(address, family)) refuse('it is a link-local or metadata address', 'configure a different receiver address')
-  if (!privateAddresses && PRIVATE_ADDRESSES.check(address, family))
-    refuse('it is on this machine or in a private network', 'set notifications.privateAddresses: true if the receiver is yours')
+  if (!allowPrivateAddresses && PRIVATE_ADDRESSES.check(address, family))
+    refuse('it is on this machine or in a private network', 'set notifications.allowPrivateAddresses: true if the receiver is yours')
 }
 
 /** Returns a DNS lookup function that fails for blocked addresses. Checking at connection time prevents DNS rebinding. */
-function guardedLookup(privateAddresses: boolean): LookupFunction {
+function guardedLookup(allowPrivateAddresses: boolean): LookupFunction {
   return (host, options, callback) => {
     lookup(host, { ...(options as LookupOptions), all: true }, (error, addresses) => {
       if (error) return callback(error, '')
       try {
-        for (const { address } of addresses) requireAllowedAddress(address, privateAddresses)
+        for (const { address } of addresses) requireAllowedAddress(address, allowPrivateAddresses)
       } catch (refusal) {
         return callback(refusal as NodeJS.ErrnoException, '')
       }
@@ -120,7 +120,7 @@ export interface PostRequest {
   /** The request body, which is sent as JSON. If undefined, the request has no body. */
   body?: object
   token?: string
-  privateAddresses: boolean
+  allowPrivateAddresses: boolean
   signal?: AbortSignal
 }
 
@@ -134,16 +134,16 @@ const MAX_RESPONSE_CHARS = 200
  * @throws RECEIVER_UNREACHABLE if a retry may succeed.
  * @throws MESSAGE_REFUSED if the failure is permanent.
  */
-async function post({ url, body, token, privateAddresses, signal }: PostRequest): Promise<void> {
+async function post({ url, body, token, allowPrivateAddresses, signal }: PostRequest): Promise<void> {
   const { host, hostname } = parseReceiverUrl(url)
-  requireAllowedAddress(hostname, privateAddresses)
+  requireAllowedAddress(hostname, allowPrivateAddresses)
   const request = {
     method: 'POST',
     headers: { 'user-agent': 'holdfast', ...(token !== undefined && { authorization: `Bearer ${token}` }) },
     json: body,
     signal,
     idleMs: TIMEOUT_MS,
-    newConnection: { lookup: guardedLookup(privateAddresses) },
+    newConnection: { lookup: guardedLookup(allowPrivateAddresses) },
     peer: host,
     errorCode: 'RECEIVER_UNREACHABLE',
   } as const

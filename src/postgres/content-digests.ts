@@ -76,7 +76,7 @@ export async function measureContent(clients: Client | readonly Client[], option
   // pg_dump omits large objects when tables or schemas are selected.
   const isWholeDatabase = !selection?.tables?.length && !selection?.schemas?.length
   return {
-    measure: 'sql-2',
+    digestMethod: 'sql-2',
     tables,
     sequences: await readSequenceValues(first, sequences),
     largeObjects: isWholeDatabase ? await measureLargeObjects(first, options.depth) : { count: 0, digest: '' },
@@ -211,14 +211,14 @@ async function readSequenceValues(client: Client, sequences: readonly SequenceDe
 }
 
 /**
- * Combines two readings of the same sequences into a range for each sequence. `value` is the earlier value, and `until` is the later value
+ * Combines two readings of the same sequences into a range for each sequence. `value` is the earlier value, and `endValue` is the later value
  * if it differs.
  */
 export function mergeSequenceReadings(before: Sequences, after: Sequences): Sequences {
   return Object.fromEntries(
     Object.entries(before).map(([name, sequence]) => {
-      const until = after[name]?.value
-      return [name, until === undefined || until === sequence.value ? sequence : { ...sequence, until }]
+      const endValue = after[name]?.value
+      return [name, endValue === undefined || endValue === sequence.value ? sequence : { ...sequence, endValue }]
     }),
   )
 }

@@ -129,7 +129,7 @@ function checkSequence(
   mode: CompareOptions['sequences'],
 ): VerificationCheck {
   const from = BigInt(expected.value)
-  const to = BigInt(expected.until ?? expected.value) + (mode === 'replayed' ? SEQUENCE_WAL_RESERVE * BigInt(expected.increment) : 0n)
+  const to = BigInt(expected.endValue ?? expected.value) + (mode === 'replayed' ? SEQUENCE_WAL_RESERVE * BigInt(expected.increment) : 0n)
   const [least, most] = from <= to ? [from, to] : [to, from]
   const value = actual === undefined ? undefined : BigInt(actual.value)
   const ok = value !== undefined && value >= least && value <= most && actual?.increment === expected.increment

@@ -29,11 +29,11 @@ const SOURCE_METRICS: Metric<SourceOverview>[] = [
     ({ verified }) => toEpochSeconds(verified?.at),
   ],
   ['holdfast_restore_seconds', 'Duration of the last verified restore', (source) => source.restoreSeconds],
-  ['holdfast_restore_objective_seconds', 'Allowed duration of a restore: objectives.rto', (source) => source.rtoSeconds],
-  ['holdfast_loss_seconds', 'Maximum data loss if the source failed now', (source) => source.lossSeconds],
-  ['holdfast_loss_objective_seconds', 'Allowed data loss: objectives.rpo', (source) => source.rpoSeconds],
+  ['holdfast_rto_seconds', 'Allowed duration of a restore: objectives.rto', (source) => source.rtoSeconds],
+  ['holdfast_potential_data_loss_seconds', 'Maximum data loss if the source failed now', (source) => source.lossSeconds],
+  ['holdfast_rpo_seconds', 'Allowed data loss: objectives.rpo', (source) => source.rpoSeconds],
   ['holdfast_recovery_points', 'Number of recovery points', (source) => source.points],
-  ['holdfast_log_gaps', 'Number of unrecoverable gaps in the archived WAL', (source) => source.walGaps],
+  ['holdfast_wal_gaps', 'Number of unrecoverable gaps in the archived WAL', (source) => source.walGaps],
 ]
 
 const SOURCE_HEALTH_METRICS: Metric<SourceOverview>[] = [['holdfast_source_health', HEALTH_HELP, ({ health }) => HEALTH_VALUES[health]]]
@@ -48,7 +48,7 @@ const REPOSITORY_METRICS: Metric<Overview['repositories'][number]>[] = [
 ]
 
 const GROUP_METRICS: Metric<GroupOverview>[] = [
-  ['holdfast_group_ready', '1 if the last readiness check of the group passed, else 0', isGroupReady],
+  ['holdfast_failover_group_ready', '1 if the last readiness check of the group passed, else 0', isGroupReady],
   ['holdfast_replication_lag_seconds', 'Standby lag at the last readiness check', ({ checked }) => checked?.lagSeconds],
   ['holdfast_replication_lag_bytes', 'Standby lag at the last readiness check, in bytes of WAL', ({ checked }) => checked?.lagBytes],
   ['holdfast_replication_lag_limit_bytes', 'Largest lag that a failover accepts by default', ({ checked }) => checked?.maxLagBytes],
@@ -60,7 +60,7 @@ const SCHEDULE_METRICS: Metric<Overview['schedules'][number]>[] = [
 ]
 
 const CERTIFICATE_METRICS: Metric<Overview['certificates'][number]>[] = [
-  ['holdfast_certificate_end_timestamp_seconds', 'Expiry time of a configured certificate', ({ endsAt }) => toEpochSeconds(endsAt)],
+  ['holdfast_certificate_expiry_timestamp_seconds', 'Expiry time of a configured certificate', ({ endsAt }) => toEpochSeconds(endsAt)],
 ]
 
 /** Renders the overview in the Prometheus text format. */
@@ -91,7 +91,7 @@ export async function renderMetrics(overview: Overview): Promise<{ contentType: 
   for (const { code, subject = '' } of overview.reasons) reasons.set({ reason: code, subject }, 1)
   single('holdfast_runs_waiting', 'Number of runs that are waiting for an operator', overview.waiting.length)
   const problems = overview.problems.length + Object.keys(overview.unreachable).length
-  single('holdfast_problems', 'Number of untrusted records and unreachable repositories', problems)
+  single('holdfast_repository_problems', 'Number of untrusted records and unreachable repositories', problems)
   single('holdfast_temporal_up', '1 if Temporal is reachable, else 0', overview.temporal === undefined ? 1 : 0)
   return { contentType: registry.contentType, text: await registry.metrics() }
 }

@@ -86,7 +86,7 @@ async function authenticateRequest(request: FastifyRequest, { tokensFile, proxy 
   const name = headers[proxy.userHeader.toLowerCase()]
   if (typeof proxySecret !== 'string' || typeof name !== 'string' || name === '') return undefined
   if (!isEqualInConstantTime(proxySecret, await resolveSecret(proxy.secret))) return undefined
-  return { name, role: proxy.roles[name] ?? proxy.otherwise, by: 'proxy' }
+  return { name, role: proxy.roles[name] ?? proxy.defaultRole, by: 'proxy' }
 }
 
 function isEqualInConstantTime(actual: string, expected: string): boolean {

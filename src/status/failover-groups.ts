@@ -105,10 +105,10 @@ export interface WaitingRun {
 export function describeWaitingRun(run: RunListing, view?: RunView): WaitingRun {
   const id = quoteShellArg(run.workflowId)
   const statusCommand = `holdfast run show ${id}`
-  if (view?.awaiting) return { run, text: [`${view.awaiting.what}: ${view.awaiting.why}`], commands: [statusCommand] }
+  if (view?.awaiting) return { run, text: [`${view.awaiting.subject}: ${view.awaiting.reason}`], commands: [statusCommand] }
   if (!view?.plan) return { run, text: [], commands: [statusCommand] }
-  const { text, hash, approvals, needed } = view.plan
-  const approved = approvals.length > 0 ? [`Approved by ${approvals.join(', ')}; ${needed} needed`] : []
+  const { text, hash, approvals, requiredApprovals } = view.plan
+  const approved = approvals.length > 0 ? [`Approved by ${approvals.join(', ')}; ${requiredApprovals} needed`] : []
   const commands = [`holdfast run approve ${id} --plan ${hash} --reason <text>`, `holdfast run reject ${id} --reason <text>`]
   return { run, text: [...text, ...approved], commands }
 }

@@ -50,7 +50,7 @@ async function copyTables(sessions: TableRestoreSessions, options: CopyTablesOpt
   const tables = await resolveTables(restored, options)
   const committed = await findCommittedResult(live, options.receipt)
   const copied = committed ?? (await planAndWrite(sessions, tables, options).catch((error) => rethrowDatabaseError(error, options.tables)))
-  const recreated = tables.filter(({ name }) => copied.tables.some((result) => result.name === name && result.way === 'recreate'))
+  const recreated = tables.filter(({ name }) => copied.tables.some((result) => result.name === name && result.method === 'recreate'))
   for (const table of recreated)
     copied.warnings.push(...(await addForeignKeys(sessions, table)), ...(await validateCheckConstraints(live, table)))
   for (const table of recreated) copied.warnings.push(...(await warnAboutLostDependents(live, table, options.restored)))

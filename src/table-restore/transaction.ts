@@ -67,11 +67,11 @@ async function insertRows(live: Client, all: readonly PreparedTable[], { isSuper
   const copied: CopiedTables = { tables: [], warnings: [] }
   const owners = all.map(({ plan }) => getTargetOwner(plan))
   for (const [at, { plan, rows }] of all.entries()) {
-    const { table, target, way } = plan
+    const { table, target, way: method } = plan
     const owner = getTargetOwner(plan)
     const options = {
       enableTriggers: isSuperuser && triggers,
-      bypassPolicies: isSuperuser && way === 'merge' && plan.existing.forcesPolicies,
+      bypassPolicies: isSuperuser && method === 'merge' && plan.existing.forcesPolicies,
     }
     let inserted = 0
     for (const { insert } of rows) inserted += await runAsOwner(live, owner, [insert], options)
@@ -80,7 +80,7 @@ async function insertRows(live: Client, all: readonly PreparedTable[], { isSuper
     const skipped = rows.reduce((sum, { count }) => sum + count, 0) - inserted
     const reason = 'a live row has the same unique value, or a trigger skipped the row'
     if (skipped > 0) copied.warnings.push(`${plural(skipped, 'row')} of ${target} could not be inserted: ${reason}. ${INTO_HINT}`)
-    copied.tables.push({ name: table.name, target, way, rows: inserted })
+    copied.tables.push({ name: table.name, target, method, rows: inserted })
   }
   return copied
 }

@@ -115,7 +115,7 @@ describe('the backup command', () => {
     const [artifact] = manifest.artifacts
     const chunks: Buffer[] = []
     if (artifact) for await (const chunk of await source().read(artifact)) chunks.push(chunk)
-    expect(Buffer.concat(chunks).toString()).toBe(`ledger ${manifest.id} live\n`)
+    expect(Buffer.concat(chunks).toString()).toBe(`ledger ${manifest.id} source\n`)
     expect(manifest.inventory?.['data']).toMatchObject({ bytes: artifact?.plainBytes, digest: artifact?.contentBlake3 })
   })
 })

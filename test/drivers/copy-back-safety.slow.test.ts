@@ -140,7 +140,7 @@ it('a stale attempt writes nothing, and a retry after the commit returns the fir
   const receipt = newReceipt()
   await expect(copyBack('t', { receipt, beforeCommit: () => Promise.reject(new Error('stale')) })).rejects.toThrow('stale')
   const first = await copyBack('t', { receipt })
-  expect([first.tables[0]?.way, await copyBack('t', { receipt })]).toEqual(['recreate', first])
+  expect([first.tables[0]?.method, await copyBack('t', { receipt })]).toEqual(['recreate', first])
   expect(await values(`select tablename from pg_tables where schemaname = 'public'`)).toEqual(['t'])
 })
 

@@ -85,7 +85,7 @@ describe('copy-back of a table with a key', () => {
       `delete from orders where id between 10 and 900; update orders set v = 'new' where id = 1; insert into orders (v) values ('since')`,
     )
     expect(await preview('orders')).toMatch(/inserts 891 rows .* key \(id\)\nIt leaves 1 changed row alone[^\n]*$/)
-    for (const rows of [891, 0]) expect(await copyBack('orders')).toMatchObject({ tables: [{ way: 'merge', rows }], warnings: [] })
+    for (const rows of [891, 0]) expect(await copyBack('orders')).toMatchObject({ tables: [{ method: 'merge', rows }], warnings: [] })
     expect(await values('select count(*), min(id), max(id) from orders')).toEqual(['1201 1 1201'])
     expect(await values('select v, up from orders where id in (1, 10, 1201) order by id')).toEqual(['new NEW', 'v10 V10', 'since SINCE'])
   })
@@ -329,7 +329,7 @@ describe('values in a copy-back', () => {
       `delete from t; alter table t ${change}`,
     )
     const [table] = (await copyBack('t')).tables
-    expect([table?.way, await values(`select n from ${table?.target}`)]).toEqual([way, ['1.25']])
+    expect([table?.method, await values(`select n from ${table?.target}`)]).toEqual([way, ['1.25']])
   })
 
   it('refuses to merge if new rows have reused old keys after a sequence restart', async () => {

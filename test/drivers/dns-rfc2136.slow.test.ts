@@ -79,8 +79,8 @@ describe('moving a DNS record', () => {
       silent: [],
     })
     expect(await resolveCurrentAddress(name, dns.server)).toBe('127.0.0.3')
-    expect(Date.parse(report.oldAnswersUntil)).toBeGreaterThanOrEqual(before + 17_000)
-    expect(Date.parse(report.oldAnswersUntil)).toBeLessThanOrEqual(Date.now() + 17_000)
+    expect(Date.parse(report.dnsCacheExpiresAt)).toBeGreaterThanOrEqual(before + 17_000)
+    expect(Date.parse(report.dnsCacheExpiresAt)).toBeLessThanOrEqual(Date.now() + 17_000)
   })
 
   test('is idempotent and still reports the original state', async () => {

@@ -235,7 +235,7 @@ test('reports the loss as unknown if the old WAL is missing, and re-clones after
   }
   expect(await exportLostWrites({ old: east.site, fork, sink: folderSink(join(folder, 'none')), archiveGet: asOther })).toMatchObject({
     unknown: true,
-    why: expect.stringContaining(wal),
+    reason: expect.stringContaining(wal),
   })
   expect(unreachable, 'where another user may not write what the archive gives').toEqual([])
   const request = { site: east.site, primary: west.site, fork, epoch: 3 }

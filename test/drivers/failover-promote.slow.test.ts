@@ -29,7 +29,7 @@ import { inActivity } from '../support/activity.ts'
 import { QUIET, siteOf } from '../support/sites.ts'
 
 const STALE_WORKER_SCRIPT = new URL('../support/stale-promotion.ts', import.meta.url).pathname
-const noReturn = async () => {}
+const isIrreversible = async () => {}
 
 let work: string
 let archive: string
@@ -160,8 +160,8 @@ describe('a failover group, from streaming to a planned switch', () => {
       await pair.standby.query('select pg_reload_conf()')
       const found = { ok: false, detail: expect.stringContaining(word) }
       await until(() => planFor('planned'), { timeoutMs: 60_000, what: 'the finding' })
-      expect(await planFor('planned')).toMatchObject({ ...found, blocks: true })
-      expect(await planFor('unplanned')).toMatchObject({ ...found, blocks: false })
+      expect(await planFor('planned')).toMatchObject({ ...found, blocking: true })
+      expect(await planFor('unplanned')).toMatchObject({ ...found, blocking: false })
       expect(await planFor('rebuild')).toBeUndefined()
       await pair.standby.query(release)
       await pair.standby.query('select pg_reload_conf()')
@@ -223,7 +223,7 @@ describe('a failover group, from streaming to a planned switch', () => {
       expect(await first('alone')).toMatchObject({ epoch: 1, note: 'alone' })
       await pair.primary.query("alter system set synchronous_standby_names = 'nobody'")
       await pair.primary.query('select pg_reload_conf()')
-      await until(async () => (await inspectSite(east)).waitsFor === 'nobody', { timeoutMs: 60_000, what: 'the setting' })
+      await until(async () => (await inspectSite(east)).synchronousStandbyNames === 'nobody', { timeoutMs: 60_000, what: 'the setting' })
       // Commits wait only after the checkpointer has read the setting.
       await pair.primary.query('checkpoint')
       await expect(first('waits', 1_000)).rejects.toMatchObject({
@@ -268,7 +268,7 @@ describe('a failover group, from streaming to a planned switch', () => {
       await writeFile(join(binDir, 'psql'), `#!/bin/sh\necho $$ >${frozen}\nkill -STOP $$\nexec ${POSTGRES_BIN}/psql "$@"\n`)
       await chmod(join(binDir, 'psql'), 0o755)
       await fenceSite(east, { epoch: ++epoch, mode: 'planned', timeoutMs: 60_000 })
-      const sent = promoteStandby({ ...west, binDir }, { epoch, recordNoReturn: noReturn }).then(
+      const sent = promoteStandby({ ...west, binDir }, { epoch, recordNoReturn: isIrreversible }).then(
         () => 'promoted',
         (error: { code: string }) => error.code,
       )
@@ -338,7 +338,9 @@ describe('a failover group, from streaming to a planned switch', () => {
       const again = await promoteStandby(west, { epoch, recordNoReturn, mustReach: fenced })
       expect(again).toMatchObject({ timeline: 2, forkLsn, alreadyPromoted: true })
       expect(recorded).toBe(1)
-      await expect(promoteStandby(west, { epoch: ++epoch, recordNoReturn: noReturn })).rejects.toMatchObject({ code: 'STANDBY_UNHEALTHY' })
+      await expect(promoteStandby(west, { epoch: ++epoch, recordNoReturn: isIrreversible })).rejects.toMatchObject({
+        code: 'STANDBY_UNHEALTHY',
+      })
       expect(await measureLag(east, west)).toMatchObject({ known: false })
     })
 
@@ -385,7 +387,7 @@ describe.each(['in the middle of a segment', 'at the end of a segment'])('WAL th
     expect(drained.partial === undefined).toBe(whole)
     const end = await awaitReplayEnd(west, { quietMs: 2_000, mustPass: drained.lastRecord })
     expect(end.reached).toBe(true)
-    await promoteStandby(west, { epoch: 1, recordNoReturn: noReturn })
+    await promoteStandby(west, { epoch: 1, recordNoReturn: isIrreversible })
     expect(await ids(pair.standby)).toHaveLength(1000)
     expect(await drainArchive(east, push)).toMatchObject({ reachable: true, lastRecord: drained.lastRecord })
   })

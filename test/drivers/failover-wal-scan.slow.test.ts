@@ -174,7 +174,7 @@ test('reports the lost rows as unknown if their WAL exists only in the archive',
     [await segments(), /rows of 3 transactions .* Cannot start a copy of the old data/],
   ] as const) {
     const report = await withoutSegments([...gone], () => lost())
-    expect(report).toMatchObject({ unknown: true, why: expect.stringMatching(why) })
+    expect(report).toMatchObject({ unknown: true, reason: expect.stringMatching(why) })
     await removeOldDataCopy(old)
   }
   expect(await lost()).toMatchObject({ unknown: false, transactions: 3, tables: [{ name: 'public.t', rows: 2, deletes: 7 }] })

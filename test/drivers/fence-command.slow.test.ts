@@ -16,7 +16,7 @@ afterEach(() => rm(dir, { recursive: true, force: true }))
 test('reports a host as fenced once the read-back succeeds, and a second call finds it already fenced', async () => {
   const fence = {
     isolate: ['sh', '-c', `(sleep 0.3; touch ${cut}) &`],
-    readBack: ['test', '-e', cut],
+    verify: ['test', '-e', cut],
     release: ['rm', cut],
     timeoutMs: 20_000,
   }
@@ -27,13 +27,13 @@ test('reports a host as fenced once the read-back succeeds, and a second call fi
 })
 
 test('throws FENCE_UNVERIFIED if the isolate command succeeds but the read-back fails', async () => {
-  await expect(fenceByCommand({ isolate: ['true'], readBack: ['test', '-e', cut], timeoutMs: 500 })).rejects.toMatchObject({
+  await expect(fenceByCommand({ isolate: ['true'], verify: ['test', '-e', cut], timeoutMs: 500 })).rejects.toMatchObject({
     code: 'FENCE_UNVERIFIED',
     details: { exitCode: 1 },
   })
 })
 
 test('succeeds if the isolate command fails but the read-back succeeds', async () => {
-  const fence = { isolate: ['sh', '-c', `touch ${cut}; exit 1`], readBack: ['test', '-e', cut], timeoutMs: 20_000 }
+  const fence = { isolate: ['sh', '-c', `touch ${cut}; exit 1`], verify: ['test', '-e', cut], timeoutMs: 20_000 }
   expect(await fenceByCommand(fence)).toMatchObject({ verified: true, isolated: 'now' })
 })

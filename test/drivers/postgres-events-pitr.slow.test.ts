@@ -187,7 +187,7 @@ describe('restoring to an event in place', () => {
   })
 
   it('provides a post-restore step that runs the baseline command against the live database', async () => {
-    const baseline = { run: ['sh', '-c', 'test "$(psql -XAtc "select max(global_seq) from event_core.event_log")" = "$WANTED"'], in: root }
+    const baseline = { run: ['sh', '-c', 'test "$(psql -XAtc "select max(global_seq) from event_core.event_log")" = "$WANTED"'], cwd: root }
     const asking = openLogicalSource(eventsConfig({ baseline }), connection()).inPlace?.postChecks?.[0]
     expect(asking?.name).toBe('baseline')
     process.env['WANTED'] = '30'

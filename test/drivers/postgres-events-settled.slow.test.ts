@@ -125,7 +125,7 @@ describe('verification of an event store', () => {
     const scratch = await mkdtemp(join(tmpdir(), 'hfe-'))
     await chmod(scratch, 0o755)
     const dir = join(scratch, 'copy')
-    const baseline = { run: ['sh', '-c', 'test "$(basename "$PWD")" = nowhere'], in: scratch }
+    const baseline = { run: ['sh', '-c', 'test "$(basename "$PWD")" = nowhere'], cwd: scratch }
     const driver = openLogicalSource(
       eventsConfig({ baseline, binDir: CACHED_INITDB_BIN, parts: ['database'] }),
       cluster.connection('nexus'),
@@ -168,7 +168,7 @@ describe('backup of lenses', () => {
       'plain plain true',
       'schema schema true',
     ])
-    expect(inventory).toMatchObject({ 'part lens_emo': { outcome: 'failed' }, 'part lens_rel': { outcome: 'captured' } })
+    expect(inventory).toMatchObject({ 'part lens_emo': { outcome: 'failed' }, 'part lens_rel': { outcome: 'stored' } })
     expect(omissions).toMatchObject([
       { cause: 'unavailable', reason: expect.stringContaining('no matching schemas'), names: ['the separate dump of lens_emo'] },
     ])

@@ -159,13 +159,13 @@ describe('importing a PostgreSQL dump', () => {
     await writeFile(`${packed}.gz`, whole.subarray(0, whole.length - 1000))
     const { backups, left } = await findIn(driver(), [folder])
     expect(backups).toEqual([])
-    expect(left.map(({ from, broken }) => [from.slice(folder.length + 1), broken])).toEqual([
+    expect(left.map(({ from, damaged }) => [from.slice(folder.length + 1), damaged])).toEqual([
       ['cut-packed.sql.gz', true],
       ['cut.dump', true],
       ['cut.sql', true],
       ['flipped.dump', true],
     ])
-    expect(left.find(({ from }) => from.endsWith('cut.sql'))?.why).toMatch(/is truncated/)
+    expect(left.find(({ from }) => from.endsWith('cut.sql'))?.reason).toMatch(/is truncated/)
   })
 
   it('skips dumps that cannot restore this database, and reports the reason', async () => {
@@ -183,7 +183,7 @@ describe('importing a PostgreSQL dump', () => {
     })
     const { backups, left } = await findIn(driver(), [folder])
     expect(backups).toEqual([])
-    const reasons = Object.fromEntries(left.map(({ from, why, broken }) => [from.slice(folder.length + 1), broken || why]))
+    const reasons = Object.fromEntries(left.map(({ from, reason, damaged }) => [from.slice(folder.length + 1), damaged || reason]))
     expect(reasons).toEqual({
       README: expect.stringMatching(/neither a pg_dump archive nor an SQL script/),
       'connects.sql': expect.stringMatching(/may affect other databases: CREATE DATABASE shop/),
@@ -211,7 +211,7 @@ describe('importing a PostgreSQL dump', () => {
     // Reading /proc/self/mem fails even for root.
     const { backups, left } = await findIn(driver(), ['/proc/self/mem', folder])
     expect(backups).toHaveLength(1)
-    expect(left).toEqual([{ from: '/proc/self/mem', why: expect.stringMatching(/EIO/), broken: true }])
+    expect(left).toEqual([{ from: '/proc/self/mem', reason: expect.stringMatching(/EIO/), damaged: true }])
   })
 
   it('rejects an empty path list, a relative path and a missing path', async () => {

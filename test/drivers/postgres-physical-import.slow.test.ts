@@ -91,8 +91,8 @@ test('imports each backup by reference, with its original time and its parent', 
   const [full, incremental] = await Promise.all(imported.map(({ id }) => manifestOf(id)))
   const { backups } = await engine().info()
   expect(full).toMatchObject({ kind: 'full', createdAt: backups[0]?.startedAt, completedAt: backups[0]?.stoppedAt, tags: ['imported'] })
-  expect(full?.reference).toMatchObject({ label: before[0], walStart: backups[0]?.walStart, walStop: backups[0]?.walStop, needs: [] })
-  expect(incremental).toMatchObject({ kind: 'incremental', parents: [full?.id], reference: { label: before[1], needs: [before[0]] } })
+  expect(full?.reference).toMatchObject({ label: before[0], walStart: backups[0]?.walStart, walStop: backups[0]?.walStop, dependsOn: [] })
+  expect(incremental).toMatchObject({ kind: 'incremental', parents: [full?.id], reference: { label: before[1], dependsOn: [before[0]] } })
   // Only the passphrase is stored, because the stanza cannot be read without it.
   expect(full?.artifacts.map(({ part }) => part)).toEqual(['passphrase'])
   expect(full?.warnings.join()).toMatch(/cannot compare them/)
@@ -100,7 +100,7 @@ test('imports each backup by reference, with its original time and its parent', 
 })
 
 test('a second import finds no new backups', async () => {
-  expect(await runImport()).toMatchObject({ outcome: 'success', imported: [], already: 2 })
+  expect(await runImport()).toMatchObject({ outcome: 'success', imported: [], alreadyImported: 2 })
   expect(await catalog.listPoints('orders')).toHaveLength(2)
 })
 
@@ -127,7 +127,7 @@ test('the next incremental backup builds on the imported backups and protects th
   expect(parents).toHaveLength(2)
   expect(warnings).toEqual([])
   await expect(catalog.deletePoint('orders', parents[0] ?? '')).rejects.toMatchObject({ code: 'POINT_PROTECTED' })
-  expect(await runImport()).toMatchObject({ imported: [], already: 3 })
+  expect(await runImport()).toMatchObject({ imported: [], alreadyImported: 3 })
 })
 
 test('skips a Holdfast backup that has no recovery point, and reports backups that depend on it as broken', async () => {
@@ -135,7 +135,7 @@ test('skips a Holdfast backup that has no recovery point, and reports backups th
   await bareBackup('incr')
   const { imported, skipped, outcome } = await runImport()
   expect(imported).toEqual([])
-  expect(skipped.map(({ why, broken }) => [broken, why])).toEqual([
+  expect(skipped.map(({ reason, damaged }) => [damaged, reason])).toEqual([
     [true, `it needs ${stray.reference?.label}, which cannot be imported`],
     [false, expect.stringMatching(/belongs to 20990101_000000_full/)],
   ])

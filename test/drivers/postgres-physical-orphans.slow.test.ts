@@ -62,11 +62,11 @@ test('does not discard a backup that belongs to a recovery point with the same I
 
 test('builds incremental and differential backups on known backups, and takes a full backup otherwise', async () => {
   const base = await labelOf('second')
-  expect((await capture('fourth', 'incremental', [base])).reference).toMatchObject({ type: 'incremental', needs: [base] })
+  expect((await capture('fourth', 'incremental', [base])).reference).toMatchObject({ type: 'incremental', dependsOn: [base] })
   // The fourth backup belongs to no recovery point. An incremental backup would build on it, but a differential would not.
-  expect((await capture('fifth', 'differential', [base])).reference).toMatchObject({ type: 'differential', needs: [base] })
+  expect((await capture('fifth', 'differential', [base])).reference).toMatchObject({ type: 'differential', dependsOn: [base] })
   const sixth = await capture('sixth', 'incremental', [base])
-  expect(sixth).toMatchObject({ reference: { type: 'full', needs: [] }, warnings: [expect.stringContaining(await labelOf('fifth'))] })
+  expect(sixth).toMatchObject({ reference: { type: 'full', dependsOn: [] }, warnings: [expect.stringContaining(await labelOf('fifth'))] })
 })
 
 test('takes a full backup instead of an incremental if the newest full backup was discarded', async () => {

@@ -92,13 +92,13 @@ async function withDamagedFile(id: string, act: () => Promise<void>): Promise<vo
 describe('verification of a physical recovery point', () => {
   test('checks the backup, its dependencies and the pgBackRest manifest at depth list', async () => {
     expect(await runVerification(INCREMENTAL, 'list')).toMatchObject({ ok: true })
-    const { label, needs } = referenceOf(INCREMENTAL)
-    expect(needs).toEqual([referenceOf(FULL).label])
+    const { label, dependsOn } = referenceOf(INCREMENTAL)
+    expect(dependsOn).toEqual([referenceOf(FULL).label])
     expect((await newest(INCREMENTAL)).checks.map(({ name }) => name)).toEqual([
       'object passphrase',
       expect.stringMatching(/^object wal\/[0-9A-F]{24}$/),
       `backup ${label}`,
-      `backup ${needs[0]}`,
+      `backup ${dependsOn[0]}`,
       `engine manifest ${label}`,
     ])
   })

@@ -82,7 +82,7 @@ const runRebuild = (): Promise<StandbyReport & RunCompletion> =>
     const run = await start()
     const asked = async () => {
       const { awaiting } = (await run.query(viewQuery)) as RunView
-      if (awaiting) await run.terminate(awaiting.why)
+      if (awaiting) await run.terminate(awaiting.reason)
       return (await run.describe()).status.name !== 'RUNNING'
     }
     await until(asked, { timeoutMs: 200_000, everyMs: 1_000, what: 'the rebuild' })
@@ -127,13 +127,13 @@ async function rejectedFailback(epoch: number): Promise<string | undefined> {
     const planned = ({ phase, plan }: RunView) => phase === 'approval' && plan !== undefined
     const { awaiting } = await viewed((view) => view.awaiting !== undefined || planned(view))
     if (awaiting) {
-      expect(awaiting.what, awaiting.why).toBe('exportLostWrites')
+      expect(awaiting.subject, awaiting.reason).toBe('exportLostWrites')
       await run.executeUpdate(skipStep, { args: [{ ...by, step: 'exportLostWrites' }] })
     }
     await viewed(planned)
     await run.executeUpdate(reject, { args: [by] })
     expect((await failureOf(run.result())).code).toBe('REJECTED')
-    return awaiting?.why
+    return awaiting?.reason
   })
 }
 
@@ -183,7 +183,7 @@ test('reclones a standby that lacks required WAL or its data directory, and leav
   await slotIsFree()
   await east.place.query(`select pg_drop_replication_slot('${pair.slot}')`)
   await east.place.query('insert into t values (1)')
-  expect(await runRebuild()).toMatchObject({ outcome: 'success', method: 'reclone', lost: { known: true, transactions: 0 } })
+  expect(await runRebuild()).toMatchObject({ outcome: 'success', method: 'reclone', lostWrites: { known: true, transactions: 0 } })
   await catchUp(east, west)
   expect(await ids(west)).toEqual([0, 1])
   expect(await listSiblingDirs(west)).toEqual([])
@@ -215,7 +215,7 @@ test('exports the lost writes of a former primary and rewinds it, also if it is 
     primary: 'east',
     standby: 'west',
     method: 'rewind',
-    lost: { known: true, transactions: 1 },
+    lostWrites: { known: true, transactions: 1 },
   })
   expect(await exported()).toEqual([expect.stringMatching(/lost\.shop\.public\.t\.csv/)])
   await catchUp(east, west)
@@ -243,7 +243,7 @@ test('exports the lost writes of a former primary that was manually started as a
   await west.place.supervise('unmask')
   await west.place.supervise('start')
   expect((await inspectSite(west.site)).role).toBe('standby')
-  expect(await runRebuild()).toMatchObject({ outcome: 'success', primary: 'east', standby: 'west', lost: { transactions: 1 } })
+  expect(await runRebuild()).toMatchObject({ outcome: 'success', primary: 'east', standby: 'west', lostWrites: { transactions: 1 } })
   expect(await exported()).toEqual([expect.stringMatching(/lost\.shop\.public\.t\.csv/)])
   await catchUp(east, west)
   expect(await ids(west)).toEqual([0, 1, 2, 3])
@@ -273,7 +273,12 @@ test('exports the lost writes of a manually promoted standby and does not follow
   const walDir = join(east.site.dataDir, 'pg_wal')
   const histories = (await readdir(walDir)).filter((name) => name.endsWith('.history')).sort()
   for (const name of histories) await copyFile(join(walDir, name), join(archive, name))
-  expect(await runRebuild()).toMatchObject({ outcome: 'success', primary: 'west', standby: 'east', lost: { known: true, transactions: 1 } })
+  expect(await runRebuild()).toMatchObject({
+    outcome: 'success',
+    primary: 'west',
+    standby: 'east',
+    lostWrites: { known: true, transactions: 1 },
+  })
   expect(await exported()).toEqual([expect.stringMatching(/lost\.shop\.public\.t\.csv/)])
   await catchUp(west, east)
   expect(await ids(east)).toEqual([0, 1, 2, 3, 4])

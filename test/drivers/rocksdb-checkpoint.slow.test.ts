@@ -315,7 +315,7 @@ describe('RocksDB import', () => {
       await mkdir(join(backups, 'lost+found'))
       const { backups: found, left } = await findIn(store.driver(), [backups])
       expect(found).toEqual([])
-      expect(Object.fromEntries(left.map(({ from, broken, why }) => [from.slice(backups.length + 1), [broken, why]]))).toEqual({
+      expect(Object.fromEntries(left.map(({ from, damaged, reason }) => [from.slice(backups.length + 1), [damaged, reason]]))).toEqual({
         holed: [true, expect.stringMatching(/Failed to open backup database/)],
         without: [true, expect.stringMatching(/no metadata.json/)],
         unreadable: [true, expect.stringMatching(/does not describe a backup/)],

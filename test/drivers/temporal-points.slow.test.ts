@@ -135,7 +135,7 @@ describe('an incremental Temporal backup', () => {
   })
 
   it('stores runs again that closed within the settle time, because visibility lags', async () => {
-    const settle = { settle: '1h' }
+    const settle = { visibilityDelay: '1h' }
     const full = await bench.take(undefined, settle)
     expect(full.artifacts.filter(({ part }) => part.startsWith('closed/'))).toEqual([])
     const next = await bench.take(full, settle)
@@ -221,7 +221,7 @@ describe('the Temporal README', () => {
 
   it('shows a valid configuration', () => {
     const { sources } = parse(block('yaml')) as { sources: Record<string, unknown> }
-    expect(sourceSchema.parse(sources['workflows'])).toMatchObject({ driver: 'temporal', namespace: 'shop', settle: '1m' })
+    expect(sourceSchema.parse(sources['workflows'])).toMatchObject({ driver: 'temporal', namespace: 'shop', visibilityDelay: '1m' })
   })
 
   it('names every part that can be selected for a restore', () => {

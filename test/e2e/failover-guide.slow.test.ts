@@ -45,15 +45,15 @@ test('the SQL block grants the roles everything that doctor requires, and create
   expect(
     await as('holdfast_backup', async (client) => [...(await backupGrants(client, physical)), ...(await verifyGrants(client))]),
   ).toEqual([])
-  expect(await as('holdfast_pair', (client) => fenceGrants(client, { canary: true }))).toEqual([])
-  expect(await as('holdfast_pair', (client) => replicationGrants(client, 'repl'))).toEqual([])
+  expect(await as('holdfast_failover', (client) => fenceGrants(client, { canary: true }))).toEqual([])
+  expect(await as('holdfast_failover', (client) => replicationGrants(client, 'repl'))).toEqual([])
   expect(await cluster.query('select slot_name from pg_replication_slots', 'shop')).toEqual([{ slot_name: 'holdfast_west' }])
 })
 
 test('holdfast.yaml is valid, and its slot, stanza and roles match the other steps', () => {
   const config = parseConfig(block('yaml', 'failoverGroups'), 'docs/failover.md')
   const group = config.failoverGroups['shop']
-  expect(group?.database).toMatchObject({ user: 'holdfast_pair', replicationUser: 'repl', slot: 'holdfast_west' })
+  expect(group?.database).toMatchObject({ user: 'holdfast_failover', replicationUser: 'repl', slot: 'holdfast_west' })
   expect(block('ini', 'archive_command')).toContain(`--stanza=${(config.sources['shop'] as { stanza: string }).stanza} `)
   expect(block('sh', 'pg_basebackup')).toContain(`-S ${group?.database.slot}`)
 })

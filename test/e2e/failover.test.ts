@@ -60,7 +60,7 @@ test('a planned failover and a failback each leave one writable primary with all
   const { primary: east, standby: west } = stack.pair
 
   const failover = await runApproved<FailoverReport>('failover', { mode: 'planned' })
-  expect(failover.loss.zero).toBe(true)
+  expect(failover.loss.isZero).toBe(true)
   await expectRoles(west, east, 2)
 
   const failback = await runApproved<FailbackReport>('failback')

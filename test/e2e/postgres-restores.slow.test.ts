@@ -42,7 +42,7 @@ beforeAll(async () => {
       // Succeeds if the number of events in the event log equals the number in the file `expected`.
       const baseline = {
         run: ['sh', '-c', 'psql -XAtc "select count(*) from event_core.event_log" "$DATABASE_URL" | cmp - expected'],
-        in: dir,
+        cwd: dir,
       }
       await writeFile(join(dir, 'expected'), '400\n')
       return { ...opened, config: { ...opened.config, events: { baseline } } }

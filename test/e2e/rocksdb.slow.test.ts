@@ -65,7 +65,7 @@ describe('holdfast point import', { timeout: 300_000 }, () => {
   it('creates recovery points whose IDs and timestamps reflect the original backup time', async () => {
     const done = await cli<ImportResult>('point', 'import', 'legacy', backups())
     expect(done.imported.map(({ id }) => id)).toEqual(['20251017_020000_imported', '20251018_020000_imported'])
-    expect(done).toMatchObject({ already: 0, skippedCount: 1, skipped: [{ from: join(backups(), 'half'), broken: false }] })
+    expect(done).toMatchObject({ alreadyImported: 0, skippedCount: 1, skipped: [{ from: join(backups(), 'half'), damaged: false }] })
     const { manifest } = await cli<{ manifest: Manifest }>('point', 'show', 'legacy', '20251018_020000_imported')
     expect(manifest).toMatchObject({
       createdAt: '2025-10-18T02:00:00.000Z',
@@ -78,7 +78,7 @@ describe('holdfast point import', { timeout: 300_000 }, () => {
   })
 
   it('imports nothing when it is repeated', async () => {
-    expect(await cli('point', 'import', 'legacy', backups())).toMatchObject({ imported: [], already: 2 })
+    expect(await cli('point', 'import', 'legacy', backups())).toMatchObject({ imported: [], alreadyImported: 2 })
     const { points } = await cli<{ points: unknown[] }>('point', 'list', 'legacy', '--tag', 'imported')
     expect(points).toHaveLength(2)
   })
@@ -147,7 +147,7 @@ describe('a RocksDB source', { timeout: 300_000 }, () => {
   })
 
   it('shows the changes between two recovery points with diff', async () => {
-    const found = await cli<{ files: { added: unknown[]; same: number }; facts: { thing: string }[] }>(
+    const found = await cli<{ files: { added: unknown[]; same: number }; facts: { item: string }[] }>(
       'point',
       'diff',
       'store',
@@ -156,7 +156,7 @@ describe('a RocksDB source', { timeout: 300_000 }, () => {
     )
     expect(found.files.added.length).toBeGreaterThan(0)
     expect(found.files.same).toBeGreaterThan(0)
-    expect(found.facts.map(({ thing }) => thing)).toContain('folder')
+    expect(found.facts.map(({ item }) => item)).toContain('folder')
     expect((await holdfast(['--config', stack.configFile, 'point', 'diff', 'store', first, incremental])).stdout).toMatch(
       /^store from \S+ to \S+: \d+ files added/,
     )

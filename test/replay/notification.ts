@@ -7,9 +7,9 @@ import type { Scenario } from '../support/workflows/stage.ts'
 export function notification(): Scenario {
   const at = '2026-01-15T12:00:00.000Z'
   const thread = { id: 'source/orders', key: 'abc', severity: 'P1', title: 'orders: the last backup failed', openedAt: at }
-  const text = { what: 'orders: the last backup failed: the disk is full.' }
+  const text = { summary: 'orders: the last backup failed: the disk is full.' }
   const watch: NotifyState = {
-    ...{ since: at, ended: {}, pinged: {}, unsent: [] },
+    ...{ since: at, ended: {}, pinged: {}, deliveryFailures: [] },
     threads: [{ ...thread, severity: 'P1', text, state: 'failing', since: at, delivered: {} }],
   }
   const messages = ['chat', 'mail'].map((channel) => ({ ...thread, ...text, channel, event: 'opened', first: true, state: 'failing' }))

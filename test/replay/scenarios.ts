@@ -61,7 +61,7 @@ const homeFakes = (own: Fakes = {}): Fakes => ({
 
 const viewed = (run: WorkflowHandle, what: string, check: (view: RunView) => boolean) =>
   until(async () => check(await run.query(viewQuery)), { timeoutMs: 120_000, what })
-const parkedAt = (run: WorkflowHandle, step: string) => viewed(run, `${step} parked`, (view) => view.awaiting?.what === step)
+const parkedAt = (run: WorkflowHandle, step: string) => viewed(run, `${step} parked`, (view) => view.awaiting?.subject === step)
 const approval = async (run: WorkflowHandle) => {
   await viewed(run, 'the approval', (view) => view.phase === 'approval' && view.plan !== undefined)
   await run.executeUpdate(approve, { args: [{ ...by, planHash: 'abc123' }] })
@@ -226,13 +226,20 @@ function importer(): Scenario {
     sizeBytes: 1000,
     warnings: [],
   })
-  const skipped = [{ from: '/var/backups/README', why: 'it is no dump', broken: false }]
+  const skipped = [{ from: '/var/backups/README', reason: 'it is no dump', damaged: false }]
   return {
     name: 'import',
     type: 'importBackups',
     input: { ...source, from: ['/var/backups'], requestedBy: 'ana' },
     fakes: sourceFakes({
-      findBackups: async () => ({ backups: [found('11'), found('12')], already: 1, more: 0, skipped, skippedCount: 1, brokenCount: 0 }),
+      findBackups: async () => ({
+        backups: [found('11'), found('12')],
+        alreadyImported: 1,
+        remaining: 0,
+        skipped,
+        skippedCount: 1,
+        damagedCount: 0,
+      }),
       importBackup: async () => ({ attempt: 1, digest: 'd'.repeat(64), sizeBytes: 1000, storedBytes: 400, fileCount: 1, warnings: [] }),
     }),
   }
@@ -266,7 +273,7 @@ function replicas(): Scenario[] {
       type: 'replicate',
       input: source,
       fakes: sourceFakes({
-        listReplicaTargets: async () => ({ targets: [{ to: 'dr', verify: 'read', log: true }] }),
+        listReplicaTargets: async () => ({ targets: [{ to: 'dr', verify: 'read', wal: true }] }),
         replicateWalArchives: async () => [{ archive: 'log', segments: 2, bytes: 80 }],
       }),
     },
@@ -305,14 +312,21 @@ function archived(): Scenario[] {
   }
   const rotatedLater = (): Fakes => {
     const toRetrieve = [{ id: POINT, archived: 'GLACIER' }]
-    const report = { ...source, recipients: ['age1new'], points: 1, former: {}, problems: [] }
+    const report = { ...source, recipients: ['age1new'], points: 1, formerRecipients: {}, problems: [] }
     const rotateKeys = async ({ retrieve = false }) =>
       retrieve ? { ...report, rotated: 0, ids: [], toRetrieve } : { ...report, rotated: 1, ids: [POINT] }
     return { ...retrievalFakes(), rotateKeys }
   }
   const move = [{ id: POINT, storageClass: 'GLACIER' }]
   const moving: Fakes = {
-    planRetention: async ({ source }) => ({ source, keep: [{ id: POINT, reasons: ['newest'] }], delete: [], locked: [], held: [], move }),
+    planRetention: async ({ source }) => ({
+      source,
+      keep: [{ id: POINT, reasons: ['newest'] }],
+      delete: [],
+      locked: [],
+      held: [],
+      transitions: move,
+    }),
     movePoints: async () => ({ objects: 3, bytes: 400, locked: 0 }),
   }
   const walRetention = [{ archive: 'log', keep: '30d' }]
@@ -395,14 +409,14 @@ function failovers(): Scenario[] {
       input: FAILOVER,
       fakes: failoverGroupFakes(
         { ...noApproval, fromReachable: false },
-        { updateDns: failing(2, { changed: true, confirmedBy: ['ns'], oldAnswersUntil: '', previous: [] }), firstGoodWrite: fail },
+        { updateDns: failing(2, { changed: true, confirmedBy: ['ns'], dnsCacheExpiresAt: '', previous: [] }), firstWrite: fail },
       ),
       meanwhile: async (run) => {
         await parkedAt(run, 'fenceOldPrimary')
         await run.executeUpdate(attestFenced, { args: [{ ...by, secondPerson: 'cy' }] })
         await parkedAt(run, 'updateDns')
         await run.executeUpdate(retryStep, { args: [{ ...by, step: 'updateDns' }] })
-        await viewed(run, 'the second try', (view) => view.awaiting?.what === 'updateDns')
+        await viewed(run, 'the second try', (view) => view.awaiting?.subject === 'updateDns')
         await run.executeUpdate(retryStep, { args: [{ ...by, step: 'updateDns' }] })
         await parkedAt(run, 'checks')
         await run.executeUpdate(skipStep, { args: [{ ...by, step: 'checks' }] })
@@ -436,7 +450,7 @@ function failovers(): Scenario[] {
 }
 
 function rebuilds(): Scenario[] {
-  const away = { name: 'standby streams', ok: false, blocks: true, detail: 'west does not stream from east' }
+  const away = { name: 'standby streams', ok: false, blocking: true, detail: 'west does not stream from east' }
   const input = { group: 'shop', requestedBy: 'ana' }
   const fakes = (checks: object[], had = 'standby') => ({
     ...homeFakes({ fenceStandby: async () => undefined, classifySiteData: async () => ({ kind: had }), removeOldData: async () => ({}) }),

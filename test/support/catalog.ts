@@ -95,7 +95,7 @@ export function buildTestVerificationRecord(
     startedAt: at,
     completedAt: at,
     seconds: 1.5,
-    where: 'here',
+    location: 'here',
     manifestDigest: digest,
     checks: [{ name: 'rows', ok: true, expected: '1', actual: '1' }],
     workflowId: 'verify',

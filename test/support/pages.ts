@@ -15,7 +15,7 @@ export const REPOSITORIES = ['hot', 'logs', 'dr', 'far'] as const
 /** As in holdfast.yaml. */
 export interface PagesLog {
   archives: Record<string, { repository: (typeof REPOSITORIES)[number]; keep?: string }>
-  wal: { archive: string; earlier?: string[] }
+  wal: { archive: string; previousArchives?: string[] }
 }
 
 export const pagesSource = (wal: PagesLog['wal'], replicas: readonly unknown[] = []) => ({

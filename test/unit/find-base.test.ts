@@ -59,14 +59,14 @@ describe('base backup selection for a Raft cluster', () => {
     for (const repository of ['hot', 'logs']) await lose(repository)
     const refusal = { code: 'NOT_FOUND', message: expect.stringMatching(/^Cannot read the WAL of pages from any repository: /) }
     const next = (id: string) => expect.stringContaining(`: holdfast restore pages ${id} --repository dr; or wait`)
-    await expect(find([{ to: 'dr', log: false }])).rejects.toMatchObject({ ...refusal, next: next(OLD) })
-    await expect(find([{ to: 'dr', log: false }], { latest: true })).rejects.toMatchObject({ ...refusal, next: next(YOUNG) })
+    await expect(find([{ to: 'dr', wal: false }])).rejects.toMatchObject({ ...refusal, next: next(OLD) })
+    await expect(find([{ to: 'dr', wal: false }], { latest: true })).rejects.toMatchObject({ ...refusal, next: next(YOUNG) })
   })
 
   it('suggests a recovery point in the primary repository if only the WAL is lost', async () => {
     await lose('logs')
     const refusal = { code: 'NOT_FOUND', next: expect.stringContaining(`holdfast restore pages ${OLD} --repository hot`) }
-    await expect(find([{ to: 'dr', log: false }])).rejects.toMatchObject(refusal)
+    await expect(find([{ to: 'dr', wal: false }])).rejects.toMatchObject(refusal)
   })
 
   it('uses a recovery point that exists only in the replica repository if no other reaches the target', async () => {
@@ -87,7 +87,7 @@ describe('base backup selection for a Raft cluster', () => {
       held.filter(({ name }) => name !== '21-30.wal'),
     )
     expect(await find()).toMatchObject({ id: OLD, repository: 'dr' })
-    await expect(find([{ to: 'dr', log: false }])).rejects.toMatchObject({
+    await expect(find([{ to: 'dr', wal: false }])).rejects.toMatchObject({
       message: expect.stringContaining('entries 6 to 20 are missing'),
     })
   })

@@ -50,7 +50,7 @@ function activities(
         orders: { driver: driver.kind, repository: 'hot', ...(stanza !== undefined && { stanza }) },
         users: { driver: driver.kind, repository: 'hot', ...(stanza !== undefined && { stanza }) },
       },
-      repositories: { hot: cap === undefined ? {} : { limit: { cap: `${cap}MB` } } },
+      repositories: { hot: cap === undefined ? {} : { limit: { max: `${cap}MB` } } },
       encryption: { recipients: [] },
     },
     store: async () => store,
@@ -67,14 +67,14 @@ describe('findBackups', () => {
     const { findBackups } = activities({ backups: many(230) })
     const found = await inActivity(() => findBackups(input))
     expect(found.backups.map(({ origin }) => origin)).toEqual(many(200).map(({ origin }) => origin))
-    expect(found.more).toBe(30)
+    expect(found.remaining).toBe(30)
   })
 
   it('lists at most 50 skipped files, broken backups first, and counts all of them', async () => {
-    const left = Array.from({ length: 80 }, (_, n) => ({ from: `${n}`, why: 'it is none', broken: n >= 78 }))
+    const left = Array.from({ length: 80 }, (_, n) => ({ from: `${n}`, reason: 'it is none', damaged: n >= 78 }))
     const { findBackups } = activities({ left })
     const found = await inActivity(() => findBackups(input))
-    expect(found).toMatchObject({ skippedCount: 80, brokenCount: 2 })
+    expect(found).toMatchObject({ skippedCount: 80, damagedCount: 2 })
     expect(found.skipped.map(({ from }) => from)).toEqual(['78', '79', ...Array.from({ length: 48 }, (_, n) => `${n}`)])
   })
 
@@ -92,7 +92,7 @@ describe('findBackups', () => {
     const { findBackups, store } = activities({}, { stanza: 'main', known: (...sets) => told.push(...sets.map((set) => [...(set ?? [])])) })
     const rest = { engine: 'pgbackrest' as const, stanza: 'main', repoPath: '/', walStart: '', walStop: '' }
     const reference = (label: string) => ({
-      reference: { ...rest, label, needs: [], type: 'full' as const, manifestDigest: '0'.repeat(64) },
+      reference: { ...rest, label, dependsOn: [], type: 'full' as const, manifestDigest: '0'.repeat(64) },
     })
     await addPoint(store, '20250101_000000_full', reference('ours'))
     await addPoint(store, '20250102_000000_full', { source: 'users', ...reference('theirs') })

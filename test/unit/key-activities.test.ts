@@ -88,7 +88,7 @@ sources: { orders: { driver: files, root: /srv, repository: hot, replicas: [dr] 
   return {
     rotate: (dryRun = false, retrieve = false) => inActivity(() => keys.rotateKeys({ source: 'orders', dryRun, retrieve })),
     move: (id: string, storageClass: StorageClass) =>
-      inActivity(() => moves.movePoints({ source: 'orders', repository: 'dr', move: [{ id, storageClass }] })),
+      inActivity(() => moves.movePoints({ source: 'orders', repository: 'dr', transitions: [{ id, storageClass }] })),
     check: () => inActivity(() => keys.checkKeys({ source: 'orders' })),
   }
 }
@@ -98,7 +98,7 @@ describe('a recovery point that exists only as a replica', () => {
   it('is rotated in the replica repository, while others are rotated only in the primary repository', async () => {
     await take(OLD, 'dr')
     await take(YOUNG, 'hot', 'dr')
-    const expected = { points: 2, rotated: 2, ids: [YOUNG, OLD], problems: [], former: { [old.recipient]: 2 } }
+    const expected = { points: 2, rotated: 2, ids: [YOUNG, OLD], problems: [], formerRecipients: { [old.recipient]: 2 } }
     expect(await worker(next, old).rotate(true)).toMatchObject(expected)
     expect(await worker(next, old).rotate()).toMatchObject(expected)
     expect([await notesIn('dr', OLD), await notesIn('hot', YOUNG), await notesIn('dr', YOUNG)]).toEqual([1, 1, 0])

@@ -18,7 +18,7 @@ const GOOD = '20260101_120000_manual'
 const NEWEST = '20260102_120000_manual'
 let dir: string
 
-const configOf = (limit?: { warn?: string; cap?: string }) =>
+const configOf = (limit?: { warn?: string; max?: string }) =>
   JSON.stringify({
     repositories: { hot: { type: 'folder', path: join(dir, 'repository'), ...(limit && { limit }) } },
     encryption: { recipients: ['age1unused'] },
@@ -37,7 +37,7 @@ beforeAll(async () => {
 })
 afterAll(() => rm(dir, { recursive: true, force: true }))
 
-async function preflight(limit: { warn?: string; cap?: string } | undefined, kind?: PointKind) {
+async function preflight(limit: { warn?: string; max?: string } | undefined, kind?: PointKind) {
   const services = {
     config: parseConfig(configOf(limit), 'holdfast.yaml'),
     catalog: async () => catalogOn(await createFolderStore(join(dir, 'repository'))),
@@ -49,23 +49,23 @@ async function preflight(limit: { warn?: string; cap?: string } | undefined, kin
 describe('the preflight of a backup', () => {
   it('does not warn without a limit or well below it', async () => {
     expect(await preflight(undefined)).toEqual({ estimateBytes: 1, versions: {}, warnings: [], notes: [] })
-    expect(await preflight({ warn: '7MB', cap: '9MB' })).toEqual({ estimateBytes: 1, versions: {}, warnings: [], notes: [] })
+    expect(await preflight({ warn: '7MB', max: '9MB' })).toEqual({ estimateBytes: 1, versions: {}, warnings: [], notes: [] })
   })
 
   it('warns near the limit, and fails above the cap except for a safety backup', async () => {
-    expect(await preflight({ warn: '5MB', cap: '9MB' })).toMatchObject({
+    expect(await preflight({ warn: '5MB', max: '9MB' })).toMatchObject({
       quotaWarning: expect.stringMatching(/4MB of recovery points, and about 6MB/),
     })
-    await expect(preflight({ cap: '5MB' })).rejects.toMatchObject({ code: 'REPOSITORY_FULL', object: 'hot' })
-    expect(await preflight({ cap: '5MB', warn: '4MB' }, 'pre_restore')).toMatchObject({ quotaWarning: expect.stringMatching(/about 6MB/) })
+    await expect(preflight({ max: '5MB' })).rejects.toMatchObject({ code: 'REPOSITORY_FULL', object: 'hot' })
+    expect(await preflight({ max: '5MB', warn: '4MB' }, 'pre_restore')).toMatchObject({ quotaWarning: expect.stringMatching(/about 6MB/) })
   })
 })
 
 describe('status', () => {
   it.each([
     [{ warn: '5MB' }, 0, 'ok', 'repository hot: 4MB of recovery points, warning above 5MB'],
-    [{ warn: '3MB', cap: '5MB' }, 3, 'warn', 'NEARLY FULL repository hot: 4MB of recovery points, warning above 3MB, backups stop at 5MB'],
-    [{ cap: '4MB' }, 3, 'full', 'FULL repository hot: 4MB of recovery points, backups stop at 4MB'],
+    [{ warn: '3MB', max: '5MB' }, 3, 'warn', 'NEARLY FULL repository hot: 4MB of recovery points, warning above 3MB, backups stop at 5MB'],
+    [{ max: '4MB' }, 3, 'full', 'FULL repository hot: 4MB of recovery points, backups stop at 4MB'],
   ])('of a repository with the limit %j exits %i', async (limit, code, state, line) => {
     const config = join(dir, `${state}.yaml`)
     await writeFile(config, configOf(limit))
@@ -82,8 +82,8 @@ describe('status', () => {
 })
 
 it('rejects a warning threshold above the cap, and an invalid size', () => {
-  expect(() => parseConfig(configOf({ warn: '9GB', cap: '8GB' }), 'holdfast.yaml')).toThrow(
-    /repositories\.hot\.limit: warn must be less than cap/,
+  expect(() => parseConfig(configOf({ warn: '9GB', max: '8GB' }), 'holdfast.yaml')).toThrow(
+    /repositories\.hot\.limit: warn must be less than max/,
   )
   expect(() => parseConfig(configOf({ warn: '9 gigs' }), 'holdfast.yaml')).toThrow(/write a size as a number and/)
 })

@@ -78,7 +78,7 @@ it('no sequence of backups, failed verifications and emptied sources deletes a r
 })
 
 it('a replica repository that lacks the held recovery point keeps its newest one from before the shrink', () => {
-  const shrink = { id: point(3).id, at: point(3).createdAt, heldId: point(4).id, measure: 'rows', before: 9, after: 0 }
+  const shrink = { id: point(3).id, at: point(3).createdAt, heldId: point(4).id, unit: 'rows', before: 9, after: 0 }
   const replicas = [point(6), point(5), point(2, { shrink }), point(1, { shrink })]
   const { keep } = planRetention(replicas, { keepLast: 1 }, NOW, { healthy: true })
   expect(keep.map(({ id }) => id)).toEqual([point(1).id, point(5).id])

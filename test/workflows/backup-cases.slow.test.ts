@@ -251,7 +251,7 @@ describe('publishing', () => {
     type: 'full',
     walStart: '000000010000000000000001',
     walStop: '000000010000000000000002',
-    needs: [],
+    dependsOn: [],
     manifestDigest: 'a'.repeat(64),
   }
   const logical = logicalSource.parse({ driver: 'postgres-logical', connection: '${env:UNUSED}', repository: 'hot' })

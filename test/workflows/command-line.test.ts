@@ -105,7 +105,7 @@ test('rotate-keys prints counts and recipients, and check-keys prints which reco
     points: 3,
     rotated: dryRun ? 2 : 1,
     ids: [POINT],
-    former: { age1old: 3 },
+    formerRecipients: { age1old: 3 },
     problems: [],
   })
   await stage.play(sourceFakes({ rotateKeys }), async () => {

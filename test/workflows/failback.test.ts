@@ -24,7 +24,7 @@ afterAll(async () => stage?.close())
 
 const KEPT = '/srv/east/data.before-rewind'
 const WHOLE: LostWrites = { known: true, transactions: 3, tables: [], exported: ['lost/t.csv'], bytes: 12, warnings: [] }
-const UNKNOWN: LostWrites = { ...WHOLE, known: false, why: 'the WAL is damaged', transactions: 0, exported: [] }
+const UNKNOWN: LostWrites = { ...WHOLE, known: false, reason: 'the WAL is damaged', transactions: 0, exported: [] }
 const WARNED: LostWrites = { ...WHOLE, warnings: ['shop: the lost transactions changed the schema'] }
 const STEP = 'exportLostWrites'
 const by = { actor: 'bo', reason: 'looked at it' }
@@ -58,7 +58,7 @@ const waitForView = (run: WorkflowHandle, check: (view: RunView) => boolean) =>
     },
     { timeoutMs: 60_000, everyMs: 50, what: 'the view' },
   )
-const waitUntilPaused = (run: WorkflowHandle) => waitForView(run, (view) => view.awaiting?.what === STEP)
+const waitUntilPaused = (run: WorkflowHandle) => waitForView(run, (view) => view.awaiting?.subject === STEP)
 const resultOf = (run: WorkflowHandle) => run.result() as Promise<FailbackReport & RunCompletion>
 
 for (const [what, lost, why] of [
@@ -71,14 +71,14 @@ for (const [what, lost, why] of [
       async () => {
         const run = await start()
         const { awaiting } = await waitUntilPaused(run)
-        expect(awaiting).toMatchObject({ why: expect.stringContaining(why), can: expect.arrayContaining(['retryStep', 'skipStep']) })
+        expect(awaiting).toMatchObject({ reason: expect.stringContaining(why), actions: expect.arrayContaining(['retryStep', 'skipStep']) })
         expect(stage.ran).not.toContain('rewindOldPrimary')
         await run.executeUpdate(skipStep, { args: [{ ...by, step: STEP }] })
         const report = await resultOf(run)
         expect(report).toMatchObject({
           outcome: 'degraded',
-          lost,
-          kept: KEPT,
+          lostWrites: lost,
+          keptDataDir: KEPT,
           guaranteesLost: [expect.stringMatching(/^exportLostWrites: /)],
         })
         expect(stage.ran).toContain('rewindOldPrimary')
@@ -98,8 +98,8 @@ test('continues and removes the old data if a retry exports the lost writes', as
       mended = true
       await run.executeUpdate(retryStep, { args: [{ ...by, step: STEP }] })
       const report = await resultOf(run)
-      expect(report).toMatchObject({ outcome: 'success', lost: WHOLE })
-      expect(report.kept).toBeUndefined()
+      expect(report).toMatchObject({ outcome: 'success', lostWrites: WHOLE })
+      expect(report.keptDataDir).toBeUndefined()
       expect(stage.ran).toContain('removeOldData')
     },
   )
@@ -116,7 +116,7 @@ test('keeps the old data if the export was skipped, even after a reclone', async
     const run = await start()
     await waitUntilPaused(run)
     await run.executeUpdate(skipStep, { args: [{ ...by, step: STEP }] })
-    expect(await resultOf(run)).toMatchObject({ outcome: 'degraded', method: 'reclone', kept: KEPT, lost: { known: false } })
+    expect(await resultOf(run)).toMatchObject({ outcome: 'degraded', method: 'reclone', keptDataDir: KEPT, lostWrites: { known: false } })
     expect(stage.ran).not.toContain('removeOldData')
   })
 })
@@ -145,7 +145,7 @@ test('reports old data that was kept because an earlier failback could not expor
       const run = await start()
       await waitForView(run, (view) => view.phase === 'approval' && view.plan !== undefined)
       await run.executeUpdate(approve, { args: [{ ...by, planHash: 'abc123' }] })
-      expect(await resultOf(run)).toMatchObject({ kept: KEPT })
+      expect(await resultOf(run)).toMatchObject({ keptDataDir: KEPT })
     },
   )
 })

@@ -106,7 +106,7 @@ test('a stalled backup makes status exit with 3, and is reported with its cause'
     client: stage.client,
   } as unknown as Services)
   expect((await detectIncidents(null)).messages).toMatchObject([
-    { channel: 'chat', event: 'opened', id: 'source/orders', what: expect.stringContaining('dump of orders made no progress for 1s') },
+    { channel: 'chat', event: 'opened', id: 'source/orders', summary: expect.stringContaining('dump of orders made no progress for 1s') },
   ])
 })
 

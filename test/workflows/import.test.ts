@@ -20,7 +20,7 @@ const old = (day: number) => ({
   sizeBytes: 1000,
   warnings: [],
 })
-const found = { backups: [old(1), old(2)], already: 0, more: 0, skipped: [], skippedCount: 0, brokenCount: 0 }
+const found = { backups: [old(1), old(2)], alreadyImported: 0, remaining: 0, skipped: [], skippedCount: 0, damagedCount: 0 }
 const captured = { attempt: 1, digest: 'd'.repeat(64), sizeBytes: 1000, storedBytes: 400, fileCount: 1, warnings: [] }
 
 let serial = 0
@@ -85,8 +85,8 @@ describe('import workflow', () => {
   })
 
   it.each([
-    ['something was broken', { brokenCount: 1 }],
-    ['there is more for another run', { more: 3 }],
+    ['something was broken', { damagedCount: 1 }],
+    ['there is more for another run', { remaining: 3 }],
   ])('is degraded if %s', async (_, more) => {
     expect((await runImport({ findBackups: async () => ({ ...found, ...more }) })).outcome).toBe('degraded')
   })

@@ -163,14 +163,17 @@ testWithWorkers('rotation lets the new recipients and break-glass key decrypt, w
   const wanted = [next.recipient, newSafe.recipient]
   const former = { [old.recipient]: 1, [safe.recipient]: 1 }
   const would = await runWorkflow(worker, 'rotateKeys', { source: 'settings', dryRun: true })
-  expect(would).toMatchObject({ outcome: 'success', sources: [{ source: 'settings', points: 1, rotated: 1, ids: [id], former }] })
+  expect(would).toMatchObject({
+    outcome: 'success',
+    sources: [{ source: 'settings', points: 1, rotated: 1, ids: [id], formerRecipients: former }],
+  })
   expect(await keysIn(store, rotationsPrefix('settings', id))).toEqual([])
 
   expect(await runWorkflow(worker, 'rotateKeys')).toMatchObject({
     outcome: 'success',
     sources: [
       { source: 'plans', rotated: 1 },
-      { source: 'settings', recipients: wanted, rotated: 1, former, problems: [] },
+      { source: 'settings', recipients: wanted, rotated: 1, formerRecipients: former, problems: [] },
     ],
   })
   expect(await canDecrypt(next)).toBe(true)

@@ -131,7 +131,7 @@ describe('locks', () => {
       const restore = await start('restore', { ...restoreInput('live'), target: 'in-place', confirm: FINGERPRINT })
       await waitForQueue('source/live', ['restore of live'])
       expect(stage.ran).not.toContain('checkRestore')
-      const waiting = async () => ((await restore.query(viewQuery)) as RunView).waitsFor
+      const waiting = async () => ((await restore.query(viewQuery)) as RunView).blockedBy
       await until(async () => (await waiting()) === `backup of live (${held.workflowId})`, { timeoutMs: 60_000, what: 'whom it waits for' })
       gate.open()
       await held.result()
@@ -253,7 +253,7 @@ describe('locks', () => {
     const planSwitch = async () => ({
       ...PLAN,
       group: 'unready',
-      checks: [{ name: 'standby streams', ok: false, blocks: true, detail: 'no' }],
+      checks: [{ name: 'standby streams', ok: false, blocking: true, detail: 'no' }],
     })
     await stage.play({ ...sourceFakes({ dump }), ...failoverOf('unready', { planSwitch }) }, async () => {
       const backup = await start('backup', { source: 'unready' })
@@ -319,7 +319,12 @@ describe('locks', () => {
       const run = await start('backup', { source: 'shown' })
       await gate.reached()
       const { holder, waiting } = await lockOf('source/shown')
-      expect(holder).toMatchObject({ workflowId: run.workflowId, what: 'backup of shown', work: 'backup', mayBePreemptedBy: ['failover'] })
+      expect(holder).toMatchObject({
+        workflowId: run.workflowId,
+        description: 'backup of shown',
+        operation: 'backup',
+        mayBePreemptedBy: ['failover'],
+      })
       expect(holder?.ageSeconds).toBeGreaterThanOrEqual(0)
       expect(Date.parse(holder?.since ?? '')).toBeLessThanOrEqual(Date.now())
       expect(waiting).toEqual([])

@@ -52,7 +52,7 @@ encryption: { recipients: [age1x], check: false }
 signing: { keyId: a, publicKeys: { a: QQ== } }
 sources: { orders: { driver: files, root: /etc, repository: hot } }
 notifications:
-  privateAddresses: true
+  allowPrivateAddresses: true
   incidents: { never: P1 }
   channels:
     chat: { type: slack, url: "${chat.url}/hook" }
@@ -113,7 +113,7 @@ test('notifies each channel once when an incident opens and once when it resolve
   const config = configOf()
   await stage.play(activitiesOf(config), async () => {
     const handle = await schedule(config)
-    for (let looks = 0; looks < 3; looks++) expect(await runOnce(handle)).toMatchObject({ outcome: 'success', unsent: [] })
+    for (let looks = 0; looks < 3; looks++) expect(await runOnce(handle)).toMatchObject({ outcome: 'success', deliveryFailures: [] })
     expect(posts()).toEqual([NEVER])
     expect(mail.mails.map((one) => headerOf(one, 'Subject'))).toEqual([NEVER])
     await backUp()
@@ -132,7 +132,7 @@ test('an unreachable mail server degrades the run, does not block other channels
     const run = await start(handle)
     await until(() => chat.received.length > 0, { ...WAIT, what: 'the other channel' })
     const result = (await stage.client.workflow.getHandle(run).result()) as WorkflowResult<'notify'>
-    expect(result).toMatchObject({ outcome: 'degraded', unsent: [{ to: 'mail', code: 'RECEIVER_UNREACHABLE' }] })
+    expect(result).toMatchObject({ outcome: 'degraded', deliveryFailures: [{ to: 'mail', code: 'RECEIVER_UNREACHABLE' }] })
     mail = await startMailServer({}, port)
     expect(await runOnce(handle)).toMatchObject({ outcome: 'success' })
     expect(mail.mails).toHaveLength(1)

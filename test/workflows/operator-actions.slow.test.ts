@@ -73,7 +73,7 @@ test('rejects and logs self-approval, approval of another plan and duplicate app
 test('rejects an approval after the deadline, while the run waits for an operator', async () => {
   await stage.play(failoverGroupFakes({ approvals: { count: 1, withinMs: 1 } }), async () => {
     const handle = await start()
-    await awaitView(handle, (v) => v.awaiting?.what === 'approval')
+    await awaitView(handle, (v) => v.awaiting?.subject === 'approval')
     expect(await rejectionMessage(handle.executeUpdate(approve, { args: [{ actor: 'bo', ...APPROVAL }] }))).toContain(
       'the approval period has expired',
     )
@@ -96,8 +96,8 @@ test('a rejected plan changes nothing', async () => {
 test('an abort before the promotion revokes the promotion, then unfences the old primary', async () => {
   await stage.play(failoverGroupFakes({ approvals: { count: 0, withinMs: 1 } }, { awaitReplay: failWithLag }), async () => {
     const handle = await start({ ...INPUT, mode: 'planned' })
-    const { awaiting } = await awaitView(handle, (v) => v.awaiting?.what === 'awaitReplay')
-    expect(awaiting?.can).toEqual(['retryStep', 'abort'])
+    const { awaiting } = await awaitView(handle, (v) => v.awaiting?.subject === 'awaitReplay')
+    expect(awaiting?.actions).toEqual(['retryStep', 'abort'])
     await handle.executeUpdate(abort, { args: [{ actor: 'bo', reason: 'the primary is well' }] })
     expect((await failureOf(handle.result())).code).toBe('ABORTED')
     expect(stage.ran.slice(-3)).toEqual(['revokePromotion', 'unfence', 'writeAuditRecord'])
@@ -109,14 +109,14 @@ test('an abort before the promotion revokes the promotion, then unfences the old
 test('after a clean stop and complete replay, archives the remaining WAL only once the new primary accepts writes', async () => {
   await stage.play(failoverGroupFakes({ approvals: { count: 0, withinMs: 1 } }), async () => {
     const report = (await (await start()).result()) as FailoverReport
-    expect(report).toMatchObject({ outcome: 'success', loss: { zero: true }, drain: { reachable: true, segments: 1 } })
-    const steps = ['fenceOldPrimary', 'awaitReplay', 'drainArchive', 'promoteReplica', 'updateDns', 'firstGoodWrite']
+    expect(report).toMatchObject({ outcome: 'success', loss: { isZero: true }, drain: { reachable: true, segments: 1 } })
+    const steps = ['fenceOldPrimary', 'awaitReplay', 'drainArchive', 'promoteReplica', 'updateDns', 'firstWrite']
     expect(stage.ran.filter((step) => steps.includes(step))).toEqual([
       'fenceOldPrimary',
       'awaitReplay',
       'promoteReplica',
       'updateDns',
-      'firstGoodWrite',
+      'firstWrite',
       'drainArchive',
     ])
   })
@@ -145,14 +145,14 @@ describe('an unplanned failover whose standby does not reach the end of the old 
   test('waits for an operator to retry or skip the step, and reports the loss if it is skipped', async () => {
     await stage.play(fakes(), async () => {
       const handle = await start()
-      const { awaiting } = await awaitView(handle, (v) => v.awaiting?.what === 'awaitReplay')
-      expect(awaiting?.can).toEqual(['retryStep', 'skipStep'])
+      const { awaiting } = await awaitView(handle, (v) => v.awaiting?.subject === 'awaitReplay')
+      expect(awaiting?.actions).toEqual(['retryStep', 'skipStep'])
       expect(stage.ran).toContain('drainArchive')
       expect(stage.ran).not.toContain('promoteReplica')
       await handle.executeUpdate(skipStep, { args: [{ actor: 'bo', reason: 'we need the service', step: 'awaitReplay' }] })
       expect(await handle.result()).toMatchObject({
         outcome: 'degraded',
-        loss: { zero: false },
+        loss: { isZero: false },
         guaranteesLost: ['awaitReplay: the last writes of the old primary are missing on the new primary'],
       })
     })
@@ -182,7 +182,7 @@ test('ignores a cancellation after the point of no return, and completes the fai
     await handle.cancel()
     go.resolve()
     expect(((await handle.result()) as FailoverReport).to).toBe('west')
-    expect(stage.ran).toContain('firstGoodWrite')
+    expect(stage.ran).toContain('firstWrite')
   })
 })
 
@@ -216,8 +216,8 @@ test('rejects an attestation if fencing a reachable site failed, in both modes',
   for (const mode of ['planned', 'unplanned']) {
     await stage.play(failoverGroupFakes({ approvals: { count: 0, withinMs: 1 } }, { fenceOldPrimary }), async () => {
       const handle = await start({ ...INPUT, mode })
-      const { awaiting } = await awaitView(handle, (v) => v.awaiting?.what === 'fenceOldPrimary')
-      expect(awaiting?.can).toEqual(['retryStep', 'abort'])
+      const { awaiting } = await awaitView(handle, (v) => v.awaiting?.subject === 'fenceOldPrimary')
+      expect(awaiting?.actions).toEqual(['retryStep', 'abort'])
       const attest = handle.executeUpdate(attestFenced, { args: [{ actor: 'bo', secondPerson: 'cy', reason: 'off' }] })
       expect(await rejectionMessage(attest)).toContain('no fence waits for a confirmation')
       await handle.executeUpdate(abort, { args: [{ actor: 'bo', reason: 'it runs' }] })
@@ -243,7 +243,7 @@ test('retries an unconfirmed fence in an unplanned failover before asking an ope
 test('falls back to the fence command if the host died after planning', async () => {
   const fenceByCommand = async ({ site }: { site: string }) => ({
     ...((await failoverGroupFakes()['fenceOldPrimary']?.({})) as object),
-    how: 'command',
+    method: 'command',
     clean: false,
     site,
   })
@@ -251,7 +251,7 @@ test('falls back to the fence command if the host died after planning', async ()
     failoverGroupFakes({ approvals: { count: 0, withinMs: 1 }, fromHost: 'nobody-serves-it' }, { fenceByCommand }),
     async () => {
       const report = (await (await start({ ...INPUT, acceptLoss: true })).result()) as FailoverReport
-      expect(report).toMatchObject({ fenceVerified: true, fence: { how: 'command', site: 'east' } })
+      expect(report).toMatchObject({ fenceVerified: true, fence: { method: 'command', site: 'east' } })
     },
   )
 })
@@ -260,14 +260,14 @@ test('does not promote if the fence command succeeds but the old primary is stil
   const signsOfLife = async () => ({ signs: ['west still receives its WAL'] })
   const fenceByCommand = async () => ({
     ...((await failoverGroupFakes()['fenceOldPrimary']?.({})) as object),
-    how: 'command',
+    method: 'command',
     clean: false,
   })
   const fakes = failoverGroupFakes({ approvals: { count: 0, withinMs: 1 }, fromReachable: false }, { fenceByCommand, signsOfLife })
   await stage.play(fakes, async () => {
     const handle = await start({ ...INPUT, acceptLoss: true })
-    const { awaiting } = await awaitView(handle, (v) => v.awaiting?.what === 'fenceOldPrimary')
-    expect(awaiting?.why).toContain('reported success, but east still runs: west still receives its WAL')
+    const { awaiting } = await awaitView(handle, (v) => v.awaiting?.subject === 'fenceOldPrimary')
+    expect(awaiting?.reason).toContain('reported success, but east still runs: west still receives its WAL')
     expect(stage.ran).not.toContain('promoteReplica')
     await handle.executeUpdate(abort, { args: [{ actor: 'bo', reason: 'it runs' }] })
     expect((await failureOf(handle.result())).code).toBe('ABORTED')
@@ -281,9 +281,9 @@ test('fences on the host itself if it is reachable when an operator retries the 
   const fakes = failoverGroupFakes({ approvals: { count: 0, withinMs: 1 }, fromReachable: false }, { fenceByCommand })
   await stage.play(fakes, async () => {
     const handle = await start({ ...INPUT, acceptLoss: true })
-    await awaitView(handle, (v) => v.awaiting?.what === 'fenceOldPrimary')
+    await awaitView(handle, (v) => v.awaiting?.subject === 'fenceOldPrimary')
     await handle.executeUpdate(retryStep, { args: [{ actor: 'bo', reason: 'its worker is back', step: 'fenceOldPrimary' }] })
-    expect(await handle.result()).toMatchObject({ fenceVerified: true, fence: { how: 'stop-instance' } })
+    expect(await handle.result()).toMatchObject({ fenceVerified: true, fence: { method: 'stop-instance' } })
   })
 })
 
@@ -294,7 +294,7 @@ test('an abort after a fence command releases the fence', async () => {
   const fakes = failoverGroupFakes({ approvals: { count: 0, withinMs: 1 }, fromReachable: false }, { fenceByCommand })
   await stage.play(fakes, async () => {
     const handle = await start({ ...INPUT, acceptLoss: true })
-    await awaitView(handle, (v) => v.awaiting?.what === 'fenceOldPrimary')
+    await awaitView(handle, (v) => v.awaiting?.subject === 'fenceOldPrimary')
     await handle.executeUpdate(abort, { args: [{ actor: 'bo', reason: 'it is back' }] })
     expect((await failureOf(handle.result())).code).toBe('ABORTED')
     expect(stage.ran.slice(-3)).toEqual(['revokePromotion', 'releaseFence', 'writeAuditRecord'])
@@ -309,7 +309,7 @@ test('a late approval needs a new approval if the plan has changed, and is accep
     return { ...PLAN, approvals: { count: 1, withinMs: 15_000 }, ...(looks > 1 && { epoch: 5, hash: 'def456' }) }
   }
   const approveLate = async (handle: WorkflowHandle, planHash: string) => {
-    await awaitView(handle, (v) => v.awaiting?.what === 'approval', 2_000)
+    await awaitView(handle, (v) => v.awaiting?.subject === 'approval', 2_000)
     // The approval must follow within the same period that has just expired.
     await handle.executeUpdate(resume, { args: [{ actor: 'bo', reason: 'now' }] })
     await handle.executeUpdate(approve, { args: [{ actor: 'bo', reason: 'now', planHash }] })
@@ -338,7 +338,7 @@ test('a failed promotion waits for a retry, and can be neither aborted nor skipp
   )
   await stage.play(fakes, async () => {
     const handle = await start()
-    await awaitView(handle, (v) => v.awaiting?.what === 'promoteReplica')
+    await awaitView(handle, (v) => v.awaiting?.subject === 'promoteReplica')
     expect(await rejectionMessage(handle.executeUpdate(abort, { args: [{ actor: 'bo', reason: 'x' }] }))).toContain('may have happened')
     expect(
       await rejectionMessage(handle.executeUpdate(skipStep, { args: [{ actor: 'bo', reason: 'x', step: 'promoteReplica' }] })),
@@ -361,7 +361,7 @@ test('a skipped step degrades the outcome and names the guarantee that is lost',
   )
   await stage.play(fakes, async () => {
     const handle = await start()
-    await awaitView(handle, (v) => v.awaiting?.what === 'updateDns')
+    await awaitView(handle, (v) => v.awaiting?.subject === 'updateDns')
     await handle.executeUpdate(skipStep, { args: [{ actor: 'bo', reason: 'clients use a list', step: 'updateDns' }] })
     const report = (await handle.result()) as FailoverReport
     expect(report).toMatchObject({ outcome: 'degraded', guaranteesLost: ['updateDns: clients are not sent to the new primary'] })
@@ -374,7 +374,7 @@ test('a paused run starts no further step until it is resumed', async () => {
     await atApproval(handle)
     await handle.executeUpdate(pause, { args: [{ actor: 'bo', reason: 'wait' }] })
     await handle.executeUpdate(approve, { args: [{ actor: 'bo', ...APPROVAL }] })
-    await awaitView(handle, (v) => v.awaiting?.what === 'pause')
+    await awaitView(handle, (v) => v.awaiting?.subject === 'pause')
     expect(stage.ran).not.toContain('fenceOldPrimary')
     await handle.executeUpdate(resume, { args: [{ actor: 'bo', reason: 'go' }] })
     await handle.result()
@@ -385,7 +385,7 @@ test('a paused run starts no further step until it is resumed', async () => {
 test('an unreachable host needs an attestation by two people, and its fence is reported as unconfirmed', async () => {
   await stage.play(failoverGroupFakes({ fromReachable: false, approvals: { count: 0, withinMs: 1 } }), async () => {
     const handle = await start()
-    await awaitView(handle, (v) => v.awaiting?.what === 'fenceOldPrimary')
+    await awaitView(handle, (v) => v.awaiting?.subject === 'fenceOldPrimary')
     expect(
       await rejectionMessage(handle.executeUpdate(attestFenced, { args: [{ actor: 'bo', secondPerson: 'bo', reason: 'off' }] })),
     ).toContain('two different people')
@@ -394,7 +394,7 @@ test('an unreachable host needs an attestation by two people, and its fence is r
     expect(report).toMatchObject({
       outcome: 'degraded',
       fenceVerified: false,
-      fence: { how: 'attested', attestedBy: 'bo and cy: powered off by hand' },
+      fence: { method: 'attested', attestedBy: 'bo and cy: powered off by hand' },
     })
   })
 })
@@ -413,15 +413,15 @@ test('does not accept an attestation while the old primary shows signs of life',
   await stage.play(fakes, async () => {
     const handle = await start()
     const attest = () => handle.executeUpdate(attestFenced, { args: [{ actor: 'bo', secondPerson: 'cy', reason: 'it is off' }] })
-    await awaitView(handle, (v) => v.awaiting?.what === 'fenceOldPrimary')
+    await awaitView(handle, (v) => v.awaiting?.subject === 'fenceOldPrimary')
     await attest()
-    const { awaiting } = await awaitView(handle, (v) => v.awaiting?.why.includes('still runs') === true)
-    expect(awaiting?.why).toMatch(/east still runs: its server answers at 127.0.0.2:5432. Start a worker there with --roles host:db1/)
-    expect(awaiting?.can).toContain('retryStep')
+    const { awaiting } = await awaitView(handle, (v) => v.awaiting?.reason.includes('still runs') === true)
+    expect(awaiting?.reason).toMatch(/east still runs: its server answers at 127.0.0.2:5432. Start a worker there with --roles host:db1/)
+    expect(awaiting?.actions).toContain('retryStep')
     expect(promoted).toEqual([])
     signs = []
     await attest()
-    expect(await handle.result()).toMatchObject({ fence: { how: 'attested' } })
+    expect(await handle.result()).toMatchObject({ fence: { method: 'attested' } })
     // With `attested`, the new primary's host checks again directly before the promotion.
     expect(promoted).toMatchObject([{ attested: true }])
   })

@@ -44,11 +44,11 @@ describe('replication', () => {
     await stage.play(orders.fakes, async () => {
       const report = await run('replicate')
       expect(report).toMatchObject({ outcome: 'success', replicas: [{ to: 'dr', verified: 2 }], warnings: [] })
-      expect(report.replicas[0].copied).toEqual([ids[2], ids[1]])
+      expect(report.replicas[0].replicated).toEqual([ids[2], ids[1]])
       const verifications = await (await orders.catalog('dr')).listVerifications('orders', ids[2] ?? '')
       expect(verifications).toMatchObject([{ depth: 'read', ok: true }])
       await orders.take(ids[3] ?? '')
-      expect(await run('replicate', { to: 'dr' })).toMatchObject({ replicas: [{ copied: [ids[3]], verified: 1 }] })
+      expect(await run('replicate', { to: 'dr' })).toMatchObject({ replicas: [{ replicated: [ids[3]], verified: 1 }] })
       expect(await orders.idsIn('dr')).toEqual(ids.slice(2))
       expect(await orders.idsIn('hot')).toEqual(ids)
       expect(await run('retention')).toMatchObject([
@@ -59,7 +59,7 @@ describe('replication', () => {
             .map((id) => ({ id })),
         },
       ])
-      expect(await run('replicate')).toMatchObject({ outcome: 'success', replicas: [{ copied: [], verified: 0 }] })
+      expect(await run('replicate')).toMatchObject({ outcome: 'success', replicas: [{ replicated: [], verified: 0 }] })
       expect(await orders.idsIn('dr')).toEqual(ids.slice(2))
     })
   })
@@ -73,12 +73,12 @@ describe('replication', () => {
     await stage.play(orders.fakes, async () => {
       const handle = await start('replicate')
       const report = await handle.result()
-      expect(report.replicas).toMatchObject([{ copied: [good] }])
+      expect(report.replicas).toMatchObject([{ replicated: [good] }])
       expect(report.warnings).toEqual([expect.stringContaining(`dr: Cannot replicate ${bad}: ${key} has the BLAKE3`)])
       expect(await outcomeOf(handle)).toBe('degraded')
       expect(await orders.idsIn('dr')).toEqual([good])
       await orders.damage('hot', key)
-      expect(await run('replicate')).toMatchObject({ outcome: 'success', replicas: [{ copied: [bad] }] })
+      expect(await run('replicate')).toMatchObject({ outcome: 'success', replicas: [{ replicated: [bad] }] })
     })
   })
 
@@ -92,10 +92,10 @@ describe('replication', () => {
         code: 'VERIFY_FAILED',
       })
       expect(await (await orders.catalog('dr')).listPoints('orders')).toMatchObject([{ verification: { ok: false } }])
-      expect(await run('replicate')).toMatchObject({ outcome: 'success', replicas: [{ copied: [id], verified: 1 }] })
+      expect(await run('replicate')).toMatchObject({ outcome: 'success', replicas: [{ replicated: [id], verified: 1 }] })
       expect(await (await orders.catalog('dr')).listPoints('orders')).toMatchObject([{ verification: { depth: 'read', ok: true } }])
       await rm(orders.pathOf('dr', `holdfast/v1/orders/${id}/verifications`), { recursive: true })
-      expect(await run('replicate')).toMatchObject({ replicas: [{ copied: [], verified: 1 }] })
+      expect(await run('replicate')).toMatchObject({ replicas: [{ replicated: [], verified: 1 }] })
     })
   })
 
@@ -149,7 +149,7 @@ describe('replication', () => {
     await rm(orders.pathOf('dr'), { recursive: true })
     await stage.play(orders.fakes, async () => {
       const report = await run('replicate')
-      expect(report).toMatchObject({ outcome: 'degraded', replicas: [{ to: 'offsite', copied: [id] }] })
+      expect(report).toMatchObject({ outcome: 'degraded', replicas: [{ to: 'offsite', replicated: [id] }] })
       expect(report.warnings).toEqual([expect.stringContaining('dr: ')])
       expect(await awaitFailureDetails(run('replicate', { to: 'dr' }))).toMatchObject({ code: 'NOT_FOUND' })
       expect(await awaitFailureDetails(run('replicate', { to: 'elsewhere' }))).toMatchObject({
@@ -167,7 +167,7 @@ describe('replication', () => {
       await gate.reached()
       expect(await awaitFailureDetails(run('replicate'))).toMatchObject({ code: 'BUSY', object: 'replicas/orders/dr' })
       gate.open()
-      expect(await first.result()).toMatchObject({ replicas: [{ copied: [POINT] }] })
+      expect(await first.result()).toMatchObject({ replicas: [{ replicated: [POINT] }] })
     })
   })
 })

@@ -286,7 +286,7 @@ test('a point-in-time recovery keeps its instance and ends as degraded if a requ
 
 test('a failed verification names the missing objects and the kept instance', async () => {
   const red = { ok: false, id: POINT, depth: 'full', failures: ['definitions'], notes: ['missing: extension postgis'] }
-  await stage.play(sourceFakes({ verifyPoint: async () => ({ ...red, kept: 'host=/scratch', instance: 'verify-1' }) }), async () => {
+  await stage.play(sourceFakes({ verifyPoint: async () => ({ ...red, connection: 'host=/scratch', instance: 'verify-1' }) }), async () => {
     const end = await awaitFailureDetails((await start('verifyRestore', { keep: true })).result())
     expect(end.message).toContain('missing: extension postgis')
     expect(end.next).toMatch(/"host=\/scratch".*holdfast instance discard \w+ verify-1$/)
@@ -310,7 +310,7 @@ describe('a restore in a failover group', () => {
     ...failoverGroupFakes(),
     resolveSource: async ({ inPlace }) => ({ driver: 'postgres-physical', host: 'db1', ...(inPlace && { group: 'shop' }) }),
     inspect: async ({ site }) => (site === 'east' ? side('primary') : west),
-    planSwitch: async () => ({ ...PLAN, checks: [{ name: 'standby streams', ok: false, blocks: true, detail: 'it does not' }] }),
+    planSwitch: async () => ({ ...PLAN, checks: [{ name: 'standby streams', ok: false, blocking: true, detail: 'it does not' }] }),
     fenceStandby: async () => undefined,
     classifySiteData: async () => ({ kind: 'own' }),
     exportLostWrites: async () => ({ known: true, transactions: 0, tables: [], exported: [], bytes: 0 }),
@@ -420,7 +420,7 @@ describe('a restore in a failover group', () => {
     let looks = 0
     const planSwitch = async () => ({
       ...PLAN,
-      checks: [{ name: 'standby streams', ok: streaming && looks++ === 0, blocks: true, detail: 'it does not' }],
+      checks: [{ name: 'standby streams', ok: streaming && looks++ === 0, blocking: true, detail: 'it does not' }],
     })
     await stage.play(fakes({ planSwitch }), async () => {
       await done()
@@ -429,7 +429,7 @@ describe('a restore in a failover group', () => {
   })
 
   test.each([
-    ['does not answer', side('down', { reachable: false, why: 'no worker' }), 'host:db2'],
+    ['does not answer', side('down', { reachable: false, reason: 'no worker' }), 'host:db2'],
     ['takes writes as well', side('primary'), 'stop the other one now'],
   ])('fails with NOT_READY before any change if the other site %s', async (_, west, next) => {
     await stage.play(fakes({}, west), async () => {

@@ -55,7 +55,7 @@ describe('abandoned backups', () => {
         confirm: id,
         requestedBy: 'ana',
       })
-      expect(report).toMatchObject({ needed: [{ id, by: [stranger.label] }], locked: [], held: [] })
+      expect(report).toMatchObject({ withDependents: [{ id, dependents: [stranger.label] }], locked: [], held: [] })
       expect((await points()).map((one) => one.id)).toContain(id)
       expect(await labels()).toContain(label)
     })

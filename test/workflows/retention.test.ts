@@ -100,7 +100,7 @@ test('does not prune the WAL of an expired recovery point that is held, locked o
     asked.push(request)
     return { segments: 0, bytes: 0 }
   }
-  for (const stayed of [{ held: [first] }, { locked: [first] }, { needed: [{ id: first, by: ['20250103-120000F'] }] }]) {
+  for (const stayed of [{ held: [first] }, { locked: [first] }, { withDependents: [{ id: first, dependents: ['20250103-120000F'] }] }]) {
     const deletePoints = async (report: object) => ({ ...report, ...stayed })
     await stage.play(sourceFakes({ planRetention: withWindow, deletePoints, expireArchive }), async () => {
       await (await start('retention', { source: 'orders' })).result()
@@ -162,7 +162,7 @@ test('prunes engine-shipped WAL after the recovery points, by the rule of each a
     const run = await start('retention', { source: 'orders' })
     expect(await run.result()).toMatchObject([
       {
-        logs: [
+        walArchives: [
           { archive: 'pages-2', segments: 3 },
           { archive: 'pages-1', segments: 0 },
         ],
@@ -211,7 +211,7 @@ test('a dry run plans WAL pruning as if the expired recovery points were deleted
   })
   await stage.play(fakes, async () => {
     const run = await start('retention', { source: 'orders', dryRun: true })
-    expect(await run.result()).toMatchObject([{ logs: [{ segments: 3, last: '21-30.wal' }, { segments: 0 }] }])
+    expect(await run.result()).toMatchObject([{ walArchives: [{ segments: 3, last: '21-30.wal' }, { segments: 0 }] }])
     expect(prunedIds).toEqual(Array(2).fill(OLD.map(({ id }) => id)))
     expect(stage.ran).not.toContain('deleteWal')
     expect(stage.ran).not.toContain('writeAuditRecord')

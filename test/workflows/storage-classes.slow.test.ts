@@ -57,16 +57,16 @@ describe('storage classes', () => {
           { id: middle, storageClass: 'STANDARD_IA' },
           { id: old, storageClass: 'GLACIER' },
         ]
-        expect(await run('retention', { dryRun: true })).toMatchObject([{ move, delete: [] }])
+        expect(await run('retention', { dryRun: true })).toMatchObject([{ transitions: move, delete: [] }])
         expect(stage.ran).not.toContain('movePoints')
-        expect(await run('retention')).toMatchObject([{ move, moved: { objects: 4, locked: 0 } }])
+        expect(await run('retention')).toMatchObject([{ transitions: move, transitioned: { objects: 4, locked: 0 } }])
         expect([await orders.classes(old), await orders.classes(middle), await orders.classes(young)]).toEqual([
           ['GLACIER', 'GLACIER'],
           ['STANDARD_IA', 'STANDARD_IA'],
           [undefined, undefined],
         ])
         const [again] = await run('retention')
-        expect(again).not.toHaveProperty('move')
+        expect(again).not.toHaveProperty('transitions')
         const listed = await orders.catalog.listPoints('orders')
         expect(listed.map(({ storageClasses }) => storageClasses)).toEqual([['GLACIER'], ['STANDARD_IA'], undefined])
       })
@@ -79,7 +79,7 @@ describe('storage classes', () => {
       await orders.take(daysAgo(1))
       await orders.store.classes?.moveTo(artifacts[0]?.key ?? '', 'GLACIER')
       await stage.play(orders.fakes, async () => {
-        expect(await run('retention')).toMatchObject([{ move: [{ id: old }], moved: { objects: 1 } }])
+        expect(await run('retention')).toMatchObject([{ transitions: [{ id: old }], transitioned: { objects: 1 } }])
         expect(await orders.classes(old)).toEqual(['GLACIER', 'GLACIER'])
       })
     })
@@ -96,7 +96,7 @@ describe('storage classes', () => {
       await stage.play(orders.fakes, async () => {
         const retention = await start('retention')
         const mismatched = { objects: 1, first: expect.stringContaining(`${key} has the checksum`) }
-        expect(await retention.result()).toMatchObject([{ moved: { objects: 1, mismatched } }])
+        expect(await retention.result()).toMatchObject([{ transitioned: { objects: 1, mismatched } }])
         const { typedSearchAttributes } = await retention.describe()
         expect(typedSearchAttributes.get(SEARCH_ATTRIBUTES.outcome)).toBe('degraded')
         expect(await orders.classes(old)).toEqual([undefined, 'GLACIER'])
@@ -184,10 +184,10 @@ describe('storage classes', () => {
           outcome: 'success',
           replicas: [
             {
-              copied: [ids[2]],
+              replicated: [ids[2]],
               skipped: [
-                { id: ids[1], why },
-                { id: ids[0], why },
+                { id: ids[1], reason: why },
+                { id: ids[0], reason: why },
               ],
             },
           ],
@@ -208,7 +208,7 @@ describe('storage classes', () => {
         s3.release()
         const report = await copy.result()
         expect(report).toMatchObject({ outcome: 'success', replicas: [{ to: 'dr', verified: 3, skipped: [] }], warnings: [] })
-        expect(report.replicas[0].copied).toEqual([newest, ids[1], ids[0]])
+        expect(report.replicas[0].replicated).toEqual([newest, ids[1], ids[0]])
         expect(await there()).toEqual([...ids, newest])
       })
     })
@@ -242,8 +242,8 @@ describe('storage classes', () => {
         expect(await copy.result()).toMatchObject({
           outcome: 'success',
           replicas: [
-            { to: 'dr', copied: [newest, young, second, first], verified: 4, skipped: [] },
-            { to: 'offsite', copied: [newest, second], verified: 2, skipped: [] },
+            { to: 'dr', replicated: [newest, young, second, first], verified: 4, skipped: [] },
+            { to: 'offsite', replicated: [newest, second], verified: 2, skipped: [] },
           ],
           warnings: [],
         })
@@ -255,7 +255,7 @@ describe('storage classes', () => {
       const orders = await open('[{ after: 90d, storageClass: GLACIER }]', { replicas: ['icy', 'dr'] })
       const [old, young] = [daysAgo(100), daysAgo(1)]
       for (const id of [old, young]) await orders.take(id)
-      const copied = (to: string, ids: string[]) => ({ to, copied: ids, verified: ids.length, skipped: [] })
+      const copied = (to: string, ids: string[]) => ({ to, replicated: ids, verified: ids.length, skipped: [] })
       await stage.play(orders.fakes, async () => {
         // The replicas are verified in `icy`, then moved by the transition rules of `icy`.
         expect(await run('replicate', { to: 'icy' })).toMatchObject({ outcome: 'success', replicas: [copied('icy', [young, old])] })
@@ -296,7 +296,7 @@ describe('storage classes', () => {
           everyMs: 500,
         })
         s3.release()
-        expect(await copy.result()).toMatchObject({ outcome: 'success', replicas: [{ copied: [young, first] }] })
+        expect(await copy.result()).toMatchObject({ outcome: 'success', replicas: [{ replicated: [young, first] }] })
       })
     })
 
@@ -312,7 +312,7 @@ describe('storage classes', () => {
         const report = await run('replicate', { retrieve: true })
         expect(report).toMatchObject({
           outcome: 'degraded',
-          replicas: [{ copied: [young] }],
+          replicas: [{ replicated: [young] }],
           warnings: [expect.stringContaining('dr: nobody here may retrieve')],
         })
       })
@@ -320,7 +320,7 @@ describe('storage classes', () => {
   })
 
   test('key rotation retrieves archived recovery points without holding a lock, then rotates them', async () => {
-    const report = { recipients: ['age1new'], points: 3, ids: ['b'], former: {}, problems: [] }
+    const report = { recipients: ['age1new'], points: 3, ids: ['b'], formerRecipients: {}, problems: [] }
     const toRetrieve = [{ id: 'a', repository: 'dr', archived: 'GLACIER' }]
     const asked: object[] = []
     let left = 1

@@ -18,7 +18,7 @@ const start = (input: object = {}): Promise<WorkflowHandle> =>
     args: [{ source: 'orders', ...input }],
   })
 const outcomeOf = async (run: WorkflowHandle) => (await run.describe()).typedSearchAttributes.get(SEARCH_ATTRIBUTES.outcome)
-const listReplicaTargets = async () => ({ targets: [{ to: 'dr', verify: 'read', log: true }] })
+const listReplicaTargets = async () => ({ targets: [{ to: 'dr', verify: 'read', wal: true }] })
 
 test('replicates the WAL after the recovery points, to the same repository', async () => {
   const asked: unknown[] = []
@@ -31,7 +31,7 @@ test('replicates the WAL after the recovery points, to the same repository', asy
   }
   await stage.play(sourceFakes({ listReplicaTargets, replicateWalArchives }), async () => {
     const run = await start()
-    expect(await run.result()).toMatchObject({ replicas: [{ to: 'dr', logs: [{ archive: 'pages-2', segments: 4, bytes: 64 }] }] })
+    expect(await run.result()).toMatchObject({ replicas: [{ to: 'dr', walArchives: [{ archive: 'pages-2', segments: 4, bytes: 64 }] }] })
     expect(asked).toEqual([{ source: 'orders', to: 'dr' }])
     expect(stage.ran.filter((name) => /^(listReplicaTargets|replicatePoint|replicateWalArchives)$/.test(name))).toEqual([
       'listReplicaTargets',
@@ -49,7 +49,7 @@ test('still replicates recovery points if WAL replication fails, and ends as deg
   await stage.play(sourceFakes({ listReplicaTargets, replicateWalArchives }), async () => {
     const run = await start()
     expect(await run.result()).toMatchObject({
-      replicas: [{ to: 'dr', copied: [expect.any(String)], verified: 1 }],
+      replicas: [{ to: 'dr', replicated: [expect.any(String)], verified: 1 }],
       warnings: ['dr: Cannot replicate the WAL: no access to the log'],
     })
     expect(await outcomeOf(run)).toBe('degraded')
@@ -62,7 +62,7 @@ test('reports gaps in the replicated WAL, and ends as degraded', async () => {
   await stage.play(sourceFakes({ listReplicaTargets, replicateWalArchives }), async () => {
     const run = await start()
     expect(await run.result()).toMatchObject({
-      replicas: [{ to: 'dr', logs: [{ archive: 'pages-2', segments: 2, bytes: 64 }] }],
+      replicas: [{ to: 'dr', walArchives: [{ archive: 'pages-2', segments: 2, bytes: 64 }] }],
       warnings: [`dr: ${lacking}`],
     })
     expect(await outcomeOf(run)).toBe('degraded')

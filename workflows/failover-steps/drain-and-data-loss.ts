@@ -38,7 +38,7 @@ export async function awaitStreamedWal({ run, steps, plan, mode }: SwitchJob, fe
  */
 export async function drainWal(job: SwitchJob, fence: FenceSummary): Promise<DrainSummary> {
   const { steps, plan, acceptLoss } = job
-  const isReadable = fence.how === 'stop-instance'
+  const isReadable = fence.method === 'stop-instance'
   const pushed = isReadable
     ? await pushRemainingWal(job, 'the last writes of the old primary may be missing on the new primary')
     : undefined
@@ -97,11 +97,15 @@ export function describeDataLoss(
   { lastCanary, forkLsn }: PromoteSummary,
 ): SwitchReport['loss'] {
   if (fence.clean && drain.reachable)
-    return { zero: true, lastCanary, text: 'nothing was lost: the old primary stopped cleanly, and the new primary has all of its writes' }
+    return {
+      isZero: true,
+      lastCanary,
+      text: 'nothing was lost: the old primary stopped cleanly, and the new primary has all of its writes',
+    }
   if (drain.reachable) {
     const text = `only writes that were not in the WAL of the old primary when it failed: ${drain.segments} WAL segments were archived, and replayed up to ${drain.replayedLsn}`
-    return { zero: false, lastCanary, text }
+    return { isZero: false, lastCanary, text }
   }
   const text = `the writes of the old primary after ${forkLsn}. Failback counts and exports them when its data can be read. Last test write that arrived: ${lastCanary ?? 'none'}. ${lag.text}`
-  return { zero: false, boundBytes: lag.bytes, lastCanary, text }
+  return { isZero: false, boundBytes: lag.bytes, lastCanary, text }
 }

@@ -107,7 +107,7 @@ const isActivityTimeout = (error: unknown): boolean => error instanceof Activity
 
 function toAttestedFence({ actor, secondPerson, reason }: Attestation): FenceSummary {
   const attestedBy = `${actor} and ${secondPerson}: ${reason}`
-  return { verified: false, how: 'attested', clean: false, killed: 0, preparedTransactions: [], attestedBy, seconds: {} }
+  return { verified: false, method: 'attested', clean: false, killed: 0, preparedTransactions: [], attestedBy, seconds: {} }
 }
 
 /**

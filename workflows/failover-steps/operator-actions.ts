@@ -29,8 +29,8 @@ export function createOperatorControl(run: Run) {
   const throwIfAborted = () => {
     if (state.abortedBy) throw workflowFailure('ABORTED', `Aborted by ${state.abortedBy}`)
   }
-  const waitForOperator = async (what: string, why: string, can: string[], isAnswered: () => boolean) => {
-    view.awaiting = { what, why, can }
+  const waitForOperator = async (subject: string, reason: string, actions: string[], isAnswered: () => boolean) => {
+    view.awaiting = { subject, reason, actions }
     run.showOutcome('awaiting-operator')
     await condition(() => isAnswered() || state.abortedBy !== undefined)
     view.awaiting = undefined
@@ -61,7 +61,7 @@ export function createOperatorControl(run: Run) {
      */
     async awaitApproval({ hash, text, approvals: { count, withinMs } }: FailoverPlan, requestedBy: string): Promise<void> {
       const approvers: string[] = []
-      view.plan = { hash, text, approvals: approvers, needed: count }
+      view.plan = { hash, text, approvals: approvers, requiredApprovals: count }
       if (count === 0) return
       const approval = { hash, requestedBy, count, withinMs, approvers, deadline: Date.now() + withinMs, isExpired: false }
       const isDecided = () => approvers.length >= count || state.rejectedBy !== undefined || state.abortedBy !== undefined
@@ -81,7 +81,7 @@ export function createOperatorControl(run: Run) {
 
     /** Waits until an operator retries or skips a step that has exhausted its retries. */
     async awaitDecision(step: string, problem: string, isSkippable: boolean): Promise<StepDecision> {
-      const actions = ['retryStep', ...(isSkippable ? ['skipStep'] : []), ...(view.noReturn ? [] : ['abort'])]
+      const actions = ['retryStep', ...(isSkippable ? ['skipStep'] : []), ...(view.isIrreversible ? [] : ['abort'])]
       return (await waitAtStep(step, problem, actions)).decision ?? 'retry'
     },
 
@@ -120,7 +120,7 @@ function registerUpdates(run: Run, state: OperatorState): void {
     return 'the run continues'
   })
   handleUpdate(run, 'abort', ({ actor, reason }, refuse) => {
-    if (view.noReturn) throw refuse('the promotion may have happened', 'PAST_NO_RETURN')
+    if (view.isIrreversible) throw refuse('the promotion may have happened', 'PAST_NO_RETURN')
     state.abortedBy = `${actor}: ${reason}`
     return 'the run will roll back and end'
   })

@@ -49,7 +49,7 @@ interface SwitchRequest {
 export async function probeAllSites(group: string, sites: SiteHosts): Promise<Record<string, SiteFacts>> {
   const probes = Object.entries(sites).map(async ([site, host]) => {
     const probe = siteWorker(host, PROBE_OPTIONS).inspect({ group, site }, site)
-    return [site, await probe.catch(tolerate(({ message }) => ({ ...UNREACHABLE_SITE, why: message })))] as const
+    return [site, await probe.catch(tolerate(({ message }) => ({ ...UNREACHABLE_SITE, reason: message })))] as const
   })
   return Object.fromEntries(await Promise.all(probes))
 }
@@ -72,7 +72,7 @@ export async function probeAndPlan(group: string, sites: SiteHosts, mode: Failov
  */
 export async function buildReadyPlan({ group, sites, mode, acceptLoss }: SwitchRequest): Promise<FailoverPlan> {
   const plan = await probeAndPlan(group, sites, mode)
-  const blocking = plan.checks.filter(({ blocks, ok }) => blocks && !ok).map(({ name, detail }) => `${name}: ${detail}`)
+  const blocking = plan.checks.filter(({ blocking, ok }) => blocking && !ok).map(({ name, detail }) => `${name}: ${detail}`)
   if (blocking.length > 0)
     throw workflowFailure('NOT_READY', `Cannot fail over ${group}: ${blocking.join('; ')}`, {
       object: group,

@@ -43,7 +43,7 @@ export async function rebuildSite(job: GroupJob, { isDisposable = false } = {}) 
 
   // Deletes the old data as soon as the site streams. If a later step ended the run first, the leftover would block the next rebuild.
   const kept = isComplete ? await removeOldData(job) : rebuilt?.kept
-  return { method: getMethod(), methodReason, lost, kept }
+  return { method: getMethod(), methodReason, lostWrites: lost, keptDataDir: kept }
 }
 
 /**
@@ -51,7 +51,7 @@ export async function rebuildSite(job: GroupJob, { isDisposable = false } = {}) 
  * step.
  */
 async function exportLostWrites({ steps, plan: { group, epoch, from: primary, to: site, toHost } }: GroupJob) {
-  const skipped = { ...NO_LOST_WRITES, known: false, why: 'skipped by an operator' }
+  const skipped = { ...NO_LOST_WRITES, known: false, reason: 'skipped by an operator' }
   let lost: LostWrites = skipped
   const complete = await steps.skippable(
     'exportLostWrites',
@@ -67,11 +67,11 @@ async function exportLostWrites({ steps, plan: { group, epoch, from: primary, to
   return { lost, isComplete: complete !== undefined }
 }
 
-function requireCompleteExport(site: string, { known, why, transactions, warnings = [] }: LostWrites): void {
+function requireCompleteExport(site: string, { known, reason, transactions, warnings = [] }: LostWrites): void {
   const next =
     'fix the reported problem, then run: holdfast run retry-step <run> <step> --reason <text>; or skip the export and keep the old data: holdfast run skip-step <run> <step> --reason <text>'
   if (!known)
-    throw workflowFailure('SOURCE_UNFIT', `Holdfast cannot tell which writes exist only on ${site}: ${why}`, { object: site, next })
+    throw workflowFailure('SOURCE_UNFIT', `Holdfast cannot tell which writes exist only on ${site}: ${reason}`, { object: site, next })
   if (warnings.length === 0) return
   const message = `Cannot export all of the ${transactions} transactions that exist only on ${site}: ${warnings.join('; ')}`
   throw workflowFailure('SOURCE_UNFIT', message, { object: site, next, details: { warnings } })

@@ -27,7 +27,7 @@ export async function prepareStandbyForRestore(run: Run, group: string, host: st
   const facts = await probeAllSites(group, sites)
   const [primary = '', site = ''] = Object.keys(sites).sort((name) => (sites[name] === host ? -1 : 1))
   requireSafeToFence({ group, primary, site, host: sites[site] ?? '' }, facts)
-  const streamed = facts[primary]?.role === 'primary' && (await probeAndPlan(group, sites, 'rebuild')).checks.every(({ ok }) => ok)
+  const discardOldData = facts[primary]?.role === 'primary' && (await probeAndPlan(group, sites, 'rebuild')).checks.every(({ ok }) => ok)
   const epoch = 1 + Math.max(...Object.values(facts).map((siteFacts) => siteFacts.epoch))
   const worker = siteWorker(sites[site] ?? '', { startToCloseTimeout: '10m' })
   let stage: StandbyStage = 'serving'
@@ -55,7 +55,7 @@ export async function prepareStandbyForRestore(run: Run, group: string, host: st
     async rebuild(requestedBy: string): Promise<void> {
       run.phase('standby')
       const hint = `To try again: ${rebuildStandbyHint(group)}`
-      const report = await runChild('rebuildStandby', 'standby', { group, requestedBy, streamed }).catch(
+      const report = await runChild('rebuildStandby', 'standby', { group, requestedBy, discardOldData }).catch(
         tolerate(({ message }) => run.warn(`${group} has no standby, because rebuilding ${site} failed: ${message}. ${hint}`)),
       )
       if (!report) return
@@ -68,10 +68,11 @@ export async function prepareStandbyForRestore(run: Run, group: string, host: st
 const rebuildStandbyHint = (group: string): string => `holdfast standby rebuild ${group}`
 
 /** Adds warnings about writes that existed only on the rebuilt standby. Such writes can exist if the standby is a former primary. */
-function warnAboutLostWrites(run: Run, { standby, lost, kept }: StandbyReport): void {
-  if (lost.transactions > 0) run.warn(`${lost.transactions} transactions existed only on ${standby}: ${lost.exported.join(', ')}`)
-  if (!lost.known) run.warn(`Holdfast cannot tell which writes existed only on ${standby}: ${lost.why}`)
-  if (kept !== undefined) run.warn(`the old data of ${standby} is kept in ${kept}`)
+function warnAboutLostWrites(run: Run, { standby, lostWrites, keptDataDir }: StandbyReport): void {
+  if (lostWrites.transactions > 0)
+    run.warn(`${lostWrites.transactions} transactions existed only on ${standby}: ${lostWrites.exported.join(', ')}`)
+  if (!lostWrites.known) run.warn(`Holdfast cannot tell which writes existed only on ${standby}: ${lostWrites.reason}`)
+  if (keptDataDir !== undefined) run.warn(`the old data of ${standby} is kept in ${keptDataDir}`)
 }
 
 type GroupSites = Record<'group' | 'primary' | 'site', string>
@@ -98,7 +99,7 @@ function requireSafeToFence({ group, primary, site, host }: GroupSites & { host:
     throw refuse(`both ${primary} and ${site} accept writes`, 'find out which one is the primary, and stop the other one now')
   if (!other?.reachable)
     throw refuse(
-      `Cannot fence ${site}: its host does not answer: ${other?.why ?? 'no worker'}`,
+      `Cannot fence ${site}: its host does not answer: ${other?.reason ?? 'no worker'}`,
       `start a worker there: holdfast worker --roles host:${host}; if that host is permanently lost, remove ${group} from failoverGroups, and set dataDir and service of the source: docs/total-loss.md`,
     )
   if (facts[primary]?.role === 'primary' || !(other.running || other.walReadable)) return

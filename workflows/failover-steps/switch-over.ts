@@ -100,10 +100,10 @@ async function completeSwitchOver(job: SwitchJob, clock: PhaseTimer, fence: Fenc
   const testWrite = await steps.skippable(
     'checks',
     'no write on the new primary was tested',
-    () => control.firstGoodWrite({ group, site: to, epoch }, to),
+    () => control.firstWrite({ group, site: to, epoch }, to),
     ({ checks }) => `${checks.length} checks`,
   )
-  clock.mark('firstGoodWrite')
+  clock.mark('firstWrite')
 
   const rtoSeconds = clock.total()
   const drain = streamed ? await archiveRemainingWal(job, streamed) : await archiveInheritedWal(job, drained)
@@ -121,7 +121,7 @@ async function completeSwitchOver(job: SwitchJob, clock: PhaseTimer, fence: Fenc
     drain,
     promote,
     loss: describeDataLoss(plan, fence, drain, promote),
-    firstGoodWrite: testWrite ?? { at: '', site: to, checks: [] },
+    firstWrite: testWrite ?? { at: '', site: to, checks: [] },
     notes: unlessEmpty(plan.checks.filter(({ ok }) => !ok).map(({ name, detail }) => `${name}: ${detail}`)),
   }
 }

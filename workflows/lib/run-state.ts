@@ -22,7 +22,7 @@ interface RollbackAction {
 /** One workflow run. Its progress is published through a query, the details pane of the Temporal UI, and search attributes. */
 export class Run {
   /** The run's progress, as returned by the progress query. Call `refresh` after changing a field, to update the Temporal UI. */
-  readonly view: RunView = { phase: 'starting', steps: [], paused: false, log: [], noReturn: false }
+  readonly view: RunView = { phase: 'starting', steps: [], paused: false, log: [], isIrreversible: false }
   /** Warnings for the operator. A run with any warning ends as degraded. */
   readonly warnings: string[] = []
   /** Information for the operator that does not affect the outcome. */
@@ -124,7 +124,7 @@ export class Run {
   /** Marks the run as irreversible: discards all rollback actions, and refuses later abort requests. */
   passPointOfNoReturn(): void {
     this.#rollbacks.length = 0
-    this.view.noReturn = true
+    this.view.isIrreversible = true
     this.refresh()
   }
 
@@ -187,10 +187,10 @@ const STATUS_SYMBOLS: Record<StepStatus, string> = { waiting: '·', running: '�
 /** Approximate number of lines that fit in the details pane of the Temporal UI. */
 const PANE_LINES = 6
 
-function renderDetails({ awaiting, phase, paused, waitsFor, plan, steps }: RunView): string {
+function renderDetails({ awaiting, phase, paused, blockedBy, plan, steps }: RunView): string {
   const head = awaiting
-    ? `**waiting for an operator** ${awaiting.what}: ${awaiting.why} (${awaiting.can.join(', ')})`
-    : `**${phase}**${paused ? ' — paused' : ''}${waitsFor ? ` — waiting for ${waitsFor}` : ''}`
+    ? `**waiting for an operator** ${awaiting.subject}: ${awaiting.reason} (${awaiting.actions.join(', ')})`
+    : `**${phase}**${paused ? ' — paused' : ''}${blockedBy ? ` — waiting for ${blockedBy}` : ''}`
   const lines = plan && phase === 'approval' ? [head, `plan \`${plan.hash}\`: ${plan.text.join('; ')}`] : [head]
   return [...lines, '', ...steps.slice(lines.length - PANE_LINES).map(renderStep)].join('\n')
 }

@@ -10,11 +10,11 @@ import type { Run } from './run-state.ts'
 export interface LockOptions {
   /** Names of the resources to lock, such as `source/orders`. */
   resources: string[]
-  work: OperationKind
+  operation: OperationKind
   /** If true, the run waits for a held lock instead of failing with BUSY. */
   wait?: boolean
   /** A description of this run, such as `backup of orders`. Runs that wait for the lock display this text. */
-  what: string
+  description: string
 }
 
 /** The replies to this run's lock requests, by resource. Nested `withLocks` calls share this map, because a signal has only one handler. */
@@ -48,7 +48,7 @@ export async function withLocks<T>(run: Run, options: LockOptions, body: () => P
     // Acquisition is cancellable too, so that a run that waits for one lock releases a preempted lock immediately.
     return await scope.run(async () => {
       // A failover requests its resources in parallel, so that the grace periods of the preempted holders overlap.
-      if (options.work === 'failover') await Promise.all(resources.map(acquire))
+      if (options.operation === 'failover') await Promise.all(resources.map(acquire))
       else for (const resource of resources) await acquire(resource)
       return run.withRollback(body)
     })
@@ -69,15 +69,18 @@ export async function withLocks<T>(run: Run, options: LockOptions, body: () => P
 }
 
 /** Requests the lock of one resource, and waits until the lock is granted. Throws BUSY if the request is refused. */
-async function acquireLock(run: Run, resource: string, { work, wait = false, what }: LockOptions): Promise<void> {
+async function acquireLock(run: Run, resource: string, { operation, wait = false, description }: LockOptions): Promise<void> {
   const { workflowId, runId, parent } = workflowInfo()
   const requester = { workflowId, runId, parent: parent && { workflowId: parent.workflowId, runId: parent.runId } }
   const showHolder = (holder: string | undefined) => {
-    run.view.waitsFor = holder
+    run.view.blockedBy = holder
     run.refresh()
   }
   answers.delete(resource)
-  const response = await control.acquireLock({ resource, ...requester, work, priority: PRIORITY[work], wait, what }, `lock ${resource}`)
+  const response = await control.acquireLock(
+    { resource, ...requester, operation, priority: PRIORITY[operation], wait, description },
+    `lock ${resource}`,
+  )
   if (!answers.has(resource)) showHolder(response?.behind)
   await condition(() => answers.has(resource)).finally(() => showHolder(undefined))
   const { granted, holder, holderId, since = 'a moment' } = answers.get(resource) as LockAnswer

@@ -96,10 +96,10 @@ async function runVerify(context: CommandContext, { unverified, detach, ...input
 }
 
 function formatVerification(source: string, result: VerificationResult): string[] {
-  const { kept, instance } = result
+  const { connection, instance } = result
   const lines = formatWorkflowResult('verifyRestore', result)
-  if (!kept || !instance) return lines
-  return [...lines, `The restored instance is running: psql ${doubleQuote(kept)}`, formatDiscardHint({ source, instance })]
+  if (!connection || !instance) return lines
+  return [...lines, `The restored instance is running: psql ${doubleQuote(connection)}`, formatDiscardHint({ source, instance })]
 }
 
 interface BulkVerifyOptions {

@@ -109,7 +109,7 @@ export function formatPointDifference(difference: PointDifference & { warnings?:
     ...formatTruncated(changed, ({ name, before = 0, after = 0 }) => `~ ${name}  ${formatBytes(before)}, then ${formatBytes(after)}`),
     ...formatTruncated(removed, ({ name, before = 0 }) => `- ${name}  ${formatBytes(before)}`),
     ...formatTruncated(unknown, (name) => `? ${name}  stored as a stream: compare the recorded values below`),
-    ...formatTruncated(facts, ({ thing, fact, before = 'none', after = 'none' }) => `  ${thing}: ${fact} ${before}, then ${after}`),
+    ...formatTruncated(facts, ({ item, metric, before = 'none', after = 'none' }) => `  ${item}: ${metric} ${before}, then ${after}`),
     ...formatWarnings(warnings),
   ]
 }

@@ -59,9 +59,9 @@ async function writeSigningKey(context: CommandContext, { file: path, id }: { fi
 }
 
 function formatRotationResult({ sources }: WorkflowResult<'rotateKeys'>, dryRun: boolean): string[] {
-  return sources.flatMap(({ source, recipients, points, rotated, former }) => [
+  return sources.flatMap(({ source, recipients, points, rotated, formerRecipients }) => [
     `${source}: ${rotated} of ${points} recovery points ${dryRun ? 'would be made' : 'made'} readable for ${recipients.map(abbreviateRecipient).join(', ')}`,
-    ...Object.entries(former).map(
+    ...Object.entries(formerRecipients).map(
       ([recipient, count]) =>
         `  ${abbreviateRecipient(recipient)} is no longer a recipient, but can still read ${count} of them until they are deleted`,
     ),

@@ -58,8 +58,8 @@ function createTestMessage(channel: string, customers: boolean): NotificationMes
     severity: 'P4',
     ...(customers && { customers }),
     title: 'Holdfast test message',
-    what: 'This is a test. Messages reach this channel.',
-    ...(!customers && { meaning: 'Nothing happened, and there is nothing to do.' }),
+    summary: 'This is a test. Messages reach this channel.',
+    ...(!customers && { impact: 'Nothing happened, and there is nothing to do.' }),
     state: 'test',
     openedAt: at,
   }

@@ -200,16 +200,16 @@ function formatHold({ acceptsShrink, held, actor, at, reason }: Hold): string {
   return `${acceptsShrink ? 'shrink accepted' : action} by ${actor} at ${at}: ${reason}`
 }
 
-function formatImportResult({ source, dryRun, imported, already, more, skipped, skippedCount }: ImportResult): string[] {
+function formatImportResult({ source, dryRun, imported, alreadyImported, remaining, skipped, skippedCount }: ImportResult): string[] {
   return [
-    `${source}: ${imported.length} ${dryRun ? 'would be imported' : 'imported'}, ${already} imported before, ${skippedCount} skipped`,
+    `${source}: ${imported.length} ${dryRun ? 'would be imported' : 'imported'}, ${alreadyImported} imported before, ${skippedCount} skipped`,
     ...imported.flatMap(({ id, from, kind, createdAt, sizeBytes, warnings }) => [
       `  ${id ?? `${kind} of ${createdAt}`}  ${formatBytes(sizeBytes)}  ${from}`,
       ...warnings.map((warning) => `    ${warning}`),
     ]),
-    ...skipped.map(({ from, why, broken }) => `  ${broken ? 'BROKEN ' : 'skipped'} ${from}  ${why}`),
+    ...skipped.map(({ from, reason, damaged }) => `  ${damaged ? 'BROKEN ' : 'skipped'} ${from}  ${reason}`),
     ...(skippedCount > skipped.length ? [`  skipped ${skippedCount - skipped.length} more`] : []),
-    ...(more > 0 ? [`${more} more remain: run the command again to import them`] : []),
+    ...(remaining > 0 ? [`${remaining} more remain: run the command again to import them`] : []),
     ...(imported.length > 0 && !dryRun
       ? [`To verify them: holdfast verify ${source} --unverified. To see which ones retention keeps: holdfast prune ${source} --dry-run`]
       : []),
@@ -218,11 +218,11 @@ function formatImportResult({ source, dryRun, imported, already, more, skipped, 
 
 function formatReplicationReport({ replicas, warnings }: ReplicationReport): string[] {
   return [
-    ...replicas.flatMap(({ to, copied, bytes: sent, verified, skipped, unlistedSkips = 0, logs = [], pruned }) => [
-      `${to}: ${copied.length} replicated, ${formatBytes(sent)}, ${verified} verified there`,
-      ...copied.map((id) => `  replicated ${id}`),
-      ...logs.map(({ archive, segments, bytes: size }) => `  WAL    ${archive}: ${segments} segments, ${formatBytes(size)}`),
-      ...skipped.map(({ id, why }) => `  skipped ${id}  ${why}`),
+    ...replicas.flatMap(({ to, replicated, bytes: sent, verified, skipped, unlistedSkips = 0, walArchives = [], pruned }) => [
+      `${to}: ${replicated.length} replicated, ${formatBytes(sent)}, ${verified} verified there`,
+      ...replicated.map((id) => `  replicated ${id}`),
+      ...walArchives.map(({ archive, segments, bytes: size }) => `  WAL    ${archive}: ${segments} segments, ${formatBytes(size)}`),
+      ...skipped.map(({ id, reason }) => `  skipped ${id}  ${reason}`),
       ...(unlistedSkips > 0 ? [`  skipped ${unlistedSkips} more`] : []),
       ...formatPruned(pruned),
     ]),

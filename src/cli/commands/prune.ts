@@ -26,18 +26,19 @@ export function formatRetentionReport(report: RetentionReport, dryRun: boolean):
     ...report.delete.map(({ id, reason }) => `  delete ${id}  ${reason}`),
     ...report.locked.map((id) => `  locked ${id}`),
     ...report.held.map((id) => `  held   ${id}`),
-    ...(report.needed ?? []).map(
-      ({ id, by }) => `  needed ${id}  by ${by.join(', ')}, which Holdfast did not take. To delete one: pgbackrest expire --set=…`,
+    ...(report.withDependents ?? []).map(
+      ({ id, dependents }) =>
+        `  needed ${id}  by ${dependents.join(', ')}, which Holdfast did not take. To delete one: pgbackrest expire --set=…`,
     ),
-    ...(report.move ?? []).map(({ id, storageClass }) => `  ${dryRun ? 'move  ' : 'moved '} ${id}  to ${storageClass}`),
-    ...(report.stay ?? []).map(({ id, why }) => `  stays  ${id}  not moved to the archive storage class: ${why}`),
-    ...(report.moved ? formatMovedObjects(report.moved) : []),
+    ...(report.transitions ?? []).map(({ id, storageClass }) => `  ${dryRun ? 'move  ' : 'moved '} ${id}  to ${storageClass}`),
+    ...(report.skippedTransitions ?? []).map(({ id, reason }) => `  stays  ${id}  not moved to the archive storage class: ${reason}`),
+    ...(report.transitioned ? formatMovedObjects(report.transitioned) : []),
     ...(report.archive ? [formatWalPruning(report.archive, dryRun)] : []),
-    ...(report.logs ?? []).map((log) => formatLogPruning(log, dryRun)),
+    ...(report.walArchives ?? []).map((log) => formatLogPruning(log, dryRun)),
   ]
 }
 
-function formatMovedObjects({ objects, bytes: size, locked, mismatched }: NonNullable<RetentionReport['moved']>): string[] {
+function formatMovedObjects({ objects, bytes: size, locked, mismatched }: NonNullable<RetentionReport['transitioned']>): string[] {
   const remaining = locked > 0 ? `; ${locked} objects are moved after their object lock expires` : ''
   const mismatches = mismatched
     ? [`  left   ${mismatched.objects} objects that differ from what was stored; verify their recovery points: ${mismatched.first}`]

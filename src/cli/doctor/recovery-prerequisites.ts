@@ -74,8 +74,8 @@ export function formatRecoveryPrerequisites(found: readonly RecoveryPrerequisite
 }
 
 const COMMAND_KEYS = new Set([
-  ...['start', 'stop', 'mask', 'unmask', 'isolate', 'readBack', 'release', 'running', 'run', 'check', 'command', 'provision', 'shell'],
-  ...['capture', 'restore', 'verify', 'counts', 'fingerprint', 'destroy', 'openCheck'],
+  ...['start', 'stop', 'mask', 'unmask', 'isolate', 'release', 'running', 'run', 'check', 'command', 'provision', 'shell'],
+  ...['backup', 'restore', 'verify', 'counts', 'fingerprint', 'cleanup', 'openCheck'],
 ])
 
 /**

@@ -55,7 +55,7 @@ function checkArchiveOwners(config: Config, recorder: DoctorRecorder): void {
     if (keep === undefined) continue
     const owners = listArchiveOwners(config, name)
     const object = `archives.${name}`
-    const next = 'name this archive in wal.archive of its source; after a restore of that source, list it in wal.earlier'
+    const next = 'name this archive in wal.archive of its source; after a restore of that source, list it in wal.previousArchives'
     if (owners.length > 0) recorder.pass(object, 'keep', `segments older than ${keep} are deleted with the backups of ${owners.join(', ')}`)
     else recorder.fail(object, 'keep', 'no source uses this archive, so it is never pruned', next)
   }

@@ -83,7 +83,7 @@ export function parseRepository(url: string): RepositoryConfig {
     })
   const { AWS_ENDPOINT_URL: endpoint, AWS_REGION: region, AWS_CA_BUNDLE: caFile } = process.env
   const location = { bucket: found[1], prefix: found[2] ?? '', region: region ?? 'us-east-1', endpoint: endpoint || undefined }
-  return { type: 's3', ...location, caFile: caFile || undefined, uploads: 4, checksums: true, conditionalWrites: 'auto' }
+  return { type: 's3', ...location, caFile: caFile || undefined, uploadConcurrency: 4, checksums: true, conditionalWrites: 'auto' }
 }
 
 /**

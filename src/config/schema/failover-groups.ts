@@ -27,7 +27,7 @@ const fence = z.discriminatedUnion('type', [
     type: z.literal('command'),
     site: name.describe('site whose host these commands isolate'),
     isolate: command.describe('command that powers off or isolates the host if it is unreachable'),
-    readBack: command.describe('command that exits with 0 only while the host is isolated'),
+    verify: command.describe('command that exits with 0 only while the host is isolated'),
     release: command.optional().describe('command that ends the isolation'),
   }),
 ])

@@ -82,6 +82,6 @@ export const notificationsSchema = z.strictObject({
   heartbeat: url
     .optional()
     .describe('URL to ping every minute, so that an external monitor detects a dead worker; may be a secret reference'),
-  privateAddresses: z.boolean().default(false).describe('allow receivers on loopback and private network addresses'),
+  allowPrivateAddresses: z.boolean().default(false).describe('allow receivers on loopback and private network addresses'),
 })
 export type NotificationsConfig = z.infer<typeof notificationsSchema>

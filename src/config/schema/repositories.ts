@@ -22,7 +22,7 @@ export const retrievalSchema = z
   .strictObject({
     tier: z.enum(['Expedited', 'Standard', 'Bulk']).default('Standard').describe('speed and price of the retrieval'),
     days: z.number().int().min(1).max(365).default(7).describe('number of days for which retrieved data stays readable'),
-    look: duration.default('15m').describe('polling interval while waiting for the retrieval'),
+    pollInterval: duration.default('15m').describe('polling interval while waiting for the retrieval'),
   })
   .optional()
   .describe('how to retrieve backups from GLACIER and DEEP_ARCHIVE')
@@ -39,11 +39,11 @@ export const archiveSchema = z.strictObject({
 const limit = z
   .strictObject({
     warn: size.optional().describe('size of all backups above which Holdfast warns, like 80GB'),
-    cap: size.optional().describe('size above which new backups are refused. Nothing is deleted to free space'),
+    max: size.optional().describe('size above which new backups are refused. Nothing is deleted to free space'),
   })
   .refine(
-    ({ warn, cap }) => warn === undefined || cap === undefined || parseSizeBytes(warn) < parseSizeBytes(cap),
-    'warn must be less than cap',
+    ({ warn, max }) => warn === undefined || max === undefined || parseSizeBytes(warn) < parseSizeBytes(max),
+    'warn must be less than max',
   )
   .optional()
 const limitFields = { limit, bandwidth: bandwidthSchema.optional(), concurrentBackups }
@@ -70,7 +70,7 @@ const s3Repository = z.strictObject({
     .enum(['auto', 'native', 'emulated'])
     .default('auto')
     .describe('how overwriting is prevented: native sends If-None-Match, emulated checks before and after each write, auto does both'),
-  uploads: z.number().int().min(1).max(16).default(4).describe('number of parts to upload concurrently'),
+  uploadConcurrency: z.number().int().min(1).max(16).default(4).describe('number of parts to upload concurrently'),
   ...limitFields,
 })
 const folderRepository = z.strictObject({

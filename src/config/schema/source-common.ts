@@ -23,7 +23,7 @@ const replicaTarget = z.union([
       .describe('replicate only these kinds of backups; by default all except pre_restore'),
     newest: z.number().int().positive().optional().describe('replicate only this number of the newest recovery points'),
     schedule: replicaSchedule.optional().describe('when to replicate; by default after each backup'),
-    log: z.boolean().default(true).describe('also replicate the WAL archived with holdfast wal push, for point-in-time recovery'),
+    wal: z.boolean().default(true).describe('also replicate the WAL archived with holdfast wal push, for point-in-time recovery'),
     verify: z.enum(['list', 'read']).default('read').describe('verification depth for each replica'),
   }),
 ])

@@ -32,7 +32,7 @@ const member = z.union([
 const fact = z.strictObject({
   source: name,
   item: z.string().describe('a table, or another item that `holdfast point show` lists, like "stream EVENTS"'),
-  fact: z.string().default('rows').describe('number to compare: rows of a table, or for example messages of a stream'),
+  metric: z.string().default('rows').describe('number to compare: rows of a table, or for example messages of a stream'),
 })
 
 /** An entry of `sets`: sources that are backed up together and restored in dependency order. */
@@ -48,7 +48,7 @@ export const setSchema = z.strictObject({
       z.strictObject({
         name: z.string().describe('name of the check in reports'),
         left: fact,
-        is: z.enum(['=', '<=', '>=']),
+        operator: z.enum(['=', '<=', '>=']),
         right: fact,
       }),
     )

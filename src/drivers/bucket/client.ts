@@ -68,7 +68,7 @@ export async function withBucket<T>(job: BucketJob, location: BucketLocation, wo
     accessKeyId && secretAccessKey
       ? { accessKeyId: await job.secret(accessKeyId), secretAccessKey: await job.secret(secretAccessKey) }
       : undefined
-  const client = createS3Client({ bucket, region, endpoint, caFile, credentials, prefix: '', uploads: concurrency })
+  const client = createS3Client({ bucket, region, endpoint, caFile, credentials, prefix: '', uploadConcurrency: concurrency })
   try {
     return await work(createBucketClient(job, location, client))
   } finally {

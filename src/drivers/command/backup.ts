@@ -22,7 +22,7 @@ export async function preflight(job: CommandJob): Promise<PreflightResult> {
   const versions: Record<string, string> = { backup: requireProgram({ program: commands.backup[0] ?? '' }) }
   if (!commands.check) return { versions, estimateBytes: 0, checks: [] }
 
-  const { exitCode, stdout, stderr } = await runCommand(job, commands.check, { target: 'live' }, ANY_EXIT_CODE)
+  const { exitCode, stdout, stderr } = await runCommand(job, commands.check, { target: 'source' }, ANY_EXIT_CODE)
   const output = `${stderr}${stdout}`.trim().slice(-1000)
   if (exitCode === EX_TEMPFAIL) throw errors.sourceUnreachable(`Cannot back up ${job.source} now: ${output}`, { object: job.source })
   const lines = stdout.replace(/^\s+|\s+$/gm, '')
@@ -61,11 +61,11 @@ export async function backup(job: BackupJob<CommandSourceConfig>): Promise<Backu
 async function readCounts(job: BackupJob<CommandSourceConfig>): Promise<Record<string, string>> {
   job.onProgress({ phase: 'counts' })
   const { counts } = job.config.commands
-  return counts ? parseCounts((await runCommand(job, counts, { target: 'live', point: job.request.id })).stdout) : {}
+  return counts ? parseCounts((await runCommand(job, counts, { target: 'source', point: job.request.id })).stdout) : {}
 }
 
 function storeOutput(job: BackupJob<CommandSourceConfig>): Promise<Artifact> {
-  return withStreamingCommand(job, 'backup', { target: 'live', point: job.request.id }, async (command, signal) => {
+  return withStreamingCommand(job, 'backup', { target: 'source', point: job.request.id }, async (command, signal) => {
     const chain = startChain([command], { signal })
     try {
       return await job.sink.storeStream({ part: 'data', role: 'data', required: true, stream: chain.stdout })

@@ -28,7 +28,7 @@ export const commandSource = z.strictObject({
     .strictObject({
       backup: program.describe('writes the data to standard output; the backup is stored only if it exits with 0'),
       restore: program.describe(
-        'reads the data from standard input, and restores it to HOLDFAST_DIR, or in place if HOLDFAST_TARGET is live',
+        'reads the data from standard input, and restores it to HOLDFAST_DIR, or in place if HOLDFAST_TARGET is source',
       ),
       verify: program.describe(
         'checks the restored data and exits with 0 on success. Each line "ok name" or "not ok name: reason" is one check',

@@ -67,7 +67,7 @@ export const inPlace: InPlace<CommandSourceConfig, undefined> = {
    * restore does not change the fingerprint.
    */
   async identify(job) {
-    const { stdout } = await runCommand(job, job.config.commands.fingerprint ?? [], { target: 'live' })
+    const { stdout } = await runCommand(job, job.config.commands.fingerprint ?? [], { target: 'source' })
     const [fingerprint] = stdout.trim().split('\n')
     if (fingerprint) return { fingerprint, name: `the live store of ${job.source}`, meaning: 'this is the store to replace' }
     throw errors.sourceUnfit(`Cannot identify ${job.source}: its fingerprint command printed nothing`, {
@@ -97,9 +97,9 @@ export const inPlace: InPlace<CommandSourceConfig, undefined> = {
 
   async commit(job) {
     await job.requireConfirmed()
-    await runRestoreCommand(job, { target: 'live' })
+    await runRestoreCommand(job, { target: 'source' })
     job.onProgress({ phase: 'verify' })
-    await requireVerified(job, { target: 'live', depth: 'restore' }, 'restored in place')
+    await requireVerified(job, { target: 'source', depth: 'restore' }, 'restored in place')
     return { database: job.source, notes: ['the old data is only in the safety backup'] }
   },
 

@@ -11,7 +11,7 @@ export type CommandJob = Job<CommandSourceConfig>
 
 /** Values that a command receives as `HOLDFAST_*` environment variables. */
 export interface CommandVariables {
-  target: 'scratch' | 'live'
+  target: 'scratch' | 'source'
   dir?: string
   point?: string
   depth?: 'restore' | 'full'

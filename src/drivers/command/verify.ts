@@ -22,7 +22,7 @@ export async function verifyStore(
   const verified = await runCheckCommand(job, 'verify', commands.verify, variables)
   const checks = [...parseTapOutput(verified.stdout), verified.check]
   for (const { name, run } of userChecks) checks.push((await runCheckCommand(job, name, run as string[], variables)).check)
-  if (variables.target === 'live' || !inventory['counts'] || !commands.counts) return checks
+  if (variables.target === 'source' || !inventory['counts'] || !commands.counts) return checks
 
   const { stdout, check } = await runCheckCommand(job, 'counts', commands.counts, variables)
   return [...(check.ok ? compareCounts(inventory, parseCounts(stdout)) : [check]), ...checks]

@@ -42,7 +42,7 @@ const eventsSchema = z.strictObject({
   baseline: z
     .strictObject({
       run: command.default(['make', 'baseline']),
-      in: z.string().min(1).describe('working directory of the command'),
+      cwd: z.string().min(1).describe('working directory of the command'),
       timeout: duration.default('1h'),
     })
     .optional()

@@ -61,7 +61,7 @@ export function mergeDumpStats(archives: readonly DumpStats[]): DatabaseContent 
   const [tables, sequences, increments] = [merge('tables'), merge('sequences'), merge('increments')]
   const inheritingTables = new Set(archives.flatMap((archive) => archive.inheritingTables))
   return {
-    measure: DIGEST_METHOD,
+    digestMethod: DIGEST_METHOD,
     tables: Object.fromEntries(
       Object.entries(tables).map(([name, { columns, ...table }]) => [name, inheritingTables.has(name) ? { ...table, columns } : table]),
     ),

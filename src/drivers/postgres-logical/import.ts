@@ -52,7 +52,7 @@ async function scanDumps(job: ImportJob, rules: DumpImportRules, from: readonly 
       // A problem with one file skips that file. Any other error ends the scan.
       const isDamaged = isSystemCallError(error) || hasErrorCode(error, 'PROCESS_FAILED')
       if (job.signal.aborted || !(isDamaged || error instanceof NotImportableError)) throw error
-      found.left.push({ from: file, why: messageOf(error), broken: error instanceof NotImportableError ? error.broken : true })
+      found.left.push({ from: file, reason: messageOf(error), damaged: error instanceof NotImportableError ? error.damaged : true })
     }
   }
   found.backups.sort((a, b) => Date.parse(a.createdAt) - Date.parse(b.createdAt))
@@ -150,13 +150,13 @@ function parseCreateDatabase(database: string, statement: string): RecordedDatab
   }
 }
 
-/** The reason why a file cannot be imported. `broken` is true if the file is a dump, but damaged. */
+/** The reason why a file cannot be imported. `damaged` is true if the file is a dump, but damaged. */
 class NotImportableError extends Error {
-  readonly broken: boolean
+  readonly damaged: boolean
 
-  constructor(why: string, broken = false) {
-    super(why)
-    this.broken = broken
+  constructor(reason: string, damaged = false) {
+    super(reason)
+    this.damaged = damaged
   }
 }
 

@@ -45,7 +45,7 @@ export const basebackupSource = z.strictObject({
   wal: z
     .strictObject({
       archive: name.describe('name of the archive, defined under archives, that archive_command writes to with holdfast wal push'),
-      earlier: z.array(name).default([]).describe('archives from before an upgrade of PostgreSQL'),
+      previousArchives: z.array(name).default([]).describe('archives from before an upgrade of PostgreSQL'),
     })
     .describe('the WAL archive'),
   pitrWindow: duration.default('7d').describe('point-in-time recovery window, like 7d. Older WAL is deleted if the archive sets keep'),

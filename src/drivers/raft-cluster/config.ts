@@ -27,7 +27,7 @@ export type NodeConfig = z.infer<typeof node>
 const wal = z.union([
   z.strictObject({
     archive: name.describe('name of the archive (a key of archives) to which the nodes upload WAL with holdfast wal push'),
-    earlier: z.array(name).default([]).describe('archives from before the cluster was restored'),
+    previousArchives: z.array(name).default([]).describe('archives from before the cluster was restored'),
   }),
   z.strictObject({ dir: folder.describe('folder on the worker where the nodes archive their WAL') }),
 ])

@@ -284,7 +284,7 @@ export async function getArchiveForBackup(node: RaftNode): Promise<{ archive?: s
 export async function requireNewArchive(cluster: Cluster, manifest: Manifest): Promise<void> {
   const old = getRecordedArchive(manifest)
   if (old === undefined || !cluster.config.wal) return
-  const next = `set the source's "wal" and every node's archive_command to a new archive, and add ${old} to wal.earlier: older recovery points still need it`
+  const next = `set the source's "wal" and every node's archive_command to a new archive, and add ${old} to wal.previousArchives: older recovery points still need it`
   if (getArchiveName(cluster.config.wal) === old)
     throw errors.sourceUnfit(`Cannot restore ${manifest.id}: the restored cluster would mix its WAL with the old WAL in ${old}`, {
       object: old,

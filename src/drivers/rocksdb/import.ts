@@ -47,7 +47,7 @@ async function scan(job: RocksdbJob, from: readonly string[], known: ReadonlySet
       // Cancellations and problems of the worker, such as a missing tool, end the scan.
       const isFolderProblem = isSystemCallError(error) || (error instanceof HoldfastError && error.code !== 'TOOL_MISSING')
       if (job.signal.aborted || !isFolderProblem) throw error
-      found.left.push({ from: folder, why: messageOf(error), broken: !hasErrorCode(error, 'INPUT_INVALID') })
+      found.left.push({ from: folder, reason: messageOf(error), damaged: !hasErrorCode(error, 'INPUT_INVALID') })
     }
   }
   found.backups.sort((a, b) => Date.parse(a.createdAt) - Date.parse(b.createdAt))

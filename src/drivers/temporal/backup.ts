@@ -130,7 +130,7 @@ async function findSettledTime({ config }: TemporalBackupJob, session: Namespace
   const { executions } = await listPage(session, IS_CLOSED)
   if (executions.length === 0) return since
   const closeTimes = executions.map(({ closeTime }) => Number(closeTime?.seconds ?? 0) * 1000 + Math.floor((closeTime?.nanos ?? 0) / 1e6))
-  const settled = new Date(Math.max(...closeTimes) - parseDurationSeconds(config.settle) * 1000).toISOString()
+  const settled = new Date(Math.max(...closeTimes) - parseDurationSeconds(config.visibilityDelay) * 1000).toISOString()
   return since !== undefined && since > settled ? since : settled
 }
 

@@ -53,7 +53,7 @@ export const temporalSource = z.strictObject({
     .max(64)
     .default(16)
     .describe('number of histories to read concurrently; each needs up to 50 MB of memory'),
-  settle: duration.default('1m').describe("maximum delay until a finished run appears in Temporal's listings"),
+  visibilityDelay: duration.default('1m').describe("maximum delay until a finished run appears in Temporal's listings"),
   programs: z.strictObject({ temporal: z.string().default('temporal') }).prefault({}),
   schedules: buildSchedulesSchema('scheduled', 'incremental'),
   verify: buildVerifySchema(z.union([replayCheck, runCountCheck, scheduleCheck])),

@@ -43,7 +43,7 @@ export interface DnsChangeReport extends DnsConfirmation {
   now: DnsRecordState
   seconds: number
   /** Time (ISO 8601) until which DNS resolvers may still return the old address from their caches. The failover does not wait for it. */
-  oldAnswersUntil: string
+  dnsCacheExpiresAt: string
 }
 
 export interface DnsWaitOptions {
@@ -87,7 +87,7 @@ export function describeRecordState({ sets }: DnsRecordState): string {
 /** The TTL in seconds that is assumed for a Route 53 alias. An alias uses the TTL of its target, which Route 53 keeps at 60 s. */
 const ALIAS_TTL = 60
 
-export function oldAnswersUntil(previous: DnsRecordState, changed: boolean): string {
+export function dnsCacheExpiresAt(previous: DnsRecordState, changed: boolean): string {
   const ttls = changed ? previous.sets.map(({ ttl }) => ttl ?? ALIAS_TTL) : []
   return new Date(Date.now() + Math.max(0, ...ttls) * 1000).toISOString()
 }

@@ -18,7 +18,7 @@ import {
   type DnsWaitOptions,
   isSameRecordState,
   normalizeDnsName,
-  oldAnswersUntil,
+  dnsCacheExpiresAt,
   parseNameServer,
   recordConflictError,
   recordForAddress,
@@ -47,8 +47,8 @@ export function createRfc2136(config: Rfc2136Config): DnsProvider {
     const previous = options.previous ?? found
     const changed = !isSameRecordState(found, target) && (await applyChange(config, { found, previous, target }, options.signal))
     const confirmation = await confirm(target, options)
-    const cachedUntil = oldAnswersUntil(previous, !isSameRecordState(previous, target))
-    return { changed, previous, now: target, ...confirmation, seconds: secondsSince(startedAt), oldAnswersUntil: cachedUntil }
+    const cachedUntil = dnsCacheExpiresAt(previous, !isSameRecordState(previous, target))
+    return { changed, previous, now: target, ...confirmation, seconds: secondsSince(startedAt), dnsCacheExpiresAt: cachedUntil }
   }
 
   return {

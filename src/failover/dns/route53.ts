@@ -31,7 +31,7 @@ import {
   type DnsWaitOptions,
   formatNameServer,
   normalizeDnsName,
-  oldAnswersUntil,
+  dnsCacheExpiresAt,
   recordConflictError,
   recordForAddress,
   runPrecheck,
@@ -71,7 +71,14 @@ export function createRoute53(config: Route53Config): DnsProvider {
     const confirmation = await confirm(target, options)
     if (changes.length > 0) confirmation.confirmedBy.unshift('route53 INSYNC')
     const [previous, now] = [toRecordState(record, expected), toRecordState(record, target)]
-    return { changed, previous, now, ...confirmation, seconds: secondsSince(startedAt), oldAnswersUntil: oldAnswersUntil(previous, isMove) }
+    return {
+      changed,
+      previous,
+      now,
+      ...confirmation,
+      seconds: secondsSince(startedAt),
+      dnsCacheExpiresAt: dnsCacheExpiresAt(previous, isMove),
+    }
   }
 
   const precheck: DnsProvider['precheck'] = async (options) => [

@@ -7,7 +7,7 @@ import { until } from '../../process/wait.ts'
 export interface CommandFence {
   isolate: string[]
   /** The command that verifies the isolation. It must exit with 0 only while the host is isolated. */
-  readBack: string[]
+  verify: string[]
   release?: string[]
   timeoutMs?: number
   signal?: AbortSignal
@@ -24,10 +24,10 @@ export interface CommandFenceReport {
 export const ALL_EXIT_CODES = Array.from({ length: 256 }, (_, code) => code)
 
 /**
- * Isolates a host with the `isolate` command, and polls the `readBack` command until it confirms the isolation. Skips `isolate` if the host
+ * Isolates a host with the `isolate` command, and polls the `verify` command until it confirms the isolation. Skips `isolate` if the host
  * is already isolated.
  *
- * @throws FENCE_UNVERIFIED if `readBack` does not exit with 0 within `timeoutMs` (default: 60 s) after `isolate` has ended.
+ * @throws FENCE_UNVERIFIED if `verify` does not exit with 0 within `timeoutMs` (default: 60 s) after `isolate` has ended.
  */
 export async function fenceByCommand(options: CommandFence): Promise<CommandFenceReport> {
   const startedAt = performance.now()
@@ -40,7 +40,7 @@ export async function fenceByCommand(options: CommandFence): Promise<CommandFenc
   })
   const before = await readBack(options)
   if (before.exitCode === 0) return report('already', before)
-  // The exit code of `isolate` is not conclusive either way. Only `readBack` decides.
+  // The exit code of `isolate` is not conclusive either way. Only `verify` decides.
   const failure = await run(toCommand(options.isolate), { signal: options.signal, timeoutMs }).then(() => '', messageOf)
   let last = before
   const after = await until(
@@ -48,12 +48,12 @@ export async function fenceByCommand(options: CommandFence): Promise<CommandFenc
       last = await readBack(options)
       return last.exitCode === 0 && last
     },
-    { timeoutMs, everyMs: 200, what: `${options.readBack[0]} to confirm that the host is isolated`, signal: options.signal },
+    { timeoutMs, everyMs: 200, what: `${options.verify[0]} to confirm that the host is isolated`, signal: options.signal },
   ).catch((cause: unknown) => {
     if (options.signal?.aborted) throw cause
     throw errors.fenceUnverified(
-      `Cannot verify that the host is isolated: ${options.readBack[0]} ended with exit code ${last.exitCode}${failure ? `; ${failure}` : ''}`,
-      { object: options.readBack[0], cause, details: { exitCode: last.exitCode, output: `${last.stdout}${last.stderr}`.slice(-2000) } },
+      `Cannot verify that the host is isolated: ${options.verify[0]} ended with exit code ${last.exitCode}${failure ? `; ${failure}` : ''}`,
+      { object: options.verify[0], cause, details: { exitCode: last.exitCode, output: `${last.stdout}${last.stderr}`.slice(-2000) } },
     )
   })
   return report('now', after)
@@ -64,7 +64,7 @@ export async function releaseCommandFence({ release, signal }: CommandFence): Pr
   if (release) await run(toCommand(release), { signal, timeoutMs: 60_000 })
 }
 
-function readBack({ readBack: command, signal }: CommandFence): Promise<RunResult> {
+function readBack({ verify: command, signal }: CommandFence): Promise<RunResult> {
   return run(toCommand(command), { signal, timeoutMs: 30_000, accept: ALL_EXIT_CODES })
 }
 

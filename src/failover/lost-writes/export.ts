@@ -28,7 +28,7 @@ export interface LostWrites extends LostRows {
 }
 
 /** The lost writes, or the reason why they cannot be determined. */
-export type LostWritesReport = LostWrites | { unknown: true; why: string }
+export type LostWritesReport = LostWrites | { unknown: true; reason: string }
 
 export interface LostWritesExportRequest {
   /** The site of the old primary. Its server must be stopped, and may be fenced. */
@@ -55,12 +55,12 @@ export async function exportLostWrites(request: LostWritesExportRequest): Promis
 async function countAndExport(request: LostWritesExportRequest): Promise<LostWritesReport> {
   const { old, fork } = request
   const paths = getRebuildPaths(old.dataDir)
-  if (!isDivergenceKnown(fork)) return { unknown: true, why: `Cannot tell where the history of ${paths.kept} branched off` }
+  if (!isDivergenceKnown(fork)) return { unknown: true, reason: `Cannot tell where the history of ${paths.kept} branched off` }
   const from = (await hasOldDataCopy(paths, fork)) ? paths.kept : paths.data
-  if (!(await pathExists(join(from, 'pg_wal')))) return { unknown: true, why: `${join(from, 'pg_wal')} is missing` }
+  if (!(await pathExists(join(from, 'pg_wal')))) return { unknown: true, reason: `${join(from, 'pg_wal')} is missing` }
   request.onProgress?.('reading the WAL')
   const scan = await scanOldWal(request, from)
-  if (scan.unreadable) return { unknown: true, why: scan.unreadable }
+  if (scan.unreadable) return { unknown: true, reason: scan.unreadable }
   request.onProgress?.('copying the old data directory')
   const copyDir = await ensureOldDataCopy(old, fork)
   const first = scan.commits[0]
@@ -79,8 +79,8 @@ async function countAndExport(request: LostWritesExportRequest): Promise<LostWri
     return { unknown: false, transactions, firstAt: first.at, lastAt, ...loss }
   } catch (error) {
     if (!hasErrorCode(error, 'SOURCE_UNFIT')) throw error
-    const why = `Cannot read the rows of ${transactions} transactions that the old primary committed after ${fork.lsn}: ${error.message}`
-    return { unknown: true, why }
+    const reason = `Cannot read the rows of ${transactions} transactions that the old primary committed after ${fork.lsn}: ${error.message}`
+    return { unknown: true, reason }
   }
 }
 

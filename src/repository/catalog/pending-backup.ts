@@ -63,7 +63,7 @@ export type StagedBackup = BackupOutput & {
 
 type BackupAttempt = { source: string; id: string; attempt: number }
 
-const stagedKey = ({ source, id, attempt }: BackupAttempt): string => `${pointPrefix(source, id)}capture.${attempt}.json`
+const stagedKey = ({ source, id, attempt }: BackupAttempt): string => `${pointPrefix(source, id)}progress.${attempt}.json`
 
 /** Stores the result of a backup attempt. Returns the digest that `readStagedBackup` checks, so that a tampered result is never signed. */
 export async function writeStagedBackup(store: Store, ref: BackupAttempt, staged: StagedBackup): Promise<string> {

@@ -41,7 +41,7 @@ export interface S3Options {
    */
   conditionalWrites?: 'auto' | 'native' | 'emulated'
   /** Number of concurrent part uploads; 4 by default. The pool has 12 more sockets for small requests. */
-  uploads?: number
+  uploadConcurrency?: number
   /** Socket idle timeout; 60 s by default. */
   idleMs?: number
   /** Part size for the server-side copy that changes the storage class of a large object; 512 MiB by default. */
@@ -57,7 +57,7 @@ const IDLE_MS = 60_000
  * @throws CONFIG_INVALID if `caFile` cannot be read.
  */
 export function createS3Client(options: S3Options): S3Client {
-  const agent = { keepAlive: true, maxSockets: (options.uploads ?? 4) + 12 }
+  const agent = { keepAlive: true, maxSockets: (options.uploadConcurrency ?? 4) + 12 }
   const client = new S3Client({
     region: options.region,
     ...(options.endpoint ? { endpoint: options.endpoint, forcePathStyle: true } : {}),

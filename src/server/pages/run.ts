@@ -50,7 +50,7 @@ const describeWorkflowType = (type: string): string => (Object.hasOwn(WORKFLOWS,
 
 type View = NonNullable<RunDescription['view']>
 const isAskingForApproval = (view: View | undefined): boolean =>
-  view?.phase === 'approval' && view.plan !== undefined && view.plan.approvals.length < view.plan.needed
+  view?.phase === 'approval' && view.plan !== undefined && view.plan.approvals.length < view.plan.requiredApprovals
 
 const BUTTONS: Partial<Record<UpdateName, string>> = {
   resume: 'Resume',
@@ -62,16 +62,20 @@ const BUTTONS: Partial<Record<UpdateName, string>> = {
 
 function renderPendingDecision(run: string, view: View, context: FormContext): string {
   const { plan, awaiting } = view
-  const lines = awaiting ? [`${awaiting.what}: ${awaiting.why}`] : []
+  const lines = awaiting ? [`${awaiting.subject}: ${awaiting.reason}`] : []
   const buttons: UpdateButton[] = []
   if (plan && isAskingForApproval(view)) {
-    lines.push(...plan.text, `Approved by ${plan.approvals.join(', ') || 'nobody yet'}; ${plan.needed} needed`)
+    lines.push(...plan.text, `Approved by ${plan.approvals.join(', ') || 'nobody yet'}; ${plan.requiredApprovals} needed`)
     const approve = { update: 'approve', button: 'Approve this plan', field: ['planHash', plan.hash] } as const
     if (!awaiting) buttons.push(approve, { update: 'reject', button: 'Reject' })
   }
   if (lines.length === 0) return ''
-  for (const update of (awaiting?.can ?? []).filter((name): name is UpdateName => Object.hasOwn(UPDATES, name)))
-    buttons.push({ update, button: BUTTONS[update] ?? update, field: update.endsWith('Step') ? ['step', awaiting?.what ?? ''] : undefined })
+  for (const update of (awaiting?.actions ?? []).filter((name): name is UpdateName => Object.hasOwn(UPDATES, name)))
+    buttons.push({
+      update,
+      button: BUTTONS[update] ?? update,
+      field: update.endsWith('Step') ? ['step', awaiting?.subject ?? ''] : undefined,
+    })
   // `attestFenced` gets a separate form, because only that update needs a second person's token.
   const { attest = [], other = [] } = Object.groupBy(buttons, ({ update }) => (update === 'attestFenced' ? 'attest' : 'other'))
   const secondToken = inputField('secondToken', "The second person's token", { type: 'password', required: true })

@@ -104,8 +104,8 @@ export const listTablesToCopyBack = (tables: readonly RestoredTable[] = []): str
 
 /** Formats the result of copying restored tables into the live database. */
 export const formatCopyBackResult = ({ tables, warnings }: CopyBackResult): string[] => [
-  ...tables.map(({ way, target, rows }) =>
-    way === 'merge' ? `inserted ${plural(rows, 'missing row')} into ${target}` : `created ${target} with ${plural(rows, 'row')}`,
+  ...tables.map(({ method, target, rows }) =>
+    method === 'merge' ? `inserted ${plural(rows, 'missing row')} into ${target}` : `created ${target} with ${plural(rows, 'row')}`,
   ),
   ...formatWarnings(warnings),
 ]
@@ -171,13 +171,13 @@ function formatFailoverReport(report: FailoverReport): string[] {
 }
 
 function formatStandbyReport(report: StandbyReport): Lines {
-  const { group, primary, standby, method, lost, kept } = report
+  const { group, primary, standby, method, lostWrites, keptDataDir } = report
   const streams = `${standby} streams from ${primary} in ${group}`
-  if (method === 'none') return [`${streams}: there was nothing to do`, formatOldDataDir(standby, kept)]
+  if (method === 'none') return [`${streams}: there was nothing to do`, formatOldDataDir(standby, keptDataDir)]
   return [
     `${streams} again, ${formatRebuildMethod(report)}`,
-    ...(lost.transactions === 0 && lost.known ? [] : formatLostWrites(lost)),
-    formatOldDataDir(standby, kept),
+    ...(lostWrites.transactions === 0 && lostWrites.known ? [] : formatLostWrites(lostWrites)),
+    formatOldDataDir(standby, keptDataDir),
   ]
 }
 
@@ -188,18 +188,18 @@ const formatOldDataDir = (site: string, kept: string | undefined): string | unde
   kept && `the old data of ${site} is kept in ${kept}: delete it when it is no longer needed`
 
 const formatLostWrites = (lost: LostWrites): string[] => [
-  lost.known ? `${lost.transactions} transactions existed only on the old primary` : `The lost writes could not be determined: ${lost.why}`,
+  lost.known ? `${lost.transactions} transactions existed only on the old primary` : `The lost writes could not be determined: ${lost.reason}`,
   ...lost.tables.map(({ name, rows, deletes }) => `  ${name}: ${rows} rows, ${deletes} deletes`),
   ...lost.exported.map((key) => `  exported ${key}`),
   ...(lost.warnings ?? []).map((warning) => `  not exported: ${warning}`),
 ]
 
 function formatFailbackReport(report: FailbackReport): Lines {
-  const { kept, backup } = report
+  const { keptDataDir, backup } = report
   return [
     `${report.to} is the primary of ${report.group} again, ${formatRebuildMethod(report)}`,
-    ...formatLostWrites(report.lost),
-    formatOldDataDir(report.to, kept),
+    ...formatLostWrites(report.lostWrites),
+    formatOldDataDir(report.to, keptDataDir),
     backup && `backup ${backup}`,
     ...formatFailoverNotes(report.switch),
     ...formatLostGuarantees(report),

@@ -20,12 +20,12 @@ export async function attend(handle: WorkflowHandle, parked: string[]): Promise<
 }
 
 async function decide(handle: WorkflowHandle, parked: string[]): Promise<void> {
-  const { awaiting, noReturn } = (await handle.query(viewQuery)) as RunView
+  const { awaiting, isIrreversible } = (await handle.query(viewQuery)) as RunView
   if (!awaiting) return
-  const line = `${awaiting.what}: ${awaiting.why}`
-  const again = !parked.includes(line) && awaiting.can.includes('retryStep')
+  const line = `${awaiting.subject}: ${awaiting.reason}`
+  const again = !parked.includes(line) && awaiting.actions.includes('retryStep')
   if (!parked.includes(line)) parked.push(line)
   const by = { actor: 'operator', reason: 'a worker crashed' }
-  if (again || noReturn) await handle.executeUpdate(retryStep, { args: [{ ...by, step: awaiting.what }] })
+  if (again || isIrreversible) await handle.executeUpdate(retryStep, { args: [{ ...by, step: awaiting.subject }] })
   else await handle.executeUpdate(abort, { args: [by] })
 }

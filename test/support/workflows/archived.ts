@@ -54,7 +54,7 @@ repositories:
     type: s3
     bucket: ${bucket}
     transitions: ${transitions}
-    retrieval: { look: 1s }
+    retrieval: { pollInterval: 1s }
   icy: { type: s3, bucket: ${bucket}-icy, transitions: ${transitions} }
   dr: { type: folder, path: ${scratch}/dr }
   offsite: { type: folder, path: ${scratch}/offsite }

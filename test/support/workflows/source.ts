@@ -37,7 +37,15 @@ export function sourceFakes(own: Fakes = {}): Fakes {
     deletePoints: async (report) => report,
     checkDeletable: async () => ({}),
     holdPoint: async () => undefined,
-    rotateKeys: async ({ source }) => ({ source, recipients: ['age1new'], points: 3, rotated: 2, ids: [POINT], former: {}, problems: [] }),
+    rotateKeys: async ({ source }) => ({
+      source,
+      recipients: ['age1new'],
+      points: 3,
+      rotated: 2,
+      ids: [POINT],
+      formerRecipients: {},
+      problems: [],
+    }),
     checkKeys: async ({ source }) => ({ source, point: POINT, part: 'database', extent: 'whole' }),
     switchWal: async () => ({ segment: '000000010000000000000003' }),
     checkRestore: async ({ target, confirm }) => {

@@ -29,7 +29,7 @@ beforeAll(async () => {
     endpoint: server.endpoint,
     prefix: 'team/',
     caFile: server.caFile,
-    uploads: 4,
+    uploadConcurrency: 4,
     accessKeyId: server.accessKeyId,
     secretAccessKey: `\${file:${secretFile}}`,
   })

@@ -30,7 +30,7 @@ const config = configSchema.parse({
     forever: { repository: 'logs' },
   },
   sources: {
-    pages: pagesSource({ archive: 'pages-2', earlier: ['pages-1'] }),
+    pages: pagesSource({ archive: 'pages-2', previousArchives: ['pages-1'] }),
     kept: pagesSource({ archive: 'forever' }),
     reader: pagesSource({ archive: 'pages-1' }),
   },

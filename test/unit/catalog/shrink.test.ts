@@ -143,7 +143,7 @@ describe('the shrink guard', () => {
     const last = [await backUp(0), await backUp(0)]
     expect(await ids()).toEqual([full, ...last])
     expect(await held()).toEqual([full])
-    expect(await shrink()).toMatchObject({ id: first, heldId: full, measure: 'keys', before: 3, after: 0 })
+    expect(await shrink()).toMatchObject({ id: first, heldId: full, unit: 'keys', before: 3, after: 0 })
   })
 
   const table = (rows: number) => ({
@@ -157,7 +157,7 @@ describe('the shrink guard', () => {
     const { backUp, shrink } = openRepository()
     const heldId = await backUp(10, before)
     await backUp(10, after)
-    expect(await shrink()).toMatchObject({ heldId, measure })
+    expect(await shrink()).toMatchObject({ heldId, unit: measure })
   })
 
   it('detects a gradual loss although keepLast would have pruned its reference', async () => {

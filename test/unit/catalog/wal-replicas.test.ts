@@ -25,7 +25,7 @@ let services: Services
 const store = (repository: string): Promise<Store> => createFolderStore(join(dir, repository))
 const LOG: PagesLog = {
   archives: { 'pages-1': { repository: 'logs' }, 'pages-2': { repository: 'logs', keep: '30d' }, here: { repository: 'dr', keep: '0s' } },
-  wal: { archive: 'pages-2', earlier: ['pages-1', 'here'] },
+  wal: { archive: 'pages-2', previousArchives: ['pages-1', 'here'] },
 }
 beforeEach(async () => {
   under = await createArchive()
@@ -62,8 +62,8 @@ const inDr = async (archive = 'pages-2') => (await listWalFiles({ archive, store
 describe('WAL replication', () => {
   it('is enabled for a source whose archive is in another repository, unless log is false', async () => {
     const targets = () => createReplicationActivities(services).listReplicaTargets({ source: 'pages' })
-    expect(await targets()).toEqual({ targets: [{ to: 'dr', verify: 'read', log: true }] })
-    use([{ to: 'dr', log: false }])
+    expect(await targets()).toEqual({ targets: [{ to: 'dr', verify: 'read', wal: true }] })
+    use([{ to: 'dr', wal: false }])
     expect(await targets()).toEqual({ targets: [{ to: 'dr', verify: 'read' }] })
   })
 
@@ -155,7 +155,7 @@ describe('WAL replication', () => {
       repository: 'dr',
       walRetention: [{ archive: 'pages-2', keep: '30d' }],
     })
-    use([{ to: 'dr', log: false }])
+    use([{ to: 'dr', wal: false }])
     expect((await createRetentionActivities(services).planRetention({ source: 'pages', repository: 'dr' })).walRetention).toBeUndefined()
     const plan = (repository?: string) =>
       inActivity(() =>
@@ -207,7 +207,7 @@ describe('WAL replication', () => {
     expect(await plan()).toMatchObject({ segments: 1, needed: { segments: 2, by: OLD } })
     // In a dry run the original recovery point would be deleted, but its replica remains.
     expect(await plan([OLD])).toMatchObject({ segments: 1, needed: { segments: 2, by: OLD } })
-    use([{ to: 'dr', log: false }])
+    use([{ to: 'dr', wal: false }])
     expect(await plan([OLD])).toMatchObject({ segments: 3 })
     expect((await createRetentionActivities(services).planRetention({ source: 'pages', repository: 'dr' })).walRetention).toBeUndefined()
   })
@@ -221,7 +221,7 @@ describe('WAL replication', () => {
     const opened = await openWalArchive(services.config, 'pages-2')
     await rename(join(dir, 'logs'), join(dir, 'gone'))
     expect((await opened.replicas?.())?.map(({ replicaRepository }) => replicaRepository)).toEqual(['dr'])
-    use([{ to: 'dr', log: false }])
+    use([{ to: 'dr', wal: false }])
     await rename(join(dir, 'gone'), join(dir, 'logs'))
     expect(await places()).toBeUndefined()
   })

@@ -130,11 +130,11 @@ describe('doctor WAL archive checks', () => {
       ['archives.old', false],
       ['archives.now', true],
     ])
-    expect(await about({ archive: 'now', earlier: ['old'] })).toEqual([
+    expect(await about({ archive: 'now', previousArchives: ['old'] })).toEqual([
       ['archives.old', true],
       ['archives.now', true],
     ])
-    expect(() => of({ archive: 'now', earlier: ['older'] })).toThrow('no archive "older"')
+    expect(() => of({ archive: 'now', previousArchives: ['older'] })).toThrow('no archive "older"')
   })
 })
 

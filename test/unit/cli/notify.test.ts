@@ -24,7 +24,7 @@ beforeAll(async () => {
   chat.answer = { status: 404, body: 'no_service' }
   const channels = `
 notifications:
-  privateAddresses: true
+  allowPrivateAddresses: true
   channels:
     chat: { type: slack, url: "${chat.url}/secret" }
     pager: { type: pagerduty, routingKey: k, url: "${pager.url}" }

@@ -63,15 +63,15 @@ describe('with --json', () => {
 })
 
 describe('the progress of a run', () => {
-  const view: RunView = { phase: 'fence', steps: [], paused: false, log: [], noReturn: false }
+  const view: RunView = { phase: 'fence', steps: [], paused: false, log: [], isIrreversible: false }
 
   it('shows a pending operator decision instead of the phase', () => {
-    const awaiting = { what: 'fence', why: 'the host is gone', can: ['attestFenced', 'abort'] }
+    const awaiting = { subject: 'fence', reason: 'the host is gone', actions: ['attestFenced', 'abort'] }
     expect(formatRunPhase({ ...view, awaiting })).toBe('waiting for you: fence: the host is gone (attestFenced, abort)')
   })
 
   it('shows the plan and the approval count while awaiting approval', () => {
-    const plan = { hash: 'abc', text: ['fence east', 'promote west'], approvals: [], needed: 1 }
+    const plan = { hash: 'abc', text: ['fence east', 'promote west'], approvals: [], requiredApprovals: 1 }
     expect(formatRunPhase({ ...view, phase: 'approval', plan })).toBe('approval: plan abc: fence east; promote west (0 of 1)')
   })
 

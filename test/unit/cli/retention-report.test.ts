@@ -4,8 +4,8 @@ import { formatRetentionReport } from '../../../src/cli/commands/prune.ts'
 import type { RetentionReport } from '../../../src/contract/results.ts'
 
 const LOG = { archive: 'pages-1', keep: '30d', segments: 0, bytes: 0 }
-const formatWalLine = (log: Partial<NonNullable<RetentionReport['logs']>[number]>, dryRun = false) =>
-  formatRetentionReport({ source: 'pages', keep: [], delete: [], locked: [], held: [], logs: [{ ...LOG, ...log }] }, dryRun).at(-1)
+const formatWalLine = (log: Partial<NonNullable<RetentionReport['walArchives']>[number]>, dryRun = false) =>
+  formatRetentionReport({ source: 'pages', keep: [], delete: [], locked: [], held: [], walArchives: [{ ...LOG, ...log }] }, dryRun).at(-1)
 
 it('names the first and last deleted segment, and the recovery point that needs the others', () => {
   const going = { segments: 3, bytes: 48, first: '1-10.wal', last: '21-30.wal' }

@@ -42,7 +42,7 @@ describe('the replica targets of a source', () => {
   })
 
   it('default to replication after each backup, with WAL and read verification', () => {
-    expect(listReplicaTargets(sourceOf('replicas: [dr]'))).toEqual([{ to: 'dr', log: true, verify: 'read' }])
+    expect(listReplicaTargets(sourceOf('replicas: [dr]'))).toEqual([{ to: 'dr', wal: true, verify: 'read' }])
   })
 
   it('can each have their own schedule, kinds and retention', () => {
@@ -52,8 +52,8 @@ describe('the replica targets of a source', () => {
       'retention: { keepWithin: 30d, repositories: { offsite: { keepLast: 1, keepWithin: 365d } } }',
     )
     expect(listReplicaTargets(source)).toEqual([
-      { to: 'dr', log: true, verify: 'read' },
-      { to: 'offsite', kinds: ['scheduled'], newest: 1, schedule: { calendar: 'Sun 04:00', timezone: 'UTC' }, log: true, verify: 'read' },
+      { to: 'dr', wal: true, verify: 'read' },
+      { to: 'offsite', kinds: ['scheduled'], newest: 1, schedule: { calendar: 'Sun 04:00', timezone: 'UTC' }, wal: true, verify: 'read' },
     ])
     expect(listSourceRepositories(source)).toEqual(['hot', 'dr', 'offsite'])
     expect(resolveRetentionRules(source, 'offsite')).toMatchObject({ keepLast: 1, keepWithin: '365d' })

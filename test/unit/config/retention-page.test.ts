@@ -53,7 +53,7 @@ it('the examples for kinds and for another repository produce the documented rul
 })
 
 it('the limit example is valid', () => {
-  expect(parseFragment(limited).repositories.hot).toMatchObject({ limit: { warn: '80GB', cap: '100GB' } })
+  expect(parseFragment(limited).repositories.hot).toMatchObject({ limit: { warn: '80GB', max: '100GB' } })
 })
 
 it('the storage class example is valid', () => {
@@ -63,6 +63,6 @@ it('the storage class example is valid', () => {
       { after: '30d', storageClass: 'STANDARD_IA' },
       { after: '90d', storageClass: 'GLACIER' },
     ],
-    retrieval: { tier: 'Bulk', days: 7, look: '30m' },
+    retrieval: { tier: 'Bulk', days: 7, pollInterval: '30m' },
   })
 })

@@ -25,7 +25,7 @@ describe('storage class settings', () => {
   it('accept transitions by age and apply retrieval defaults', () => {
     expect(read([`transitions: [${GLACIER}]`, 'retrieval: { tier: Bulk }'])).toMatchObject({
       transitions: [{ after: '90d', storageClass: 'GLACIER' }],
-      retrieval: { tier: 'Bulk', days: 7, look: '15m' },
+      retrieval: { tier: 'Bulk', days: 7, pollInterval: '15m' },
     })
     expect(problemsOf([`transitions: [{ after: 30d, storageClass: STANDARD_IA }, ${GLACIER}]`])).toEqual([])
   })

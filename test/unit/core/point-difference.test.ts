@@ -55,12 +55,12 @@ describe('comparing two recovery points', () => {
     const before = point('a', [], { inventory: { folder: { files: 2 }, gone: { keys: 1 } }, content: content(10), schemaVersion: 2 })
     const after = point('b', [], { inventory: { folder: { files: 3 } }, content: content(11), schemaVersion: 3 })
     expect(diffManifests(before, after).facts).toEqual([
-      { thing: 'application', fact: 'schema version', before: 2, after: 3 },
-      { thing: 'folder', fact: 'files', before: 2, after: 3 },
-      { thing: 'gone', fact: 'keys', before: 1 },
-      { thing: 'sequence s', fact: 'value', before: '10', after: '11' },
-      { thing: 'table public.orders', fact: 'rows', before: 10, after: 11 },
-      { thing: 'table public.orders', fact: 'digest', before: 'd10', after: 'd11' },
+      { item: 'application', metric: 'schema version', before: 2, after: 3 },
+      { item: 'folder', metric: 'files', before: 2, after: 3 },
+      { item: 'gone', metric: 'keys', before: 1 },
+      { item: 'sequence s', metric: 'value', before: '10', after: '11' },
+      { item: 'table public.orders', metric: 'rows', before: 10, after: 11 },
+      { item: 'table public.orders', metric: 'digest', before: 'd10', after: 'd11' },
     ])
   })
 

@@ -8,8 +8,8 @@ import { failed, point } from '../../support/retention.ts'
 const GB = 1024 ** 3
 const sized = (daysAgo: number, gigabytes: number, more: Partial<PointSummary> = {}) =>
   point(daysAgo, { storedBytes: gigabytes * GB, ...more })
-const LIMIT = { warn: '80GB', cap: '100GB' }
-const checkQuota = (points: PointSummary[], more: Partial<PlannedBackup> = {}, limit: { warn?: string; cap?: string } = LIMIT) =>
+const LIMIT = { warn: '80GB', max: '100GB' }
+const checkQuota = (points: PointSummary[], more: Partial<PlannedBackup> = {}, limit: { warn?: string; max?: string } = LIMIT) =>
   checkRepositoryQuota(computeRepositoryUsage('hot', limit, points), points, {
     source: 'orders',
     kind: 'scheduled',
@@ -53,7 +53,7 @@ describe('a backup', () => {
         code: 'REPOSITORY_FULL',
         object: 'hot',
         message: 'the repository hot holds 92GB of recovery points, and this backup would bring it to about 104GB: its limit is 100GB',
-        next: expect.stringMatching(/prune --dry-run.* repositories\.hot\.limit\.cap if the store has space$/),
+        next: expect.stringMatching(/prune --dry-run.* repositories\.hot\.limit\.max if the store has space$/),
       }),
     )
   })

@@ -59,8 +59,8 @@ describe('selecting recovery points to replicate', () => {
     expect(choose([sound, broken, resting])).toEqual({
       points: [{ id: sound.id }],
       skipped: [
-        { id: resting.id, why: expect.stringContaining(`needs ${broken.id}`) },
-        { id: broken.id, why: expect.stringContaining('verification (full) FAILED') },
+        { id: resting.id, reason: expect.stringContaining(`needs ${broken.id}`) },
+        { id: broken.id, reason: expect.stringContaining('verification (full) FAILED') },
       ],
       unlistedSkips: 0,
       left: 0,

@@ -23,9 +23,9 @@ describe('a check between two set members', () => {
     ['db', { content: { tables: { 'public.events': { rows: 7, digest: '' } }, sequences: {} } } as unknown as Manifest],
     ['bus', { inventory: { 'stream EVENTS': { messages: 9, digest: 'aa' } } } as unknown as Manifest],
   ])
-  const check = (is: '=' | '<=' | '>=', item = 'stream EVENTS', fact = 'messages') =>
+  const check = (operator: '=' | '<=' | '>=', item = 'stream EVENTS', metric = 'messages') =>
     evaluateSetCheck(
-      { name: 'c', left: { source: 'db', item: 'public.events', fact: 'rows' }, is, right: { source: 'bus', item, fact } },
+      { name: 'c', left: { source: 'db', item: 'public.events', metric: 'rows' }, operator, right: { source: 'bus', item, metric } },
       points,
     )
 

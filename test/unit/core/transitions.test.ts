@@ -9,7 +9,7 @@ const WEEKLY: Transition[] = [
   { after: '90d', storageClass: 'GLACIER' },
 ]
 const plan = (points: PointSummary[], rules = WEEKLY, healthy = true) => planTransitions(points, rules, NOW, { healthy })
-const movesOf = (...args: Parameters<typeof plan>) => plan(...args).move.map(({ id, storageClass }) => [id, storageClass])
+const movesOf = (...args: Parameters<typeof plan>) => plan(...args).transitions.map(({ id, storageClass }) => [id, storageClass])
 
 describe('storage class transitions', () => {
   it('move a recovery point by age, unless all its objects are already in the target class', () => {
@@ -30,7 +30,7 @@ describe('storage class transitions', () => {
     expect(movesOf([full, newer, other, young], [{ after: '90d', storageClass: 'GLACIER', kinds: ['full'] }])).toEqual([
       [full.id, 'GLACIER'],
     ])
-    expect(plan([full, other, young], [])).toEqual({ move: [], stay: [] })
+    expect(plan([full, other, young], [])).toEqual({ transitions: [], skippedTransitions: [] })
   })
 
   it('do not move a recovery point between archive classes, which would require retrieval', () => {
@@ -43,11 +43,11 @@ describe('transitions to an archive class', () => {
   it('skip the newest recovery point of each kind and the last verified one', () => {
     const [good, newest, manual] = [point(120, verified), point(95), point(200, { kind: 'manual' })]
     expect(plan([good, newest, manual, point(300)])).toEqual({
-      move: [{ id: point(300).id, storageClass: 'GLACIER' }],
-      stay: [
-        { id: newest.id, why: 'it is the newest of kind scheduled' },
-        { id: good.id, why: 'it is the newest verified recovery point' },
-        { id: manual.id, why: 'it is the newest of kind manual' },
+      transitions: [{ id: point(300).id, storageClass: 'GLACIER' }],
+      skippedTransitions: [
+        { id: newest.id, reason: 'it is the newest of kind scheduled' },
+        { id: good.id, reason: 'it is the newest verified recovery point' },
+        { id: manual.id, reason: 'it is the newest of kind manual' },
       ],
     })
   })
@@ -55,7 +55,7 @@ describe('transitions to an archive class', () => {
   it('skip the parent of an unarchived recovery point, unless the class has instant retrieval', () => {
     const base = point(200)
     const young = point(1, { parents: [base.id] })
-    expect(plan([base, young])).toEqual({ move: [], stay: [{ id: base.id, why: `${young.id} needs it` }] })
+    expect(plan([base, young])).toEqual({ transitions: [], skippedTransitions: [{ id: base.id, reason: `${young.id} needs it` }] })
     expect(movesOf([base, young], [{ after: '90d', storageClass: 'GLACIER_IR' }])).toEqual([[base.id, 'GLACIER_IR']])
     const old = point(150, { parents: [base.id] })
     expect(movesOf([base, old, point(1)])).toEqual([
@@ -66,7 +66,10 @@ describe('transitions to an archive class', () => {
 
   it('skip all recovery points of a source with a failed verification', () => {
     const old = point(100)
-    expect(plan([old, point(1)], WEEKLY, false)).toEqual({ move: [], stay: [{ id: old.id, why: 'a verification of the source failed' }] })
+    expect(plan([old, point(1)], WEEKLY, false)).toEqual({
+      transitions: [],
+      skippedTransitions: [{ id: old.id, reason: 'a verification of the source failed' }],
+    })
   })
 })
 
@@ -87,7 +90,7 @@ describe('a recovery point', () => {
     const { points, skipped } = selectPointsToReplicate([cold, warm], [], { rules: { ...NONE, keepWithin: '365d' }, most: 9 }, NOW)
     expect(points).toEqual([{ id: warm.id }])
     expect(skipped).toEqual([
-      { id: cold.id, why: expect.stringContaining('it is in DEEP_ARCHIVE. To retrieve it: holdfast point replicate --retrieve') },
+      { id: cold.id, reason: expect.stringContaining('it is in DEEP_ARCHIVE. To retrieve it: holdfast point replicate --retrieve') },
     ])
     const asked = selectPointsToReplicate(
       [cold, warm],

@@ -74,7 +74,7 @@ describe('WAL pruning', () => {
   const files = Array.from({ length: 30 }, (_, index) => ({ name: wal(index), archivedAt: ago(30 - index), storedBytes: 1, objects: [] }))
   const plan = (points: Manifest[], unusable: string[] = []) =>
     planWalPruning(
-      { wal: { archive: 'shop', earlier: [] }, pitrWindow: '7d' },
+      { wal: { archive: 'shop', previousArchives: [] }, pitrWindow: '7d' },
       { archive: 'shop', files, points, unusable, before: ago(5) },
       now,
     )

@@ -22,8 +22,8 @@ it('skips a backup whose parent belongs to another source without marking it bro
   expect(found.already).toBe(1)
   expect(found.backups.map(({ origin }) => origin)).toEqual(['ours', 'on-ours'])
   expect(found.left).toEqual([
-    { from: 'stanza main, on-theirs', why: expect.stringContaining('theirs, which belongs to another source'), broken: false },
-    { from: 'stanza main, on-none', why: expect.stringContaining('cannot be imported'), broken: true },
+    { from: 'stanza main, on-theirs', reason: expect.stringContaining('theirs, which belongs to another source'), damaged: false },
+    { from: 'stanza main, on-none', reason: expect.stringContaining('cannot be imported'), damaged: true },
   ])
 })
 

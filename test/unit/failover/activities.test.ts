@@ -39,11 +39,11 @@ const activities = (config: Config) => createFailoverActivities({ config } as Pa
 
 describe('fencing by command', () => {
   const commands = (name: string, release = '') =>
-    `, { type: command, site: ${name}, isolate: [touch, ${dir}/${name}], readBack: [test, -e, ${dir}/${name}]${release} }`
+    `, { type: command, site: ${name}, isolate: [touch, ${dir}/${name}], verify: [test, -e, ${dir}/${name}]${release} }`
 
   it('runs only the command of the fenced site', async () => {
     const { fenceByCommand } = activities(configOf({ fence: commands('east') + commands('west') }))
-    expect(await inActivity(() => fenceByCommand({ group: 'shop', site: 'west' }))).toMatchObject({ verified: true, how: 'command' })
+    expect(await inActivity(() => fenceByCommand({ group: 'shop', site: 'west' }))).toMatchObject({ verified: true, method: 'command' })
     expect(await readFile(join(dir, 'west'), 'utf8')).toBe('')
     await expect(readFile(join(dir, 'east'))).rejects.toThrow('ENOENT')
   })

@@ -14,7 +14,7 @@ const facts = (role: SiteFacts['role'], more: Partial<SiteFacts> = {}): SiteFact
   timeline: 1,
   ...more,
 })
-const GONE = facts('down', { reachable: false, walReadable: false, why: 'activity ScheduleToStart timeout' })
+const GONE = facts('down', { reachable: false, walReadable: false, reason: 'activity ScheduleToStart timeout' })
 const ask = (mode: FailoverPlanInput['mode'], east: SiteFacts, west: SiteFacts) =>
   decideFailover({ group: 'orders', mode, home: 'east', facts: { east, west } })
 const refusal = (mode: FailoverPlanInput['mode'], east: SiteFacts, west: SiteFacts) => {
@@ -27,7 +27,7 @@ const refusal = (mode: FailoverPlanInput['mode'], east: SiteFacts, west: SiteFac
 }
 const blocked = (mode: FailoverPlanInput['mode'], east: SiteFacts, west: SiteFacts) =>
   ask(mode, east, west)
-    .checks.filter(({ ok, blocks }) => blocks && !ok)
+    .checks.filter(({ ok, blocking }) => blocking && !ok)
     .map(({ name }) => name)
 
 describe('a failover group', () => {
@@ -73,7 +73,7 @@ describe('a failover group', () => {
     ['host that does not answer', GONE, 'east does not answer (activity ScheduleToStart timeout)'],
     [
       'server that runs and answers nobody',
-      facts('down', { running: true, why: 'too many clients' }),
+      facts('down', { running: true, reason: 'too many clients' }),
       'east does not answer (too many clients)',
     ],
   ])('with a %s is reported as having an unknown primary', (_, east, why) => {
@@ -86,7 +86,7 @@ describe('a failover group', () => {
 })
 
 describe('a primary whose worker is unreachable but whose server responds', () => {
-  const east = { ...GONE, listensAt: '127.0.0.2:5432' }
+  const east = { ...GONE, listenAddress: '127.0.0.2:5432' }
 
   it('leads to advice to restart the worker instead of an unplanned failover', () => {
     for (const mode of ['planned', 'failback'] as const)
@@ -98,7 +98,7 @@ describe('a primary whose worker is unreachable but whose server responds', () =
 
   it('is reported as a non-blocking check in an unplanned failover', () => {
     const { checks } = ask('unplanned', east, facts('standby'))
-    expect(checks.filter(({ ok }) => !ok)).toMatchObject([{ name: 'old primary is down', blocks: false }])
+    expect(checks.filter(({ ok }) => !ok)).toMatchObject([{ name: 'old primary is down', blocking: false }])
   })
 })
 
@@ -113,9 +113,9 @@ describe('the target site', () => {
   })
 
   it('gets a non-blocking warning if it requires a synchronous standby', () => {
-    const { checks } = ask('planned', facts('primary'), facts('standby', { waitsFor: 'ANY 1 (east)' }))
+    const { checks } = ask('planned', facts('primary'), facts('standby', { synchronousStandbyNames: 'ANY 1 (east)' }))
     expect(checks.filter(({ ok }) => !ok)).toMatchObject([
-      { name: 'no synchronous standby', blocks: false, detail: expect.stringContaining("synchronous_standby_names = 'ANY 1 (east)'") },
+      { name: 'no synchronous standby', blocking: false, detail: expect.stringContaining("synchronous_standby_names = 'ANY 1 (east)'") },
     ])
   })
 

@@ -22,7 +22,7 @@ afterEach(() => {
 })
 
 const through = (channel: string, more: Partial<NotificationMessage> = {}) =>
-  send(configOf(`{ privateAddresses: true, channels: { ops: ${channel} } }`), { ...message, ...more })
+  send(configOf(`{ allowPrivateAddresses: true, channels: { ops: ${channel} } }`), { ...message, ...more })
 const posted = async (channel: string, more?: Partial<NotificationMessage>) => {
   await through(channel, more)
   return receiver.received.at(-1)
@@ -41,8 +41,8 @@ describe('e-mail', () => {
     expect(headerOf(sent, 'Subject')).toBe('[P2] orders: the last backup failed')
     expect(headerOf(sent, 'To')).toBe('ops@example.com, it@example.com')
     for (const part of [
-      message.what,
-      message.meaning,
+      message.summary,
+      message.impact,
       '  holdfast run show backup/orders',
       message.link,
       'Owner: Ana',
@@ -63,7 +63,7 @@ describe('e-mail', () => {
   })
 
   it('prevents header injection through line breaks in the title', async () => {
-    await through(channel(), { title: HOSTILE, what: HOSTILE, owner: HOSTILE })
+    await through(channel(), { title: HOSTILE, summary: HOSTILE, owner: HOSTILE })
     const [sent = ''] = mail.mails
     expect(headerOf(sent, 'Bcc')).toBeUndefined()
     expect(headerOf(sent, 'Subject')).toMatch(/^\[P2\] x <!channel>.* Bcc: victim@example.com <b>y<\/b>$/)
@@ -104,7 +104,7 @@ describe('Slack', () => {
   })
 
   it('escapes mentions and links in untrusted text', async () => {
-    const sent = await posted(channel(), { title: HOSTILE, what: HOSTILE })
+    const sent = await posted(channel(), { title: HOSTILE, summary: HOSTILE })
     expect(sent?.body).toMatchObject({ mrkdwn: false })
     expect(sent?.body.text).toContain('&lt;!channel&gt;')
     expect(sent?.body.text).not.toMatch(/<|@here/)
@@ -145,7 +145,7 @@ describe('a webhook', () => {
     expect(sent?.headers).toMatchObject({ authorization: 'Bearer word', 'content-type': 'application/json' })
     expect(sent?.body).toEqual({
       ...{ event: 'ended', thread: 'abc123', incident: 'source/orders', severity: 'P2' },
-      ...{ title: message.title, what: message.what, meaning: message.meaning, commands: message.commands },
+      ...{ title: message.title, summary: message.summary, impact: message.impact, commands: message.commands },
       ...{ link: message.link, owner: 'Ana', contacts: message.contacts },
       ...{ openedAt: message.openedAt, endedAt: later.endedAt },
     })
@@ -155,10 +155,10 @@ describe('a webhook', () => {
     const sent = await posted(channel(', audience: customers'), {
       customers: true,
       title: 'The shop: short interruption',
-      what: 'It is being moved.',
+      summary: 'It is being moved.',
     })
     expect(sent?.body).toEqual({
-      ...{ event: 'opened', thread: 'abc123', title: 'The shop: short interruption', what: 'It is being moved.' },
+      ...{ event: 'opened', thread: 'abc123', title: 'The shop: short interruption', summary: 'It is being moved.' },
       openedAt: message.openedAt,
     })
   })
@@ -183,14 +183,14 @@ describe('a webhook', () => {
 })
 
 describe('a receiver on a private network', () => {
-  const to = (url: string, privateAddresses = false) =>
-    send(configOf(`{ privateAddresses: ${privateAddresses}, channels: { ops: { type: webhook, url: "${url}" } } }`), message)
+  const to = (url: string, allowPrivateAddresses = false) =>
+    send(configOf(`{ allowPrivateAddresses: ${allowPrivateAddresses}, channels: { ops: { type: webhook, url: "${url}" } } }`), message)
   const refused = (next: string) => ({ code: 'MESSAGE_REFUSED', next: expect.stringContaining(next) })
 
-  it('is rejected under any spelling of its address unless privateAddresses is set', async () => {
+  it('is rejected under any spelling of its address unless allowPrivateAddresses is set', async () => {
     const { port } = new URL(receiver.url)
     for (const host of ['127.0.0.1', 'localhost', '2130706433', '[::ffff:127.0.0.1]', '0.0.0.0'])
-      await expect(to(`http://${host}:${port}/`), host).rejects.toMatchObject(refused('notifications.privateAddresses: true'))
+      await expect(to(`http://${host}:${port}/`), host).rejects.toMatchObject(refused('notifications.allowPrivateAddresses: true'))
     expect(receiver.received).toEqual([])
     await to(`http://localhost:${port}/`, true)
     expect(receiver.received).toHaveLength(1)
@@ -214,7 +214,7 @@ describe('a receiver on a private network', () => {
 describe('a monitoring ping', () => {
   it('uses the Healthchecks URLs: the base URL for success, /start and /fail', async () => {
     const config = configOf(
-      `{ privateAddresses: true, heartbeat: "${receiver.url}/beat" }`,
+      `{ allowPrivateAddresses: true, heartbeat: "${receiver.url}/beat" }`,
       `{ orders: { driver: files, root: /etc, repository: hot, ping: "${receiver.url}/uuid" } }`,
     )
     for (const signal of ['start', 'success', 'fail'] as const) await sendPing(config, { source: 'orders', signal })

@@ -19,8 +19,8 @@ describe('a source whose backup failed', () => {
     expect(incident).toMatchObject({
       kind: 'failing',
       text: {
-        what: 'orders: the last backup failed: the disk is full.',
-        meaning: expect.stringContaining('The newest verified recovery point is from'),
+        summary: 'orders: the last backup failed: the disk is full.',
+        impact: expect.stringContaining('The newest verified recovery point is from'),
         commands: ['holdfast run show x'],
         path: 'sources/orders',
         owner: 'Ana',
@@ -80,7 +80,7 @@ describe('a failed run', () => {
   it('that was started manually is reported once, and expires after a day', () => {
     const run = runOf('restore')
     expect(runIncidents(overviewOf({ runs: [run] }), new Map([[run.workflowId, 'no space']]))).toMatchObject([
-      { once: true, text: { what: 'no space' } },
+      { once: true, text: { summary: 'no space' } },
     ])
     expect(runIncidents(overviewOf({ runs: [run], at: minutesLater(1440) }), new Map())).toEqual([])
     expect(healthIncidents(overviewOf({ runs: [scheduled('15')], at: minutesLater(1440) }), config, new Map())).toHaveLength(1)
@@ -92,13 +92,13 @@ describe('untrusted records', () => {
     const problems = ['a', 'b', 'c', 'd'].map((key) => ({ key, message: 'bad signature' }))
     const [incident, ...others] = healthIncidents(overviewOf({ problems }), config, new Map())
     expect(others).toEqual([])
-    expect(incident?.text.what).toBe('4 records cannot be trusted: a: bad signature; b: bad signature; c: bad signature; and 1 more.')
+    expect(incident?.text.summary).toBe('4 records cannot be trusted: a: bad signature; b: bad signature; c: bad signature; and 1 more.')
   })
 })
 
 it('reports WAL gaps and an unreadable WAL archive', () => {
   const told = (facts: object) =>
-    healthIncidents(overviewOf({ sources: [{ ...well, ...facts }] }), config, new Map()).map(({ text }) => text.what)
+    healthIncidents(overviewOf({ sources: [{ ...well, ...facts }] }), config, new Map()).map(({ text }) => text.summary)
   expect(told({ walGaps: 2 })).toEqual(['orders: the archived WAL has 2 gaps.'])
   expect(told({ windowProblem: 'no stanza' })).toEqual(['orders: the archived WAL cannot be read: no stanza.'])
   expect(told({ walGaps: 0 })).toEqual([])
@@ -113,7 +113,7 @@ describe('a failover', () => {
       customers ? 'customers' : 'operators',
       state,
       endedAt,
-      text.what,
+      text.summary,
     ])
 
   it('that awaits approval is reported only to operators, with the approval command', () => {
@@ -178,7 +178,7 @@ describe('a failover group that is not ready', () => {
   const group: GroupOverview = { group: 'shop', command: 'holdfast standby check shop', checked }
 
   const told = (seen: GroupOverview, errors = new Map<string, string>()) =>
-    healthIncidents(overviewOf({ groups: [seen] }), config, errors).map(({ text }) => text.what)
+    healthIncidents(overviewOf({ groups: [seen] }), config, errors).map(({ text }) => text.summary)
 
   it('is reported with the failed checks, or with the error of the readiness run', () => {
     expect(told(group)).toEqual(['shop is not ready for a failover: host answers: west does not.'])

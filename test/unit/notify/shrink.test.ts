@@ -26,7 +26,7 @@ function backUpAndNotify(sizes: number[]) {
         config,
         watch,
       )
-      watch = due.watch
+      watch = due.state
       for (const { id, channel, state } of due.messages)
         for (const thread of watch.threads.filter((one) => one.id === id)) thread.delivered[channel] = state
       sent.push(...due.messages)
@@ -42,8 +42,8 @@ it('a shrink is reported once, however many backups follow', () => {
 
 it('the message about a shrink names the held recovery point, and not the verified backup of the emptied source', () => {
   const { ids, sent } = backUpAndNotify([1000, 1000, 0])
-  expect(sent[0]?.meaning).toContain(`restore ${ids[1]}`)
-  expect(sent[0]?.meaning).not.toContain('newest verified recovery point is from')
+  expect(sent[0]?.impact).toContain(`restore ${ids[1]}`)
+  expect(sent[0]?.impact).not.toContain('newest verified recovery point is from')
 })
 
 it('a change between pgBackRest and pg_basebackup is not a shrink', () => {

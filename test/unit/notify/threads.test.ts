@@ -22,16 +22,16 @@ function simulateNotifier(told: Config = config): NotifierSimulation {
     look(minutes, state, { down = [], unreachable = [] } = {}) {
       const overview = overviewOf({ at: minutesLater(minutes), unreachable: Object.fromEntries(unreachable), ...state })
       const due: PendingNotifications = planNotifications({ overview, reasons: new Map() }, told, watch)
-      const unsent = []
+      const deliveryFailures = []
       for (const { channel, key, state: now, title } of due.messages) {
-        const thread = due.watch.threads.find((one) => one.key === key)
+        const thread = due.state.threads.find((one) => one.key === key)
         if (!thread) throw new Error('a message without its thread')
         if (down.includes(channel)) {
           thread.delivered[channel] ??= ''
-          unsent.push({ to: channel, about: title, why: 'it does not answer' })
+          deliveryFailures.push({ to: channel, title: title, error: 'it does not answer' })
         } else thread.delivered[channel] = now
       }
-      watch = { ...due.watch, unsent }
+      watch = { ...due.state, deliveryFailures }
       return due.messages
         .filter(({ channel }) => !down.includes(channel))
         .map(({ channel, event, title }) => `${channel} ${event} ${title}`)

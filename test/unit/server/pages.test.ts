@@ -56,8 +56,8 @@ it('escapes HTML on the run, failover group and restore pages', () => {
       phase: 'approval',
       steps: [{ name: EVIL, status: EVIL, detail: EVIL }],
       log: [{ at: AT, actor: EVIL, action: EVIL, reason: EVIL }],
-      plan: { text: [EVIL], hash: EVIL, approvals: [EVIL], needed: 2 },
-      awaiting: { what: EVIL, why: EVIL, can: ['retryStep', EVIL] },
+      plan: { text: [EVIL], hash: EVIL, approvals: [EVIL], requiredApprovals: 2 },
+      awaiting: { subject: EVIL, reason: EVIL, actions: ['retryStep', EVIL] },
     },
   } as unknown as RunDescription
   const seen = {

@@ -11,8 +11,8 @@ const plan = (ready: boolean) =>
   ({
     ...{ from: 'east', to: 'west', lag: { known: true, text: '0 B behind' }, ready },
     checks: [
-      { name: 'slots', ok: ready, blocks: !ready, detail: 'a slot keeps WAL' },
-      { name: 'dns', ok: true, blocks: false, detail: 'answers' },
+      { name: 'slots', ok: ready, blocking: !ready, detail: 'a slot keeps WAL' },
+      { name: 'dns', ok: true, blocking: false, detail: 'answers' },
     ],
   }) as unknown as FailoverPlan & { ready: boolean }
 
@@ -56,11 +56,11 @@ describe('a failover group', () => {
 })
 
 describe('a run that waits for an operator', () => {
-  const view = { phase: 'approval', steps: [], paused: false, log: [], noReturn: false }
+  const view = { phase: 'approval', steps: [], paused: false, log: [], isIrreversible: false }
   const waiting = run('failover', 'waiting')
 
   it('shows its plan and the command that approves exactly that plan', () => {
-    const shown: RunView = { ...view, plan: { hash: 'ab12', text: ['east to west'], approvals: ['bo'], needed: 2 } }
+    const shown: RunView = { ...view, plan: { hash: 'ab12', text: ['east to west'], approvals: ['bo'], requiredApprovals: 2 } }
     expect(describeWaitingRun(waiting, shown)).toMatchObject({
       text: ['east to west', 'Approved by bo; 2 needed'],
       commands: ['holdfast run approve failover/shop --plan ab12 --reason <text>', 'holdfast run reject failover/shop --reason <text>'],
@@ -68,7 +68,7 @@ describe('a run that waits for an operator', () => {
   })
 
   it('shows the reason for waiting, or the status command if no worker responds', () => {
-    const parked: RunView = { ...view, awaiting: { what: 'fence', why: 'the host does not answer', can: ['attestFenced'] } }
+    const parked: RunView = { ...view, awaiting: { subject: 'fence', reason: 'the host does not answer', actions: ['attestFenced'] } }
     expect(describeWaitingRun(waiting, parked).text).toEqual(['fence: the host does not answer'])
     expect(describeWaitingRun(waiting)).toMatchObject({ text: [], commands: ['holdfast run show failover/shop'] })
   })

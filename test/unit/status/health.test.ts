@@ -24,7 +24,7 @@ const source = (facts: Partial<SourceFacts>): State => ({ sources: [{ ...well, .
 const schedule = (facts: object): State => ({ schedules: [{ schedule: 'orders/daily', sources: ['orders'], ...facts }] })
 const fill = (state: 'warn' | 'full'): State => ({ repositories: [{ repository: 'hot', usedBytes: 9, capBytes: 9, state }] })
 const checked = { at: AT, ready: false, primary: 'east', standby: 'west', lag: '0', failing: [] }
-const SHRINK = { id: 'p2', at: AT, heldId: 'p1', measure: 'rows', before: 1000, after: 0 }
+const SHRINK = { id: 'p2', at: AT, heldId: 'p1', unit: 'rows', before: 1000, after: 0 }
 const observe = (state: State): Observations => ({ ...emptyObservations(), at: AT, sources: [well], ...state })
 
 /** The reason, the observations, the health of the installation, the health of the source, and the exit code. */
@@ -116,7 +116,7 @@ it.each(CASES)('every surface shows the same verdict for the reason %s', async (
     expect(metrics).toContain(`holdfast_source_health{source="orders"} ${HEALTH_VALUES[sourceHealth]}\n`)
     for (const text of [html, await get('/sources/orders')]) expect(text).toContain(`${sourceHealth}">${HEALTH_LABELS[sourceHealth]}</b>`)
   }
-  const { threads } = planNotifications({ overview, reasons: new Map() }, configOf(CHANNELS)).watch
+  const { threads } = planNotifications({ overview, reasons: new Map() }, configOf(CHANNELS)).state
   expect(threads.map(({ title }) => title)).toEqual(overview.reasons.map(formatReasonTitle))
 })
 

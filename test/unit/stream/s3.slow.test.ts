@@ -28,7 +28,7 @@ beforeAll(async () => {
       endpoint,
       caFile,
       prefix: 'team',
-      uploads: 4,
+      uploadConcurrency: 4,
       credentials: { accessKeyId, secretAccessKey },
     }),
   )

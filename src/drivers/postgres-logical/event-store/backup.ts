@@ -30,7 +30,7 @@ export async function backUpEventStore(job: BackupJob<EventStoreConfig>): Promis
       job.onProgress({ phase: part.part })
       try {
         artifacts.push(...(await store(part)))
-        if (!part.required) inventory[`part ${part.part}`] = { outcome: 'captured' }
+        if (!part.required) inventory[`part ${part.part}`] = { outcome: 'stored' }
       } catch (error) {
         if (part.required || signal.aborted) throw error
         inventory[`part ${part.part}`] = { outcome: 'failed' }

@@ -75,7 +75,7 @@ interface CheckCommand {
   name: string
   run: readonly string[]
   /** The working directory of the command. */
-  in?: string
+  cwd?: string
   /** Time limit of the command, as a duration such as `30m`. Defaults to `1h`. */
   timeout?: string
 }
@@ -90,7 +90,7 @@ export const listBaselineCommands = ({ baseline }: EventsConfig): CheckCommand[]
 export async function runCheckCommand(command: CheckCommand, connection: string, signal: AbortSignal): Promise<void> {
   const [program = '', ...args] = command.run
   const env = { ...pgEnvironment(connection), DATABASE_URL: formatDatabaseUrl(connection) }
-  await run({ program, args, env, cwd: command.in }, { signal, timeoutMs: parseDurationSeconds(command.timeout ?? '1h') * 1000 })
+  await run({ program, args, env, cwd: command.cwd }, { signal, timeoutMs: parseDurationSeconds(command.timeout ?? '1h') * 1000 })
 }
 
 /** Formats a connection string as a `postgresql://` URL. The URL omits the password, which is passed in `PGPASSWORD`. */

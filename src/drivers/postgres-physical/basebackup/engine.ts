@@ -58,7 +58,7 @@ export const basebackupEngine: PhysicalEngine<BasebackupConfig> = {
     async plan(source, target, manifests) {
       rejectSequenceTarget(target)
       const { wal } = source.config
-      const systems = [wal.archive, ...wal.earlier].map(async (name) => ({
+      const systems = [wal.archive, ...wal.previousArchives].map(async (name) => ({
         archive: await openPushedArchive(source, name).archive(),
         bases: manifests.filter((manifest) => getArchiveName(manifest) === name).map(pitrBaseFromManifest),
       }))

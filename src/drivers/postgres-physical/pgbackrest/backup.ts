@@ -115,7 +115,16 @@ export async function describeBackup(job: Job<PgbackrestConfig>, stanza: Stanza,
   const standalone = { lsnStop, stoppedAt, segmentBytes: await stanza.segmentBytes(), repository, role, database }
   return {
     artifacts: passphrase === undefined ? [] : [await sink.storeBytes({ ...artifact, bytes: Buffer.from(passphrase) })],
-    reference: { ...location, label, type, walStart, walStop, needs, manifestDigest: await stanza.manifestDigest(label), ...standalone },
+    reference: {
+      ...location,
+      label,
+      type,
+      walStart,
+      walStop,
+      dependsOn: needs,
+      manifestDigest: await stanza.manifestDigest(label),
+      ...standalone,
+    },
     consistency: { time: stoppedAt, lsn: lsnStop, timeline, systemId },
     sizeBytes: taken.sizeBytes,
     storedBytes: taken.addedBytes,

@@ -85,7 +85,7 @@ export const pgbackrestEngine: PhysicalEngine<PgbackrestConfig> = {
       check: ({ config }, manifest) => checkBackupListed(openStanza(config), manifest),
       verify({ config, signal }, manifest) {
         const reference = manifest && getBackupReference(manifest)
-        return openStanza(config).verify(signal, reference && [reference.label, ...reference.needs])
+        return openStanza(config).verify(signal, reference && [reference.label, ...reference.dependsOn])
       },
       delete: ({ config }, label) => deleteBackup(openStanza(config), label),
       dependents: ({ config }, label) => openStanza(config).listDependents(label),
@@ -120,13 +120,13 @@ async function deleteBackup(stanza: Stanza, label: string): Promise<void> {
 
 /** Checks that pgBackRest still lists the backup and its dependencies, and that its manifest has the recorded digest. */
 async function checkBackupListed(stanza: Stanza, manifest: Manifest): Promise<VerificationCheck[]> {
-  const { label, needs, manifestDigest } = getBackupReference(manifest)
+  const { label, dependsOn, manifestDigest } = getBackupReference(manifest)
   const listed = (await stanza.info()).backups.map((entry) => entry.label)
   // A missing manifest fails the check. Other errors, such as an unreachable repository, are thrown so that the activity is retried.
   const readDigest = () =>
     stanza.manifestDigest(label).catch((error) => (hasErrorCode(error, 'NOT_FOUND') ? 'absent' : Promise.reject(error)))
   return [
-    ...[label, ...needs].map((name) => equalCheck(`backup ${name}`, 'listed', listed.includes(name) ? 'listed' : 'absent')),
+    ...[label, ...dependsOn].map((name) => equalCheck(`backup ${name}`, 'listed', listed.includes(name) ? 'listed' : 'absent')),
     equalCheck(`engine manifest ${label}`, manifestDigest, listed.includes(label) ? await readDigest() : 'absent'),
   ]
 }

@@ -60,14 +60,15 @@ function findSkipReason(
   missingBases: string[],
   known: ReadonlySet<string>,
 ) {
-  if (isOrphan) return { why: 'it belongs to a cancelled backup, and will be deleted', broken: false }
-  if (pointId !== undefined) return { why: `it belongs to ${pointId}, which is being created or was deleted`, broken: false }
-  if (systemId !== info.systemId) return { why: `it belongs to another database system, ${systemId}`, broken: false }
+  if (isOrphan) return { reason: 'it belongs to a cancelled backup, and will be deleted', damaged: false }
+  if (pointId !== undefined) return { reason: `it belongs to ${pointId}, which is being created or was deleted`, damaged: false }
+  if (systemId !== info.systemId) return { reason: `it belongs to another database system, ${systemId}`, damaged: false }
   if (missingBases.length === 0) return undefined
   // A recovery point protects its base from pruning only within the same source.
   const foreign = missingBases.filter((label) => known.has(label))
-  if (foreign.length > 0) return { why: `it needs ${foreign.join(', ')}, which belongs to another source: import it there`, broken: false }
-  return { why: `it needs ${missingBases.join(', ')}, which cannot be imported`, broken: true }
+  if (foreign.length > 0)
+    return { reason: `it needs ${foreign.join(', ')}, which belongs to another source: import it there`, damaged: false }
+  return { reason: `it needs ${missingBases.join(', ')}, which cannot be imported`, damaged: true }
 }
 
 const toImportableBackup = (backup: StanzaBackup, from: string): ImportableBackup => ({

@@ -15,7 +15,7 @@ export const replicas = (subject: Subject, to: string): Scenario => ({
       start: starting(lane, 'replicate', { source }),
       async compare(crashed) {
         const [here, there] = [await idsOf(subject), (await pointsOf(lane, source, to)).map((point) => point.id)]
-        const copied = reportOf<ReplicationReport>(crashed)?.replicas.flatMap((made) => made.copied) ?? []
+        const copied = reportOf<ReplicationReport>(crashed)?.replicas.flatMap((made) => made.replicated) ?? []
         return [
           ...(there.join() === here.join() ? [] : [`${to} has ${there.join(', ') || 'no point'} instead of ${here.join(', ')}`]),
           ...(copied.join() === id ? [] : [`the run says that it copied ${copied.join(', ') || 'nothing'} instead of ${id}`]),
