@@ -21,7 +21,7 @@ await main()
 async function main() {
   const [script, ...args] = process.argv.slice(2)
   if (!script) fail('usage: node scripts/bootstrap.mjs <script.ts> [arguments]')
-  if (Number(process.versions.node.split('.')[0]) < 20) fail(`this needs Node 20 or later and npm; here is Node ${process.versions.node}`)
+  if (Number(process.versions.node.split('.')[0]) < 20) fail(`Node 20 or later and npm are required; found Node ${process.versions.node}`)
   if (!packagesFit()) await withLock(root, install, { onWait: () => say('another run is installing the packages: waiting for it') })
   const path = resolve(root, script)
   become(join(bin, 'node'), [...flagsOf(path), path, ...args])
@@ -56,8 +56,8 @@ async function install() {
   // The install script of the `node` package downloads the binary, so a user's ignore-scripts setting must not apply.
   const { code, output } = await npm(['ci', '--ignore-scripts=false', '--no-audit', '--no-fund', '--loglevel=error'])
   clearInterval(ticker)
-  if (code !== 0) fail(`npm ci ended with ${code}:\n${output.trim().split('\n').slice(0, 40).join('\n')}`)
-  if (!packagesFit()) fail(`npm ci left no usable node_modules; remove the folder and try again\n${output.trim()}`)
+  if (code !== 0) fail(`npm ci exited with ${code}:\n${output.trim().split('\n').slice(0, 40).join('\n')}`)
+  if (!packagesFit()) fail(`node_modules is incomplete after npm ci; remove node_modules and try again\n${output.trim()}`)
   say(`packages installed in ${seconds()} s`)
 }
 
@@ -80,7 +80,7 @@ async function npm(/** @type {string[]} */ args) {
   /** @type {NodeJS.Signals | undefined} */
   let stopped
   const stop = (/** @type {NodeJS.Signals} */ signal) => {
-    // Both the terminal and npm deliver the signal, so a repetition is ignored.
+    // One Ctrl-C can arrive twice, from the terminal and forwarded by npm. Remember only the first signal.
     stopped ??= signal
     killGroup(child.pid, 'SIGTERM')
     setTimeout(() => killGroup(child.pid, 'SIGKILL'), 3_000).unref()
@@ -99,11 +99,11 @@ function killGroup(/** @type {number | undefined} */ pid, /** @type {NodeJS.Sign
   try {
     if (pid) process.kill(-pid, signal)
   } catch {
-    // It has ended already.
+    // The process group has already exited.
   }
 }
 
-/** Replaces this process on Node 22.15 and later. Otherwise runs a child process and exits with its status. */
+/** Runs `program` in place of this process, using execve on Node 22.15 and later. Older versions spawn a child and exit with its status. */
 function become(/** @type {string} */ program, /** @type {string[]} */ args) {
   const env = { ...process.env, PATH: [bin, process.env.PATH].join(delimiter) }
   const { execve } = /** @type {{ execve?: (file: string, args: string[], env: NodeJS.ProcessEnv) => never }} */ (
@@ -121,7 +121,7 @@ function become(/** @type {string} */ program, /** @type {string[]} */ args) {
     process.on(signal, () => {
       if (!(terminal && signal === 'SIGINT')) child.kill(signal)
     })
-  child.on('error', (error) => fail(`${program} does not start: ${error.message}`))
+  child.on('error', (error) => fail(`Cannot start ${program}: ${error.message}`))
   child.on('close', (code, signal) => {
     for (const name of SIGNALS) process.removeAllListeners(name)
     if (signal) process.kill(process.pid, signal)

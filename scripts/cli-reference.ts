@@ -14,19 +14,19 @@ export function renderCliReference(): string {
     serve: unused,
     dev: unused,
     openServices: () => {
-      throw new Error('the page opens nothing')
+      throw new Error('services are not available while the CLI reference is generated')
     },
   })
   const families = [...new Set(program.commands.map((command) => command.helpGroup()))]
   const exits = Object.entries(EXIT_MEANINGS).map(([name, meaning]) => `| ${EXIT[name as keyof typeof EXIT]} | ${meaning} |`)
   return `# holdfast
 
-Written by \`node scripts/cli-reference.ts\` from the program itself. \`holdfast <command> --help\` says the same.
+Generated from the command definitions by \`node scripts/cli-reference.ts\`. \`holdfast <command> --help\` prints the same text.
 
-Commands that back up, restore or fail over start a Temporal workflow, and wait for its end. **Ctrl-C does not stop the run**: it prints the
+Commands that back up, restore or fail over start a Temporal workflow, and wait for it to finish. **Ctrl-C does not stop the run**: it prints the
 command that does. You can start the same [workflows](workflows.md) from the Temporal UI.
 
-Progress is printed on stderr. With \`--json\`, stdout is one JSON document, and an error is one on stderr:
+Progress is printed on stderr. With \`--json\`, stdout is one JSON document, and errors are printed as JSON on stderr:
 \`{"error":{"code","message","next","object","exitCode"}}\`. [Error codes](errors.md) do not change.
 
 ## Exit codes
@@ -41,7 +41,7 @@ ${renderOptionsTable(program)}
 ${families.flatMap((family) => [`## ${family.replace(/:$/, '')}\n`, ...program.commands.filter((one) => one.helpGroup() === family).flatMap((one) => renderSections(one))]).join('\n')}`
 }
 
-/** Renders one section per command, or one per subcommand if it has any. */
+/** Renders the Markdown section of a command. A command with subcommands gets one section per subcommand instead. */
 const renderSections = (command: Command, prefix = 'holdfast'): string[] => {
   const name = `${prefix} ${command.name()}`
   return command.commands.length === 0 ? [renderSection(command, name)] : command.commands.flatMap((inner) => renderSections(inner, name))
@@ -60,7 +60,7 @@ function renderOptionsTable(command: Command): string {
   const rows = command.options
     .filter(({ hidden }) => !hidden)
     .map(({ flags, description, argChoices, defaultValue, defaultValueDescription, mandatory }) => {
-      const defaultText = mandatory ? 'needed' : (defaultValueDescription ?? (defaultValue ? `\`${defaultValue}\`` : ''))
+      const defaultText = mandatory ? 'required' : (defaultValueDescription ?? (defaultValue ? `\`${defaultValue}\`` : ''))
       return `| ${inlineCode(flags)} | ${defaultText} | ${escapeMarkdown([description, argChoices?.join(', ')].filter(Boolean).join(': '))} |\n`
     })
   return `| option | default | meaning |\n| --- | --- | --- |\n${rows.join('')}`

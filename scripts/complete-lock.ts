@@ -36,7 +36,7 @@ export function findMissingPackages(lock: PackageLock): Record<string, LockedPac
   return missing
 }
 
-/** Follows Node's resolution: searches the package's own `node_modules`, then each enclosing `node_modules`. */
+/** Returns true if the lockfile has the dependency `name` of the package at `path`. Like Node, searches each enclosing `node_modules`. */
 function isLocked(lock: PackageLock, path: string, name: string): boolean {
   for (let folder = path; ; folder = folder.slice(0, Math.max(0, folder.lastIndexOf('node_modules/') - 1))) {
     if (`${folder ? `${folder}/` : ''}node_modules/${name}` in lock.packages) return true
@@ -60,7 +60,7 @@ function parsePlatform(name: string): LockedPackage {
   return { ...(os.length ? { os } : {}), ...(cpu.length ? { cpu } : {}), ...(libc.length ? { libc } : {}) }
 }
 
-/** Sorts the fields as npm does, so that its next write produces no diff. */
+/** Sorts the fields of a lockfile entry as npm does, so that npm does not reorder them later. */
 function sortFields(entry: LockedPackage): LockedPackage {
   return Object.fromEntries(Object.entries(entry).sort(([a], [b]) => (a < b ? -1 : 1)))
 }

@@ -9,7 +9,7 @@ import { launch } from '../src/process/launch.ts'
 import { ensureToolbox } from './toolbox/ensure.ts'
 
 const ROOT = join(import.meta.dirname, '..')
-/** Scripts must not import test code, so the crash harness runs as a child process. */
+/** Entry file of the crash tests. It runs as a child process, because scripts must not import test code. */
 const CRASH_HARNESS = join(ROOT, 'test', 'support', 'crash', 'main.ts')
 
 const stop = new AbortController()

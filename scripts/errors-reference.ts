@@ -19,7 +19,7 @@ export function renderErrorsReference(): string {
 Generated from \`src/core/errors.ts\` by \`node scripts/errors-reference.ts\`.
 
 Every error has a code, the object it is about, and what to do next. A code never changes its meaning and is never
-removed. "Retried" says whether Temporal usually tries the step again by itself.
+removed. "Retried" says whether Temporal normally retries the step automatically.
 
 | code | retried | exit code | what to do next |
 | --- | --- | --- | --- |

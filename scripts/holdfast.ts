@@ -1,5 +1,5 @@
 #!/usr/bin/env -S node --max-semi-space-size=2
-/** The `holdfast` executable of a Git checkout. Before `init`, it installs the programs that every backup needs. */
+/** The `holdfast` executable of a Git checkout. For `holdfast init`, it first installs the external programs that every backup needs. */
 import { findCommandWords } from '../src/cli/argv.ts'
 
 const REQUIRED_PROGRAMS = ['age', 'age-keygen', 'zstd', 'setpriv', 'temporal']

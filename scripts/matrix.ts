@@ -20,11 +20,11 @@ import { PAIR, PROGRAMS } from './toolbox/programs.ts'
 const README = join(import.meta.dirname, '../README.md')
 const QUICKSTART = join(import.meta.dirname, 'quickstart/main.ts')
 const TABLE = /(<!-- written by npm run matrix -->\n)([\s\S]*?)(<!-- end -->)/
-/** Maps quickstart steps to the column titles of the table. */
+/** Maps quickstart step names to the column titles of the README's compatibility table. */
 const STEPS = {
   backup: 'backup',
   verifyRestore: 'full verification',
-  pointInTimeRecovery: 'any moment',
+  pointInTimeRecovery: 'point-in-time recovery',
   failover: 'failover',
   failback: 'failback',
   restore: 'restore in place',
@@ -93,14 +93,15 @@ async function install(major: string): Promise<void> {
 }
 
 /**
- * Returns the version's program directory. Also links the newest pgBackRest into `folder`, because Debian's may not support that version.
+ * Returns the bin directory of a PostgreSQL major version. Also links the newest pgBackRest into `folder`, because the system's pgBackRest
+ * may not support that version.
  */
 async function prepareBinDir(major: string, folder: string): Promise<string> {
   await symlink(await realpath(findProgram('pgbackrest-newest')), join(folder, 'pgbackrest'))
   return postgresBin(Number(major) as PostgresVersion)
 }
 
-/** Replaces the version's row in the README table, and keeps the rows of other versions. */
+/** Writes the result row of one PostgreSQL version into the README's compatibility table. Keeps the rows of other versions. */
 async function writeReadmeRow(major: string, row: string): Promise<void> {
   const text = await readFile(README, 'utf8')
   const rows = (TABLE.exec(text)?.[2] ?? '')

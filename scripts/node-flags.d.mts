@@ -1,2 +1,2 @@
-/** The flags that a script wants its Node to have, as its first line says. */
+/** Returns the Node flags in the shebang line of the script at this path, or an empty list. */
 export function flagsOf(script: string): string[]

@@ -1,4 +1,4 @@
-/** The flags that a script wants its Node to have, as its first line says: `#!/usr/bin/env -S node --flag`. */
+/** Reads the Node flags from a script's shebang line, such as `#!/usr/bin/env -S node --flag`. */
 import { readFileSync } from 'node:fs'
 
 /** @param {string} script its path @returns {string[]} */

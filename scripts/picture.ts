@@ -17,7 +17,7 @@ import { findProgram } from './toolbox/find.ts'
 
 const ROOT = join(import.meta.dirname, '..')
 export const PICTURE = join(ROOT, 'docs/page.png')
-/** Stores the fingerprint of the page at the time of the screenshot. */
+/** Stores a hash of the page's HTML and CSS from when the screenshot was taken. A test uses it to detect an outdated screenshot. */
 export const FINGERPRINT_FILE = join(ROOT, 'docs/page.sha256')
 
 const NOW = Date.parse('2026-03-10T09:30:00Z')
@@ -66,7 +66,7 @@ export function sampleOverview(): Overview {
   return assessHealth({ ...emptyObservations(), at: new Date(NOW).toISOString(), sources, runs })
 }
 
-/** The signed-in user. */
+/** The user who is signed in on the screenshot. */
 const VIEWER = { name: 'ana', role: 'operator' } as const
 
 /** Returns the SHA-256 of the rendered page and its style sheet. */

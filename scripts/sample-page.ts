@@ -1,4 +1,4 @@
-/** Serves the web page with sample state, for screenshots and tests. By default it has no Temporal and no repository behind it. */
+/** Serves the status page with sample data, for screenshots and tests. By default it connects to neither Temporal nor a repository. */
 import { mkdtemp, rm } from 'node:fs/promises'
 import { tmpdir } from 'node:os'
 import { join } from 'node:path'
@@ -35,7 +35,7 @@ signing: { keyId: a, publicKeys: { a: QQ== } }
 sources: {}
 `
 
-/** Returns empty observations, to be spread and partly overridden. */
+/** Returns status data without any sources, runs or problems. Callers override the fields that they need. */
 export const emptyObservations = (): Observations => ({
   at: new Date().toISOString(),
   ...{
@@ -62,7 +62,7 @@ export async function openSamplePage(
   const config = parseConfig(MINIMAL_CONFIG + more, 'test')
   const state = createRefreshingCache(async () => assessHealth({ ...emptyObservations(), ...observe() }), 20)
   const unreachable = async () => {
-    throw new HoldfastError('TEMPORAL_UNREACHABLE', 'nothing answers here')
+    throw new HoldfastError('TEMPORAL_UNREACHABLE', 'the sample page has no Temporal server')
   }
   const services = { catalog: unreachable, repositoryDriver: unreachable }
   const server = await createWebServer({

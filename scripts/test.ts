@@ -39,7 +39,7 @@ try {
   for (const { name, ok, output } of checks) say(`${ok ? 'ok  ' : 'FAIL'} ${name}${ok ? '' : `\n${output}`}`)
   const tests = await runTests([...suiteArgs, ...vitestArgs])
   for (const name of tests.skipped) say(`skipped: ${name}`)
-  // With arguments, a filter such as -t may be the reason for a skip.
+  // Skipped tests fail the fast suite, unless there are arguments: a filter such as -t skips tests on purpose.
   const hasForbiddenSkips = !isSlow && vitestArgs.length === 0 && tests.skipped.length > 0
   if (hasForbiddenSkips) say('FAIL the fast suite must not skip tests')
   const failedChecks = checks.filter(({ ok }) => !ok).length
@@ -48,7 +48,7 @@ try {
   say(`${tests.passed + checks.length - failedChecks} passed, ${failed} failed`)
   process.exitCode = failed > 0 ? 1 : 0
 } catch (error) {
-  if (stop.signal.aborted) say('interrupted: everything that was started has ended')
+  if (stop.signal.aborted) say('interrupted: all started processes were stopped')
   else say(`${messageOf(error)}${error instanceof HoldfastError ? `\nnext: ${error.next}` : ''}\n0 passed, 1 failed`)
   process.exitCode = stop.signal.aborted ? 130 : 1
 }
@@ -61,8 +61,8 @@ async function runTests(args: readonly string[]): Promise<TestCounts> {
     await writeFile(folder.workflows, await bundleWorkflows(stop.signal))
     const reporters = ['--reporter=default', '--reporter=json', `--outputFile.json=${folder.report}`, `--reporter=${SLOWEST}`]
     const exitCode = await runVitest(buildTestEnvironment(folder), [...reporters, ...args])
-    // A server may still be shutting down after its test. After Ctrl-C the tests have not stopped their servers, so a long wait is
-    // pointless.
+    // Give servers time to finish shutting down. After Ctrl-C, wait only briefly, because the interrupted tests never stopped their
+    // servers.
     const left = [
       ...(await stopLeftovers(folder.tests, stop.signal.aborted ? 500 : 10_000)),
       ...(await readdir(folder.tests)).map((name) => `${name} was left in the temporary folder`),
@@ -70,7 +70,7 @@ async function runTests(args: readonly string[]): Promise<TestCounts> {
     stop.signal.throwIfAborted()
     const counts = readTestCounts(folder.report, exitCode)
     if (left.length === 0) return counts
-    say(`FAIL the tests leave something behind\n${left.join('\n')}`)
+    say(`FAIL the tests left files or processes behind\n${left.join('\n')}`)
     return { ...counts, failed: counts.failed + 1 }
   } finally {
     await folder.remove()

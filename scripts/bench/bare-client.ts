@@ -1,9 +1,8 @@
 /**
  * Minimal S3 client for the baseline shell pipeline: `bare-client.ts <put|get> <fifo> <key>`.
  *
- * It uploads four 8 MiB parts at a time over the same kind of connection as Holdfast, and computes no checksum. It prints `ready` once it
- * has loaded and then waits for the other end of the FIFO. This excludes its start-up time, since a Holdfast worker is also running
- * already.
+ * The client uploads four 8 MiB parts at a time over the same kind of connection as Holdfast, and computes no checksum. It prints `ready`
+ * after start-up and then waits for data on the FIFO. The benchmark starts its clock at that point, so start-up time is not measured.
  */
 import { createReadStream, createWriteStream } from 'node:fs'
 import type { Readable } from 'node:stream'

@@ -1,4 +1,6 @@
-/** The baseline for logical backups and restores: a plain shell pipeline connected to the minimal S3 client. */
+/**
+ * The baseline that logical backups and restores are compared with: a plain shell pipeline that transfers to or from S3 without Holdfast.
+ */
 import { readFile, rm } from 'node:fs/promises'
 import { join } from 'node:path'
 import { fileURLToPath } from 'node:url'
@@ -10,14 +12,14 @@ import { cpuSeconds } from './rounds.ts'
 const CLIENT = fileURLToPath(new URL('./bare-client.ts', import.meta.url))
 
 export interface BarePipe {
-  /** Runs `<script> > $FIFO` (put) or `<script> < $FIFO` (get). Resolves when the script and the client have both succeeded. */
+  /** Runs a bash script whose stdout is uploaded (`put`) or whose stdin is the download (`get`). Resolves when the transfer is complete. */
   run(script: string, env: Record<string, string>): Promise<void>
-  /** CPU seconds that the client spent on start-up. */
+  /** CPU seconds that the S3 client spent on start-up. The benchmark subtracts them from its measurement. */
   readonly loadCpu: number
   end(): Promise<void>
 }
 
-/** Starts the S3 client and waits until it has loaded. */
+/** Creates a FIFO that is connected to the S3 object `key` by the minimal client (bare-client.ts). Resolves once the client has started. */
 export async function openPipe(
   verb: 'put' | 'get',
   options: { dir: string; s3: S3Server; bucket: string; key: string; signal: AbortSignal },
@@ -44,7 +46,7 @@ export async function openPipe(
   await until(async () => (await readFile(logFile, 'utf8')).includes('ready'), {
     timeoutMs: 60_000,
     everyMs: 20,
-    what: 'the lean client',
+    what: 'the baseline S3 client',
     signal,
   })
   const redirect = verb === 'put' ? '>' : '<'
@@ -63,5 +65,5 @@ export async function openPipe(
 
 async function awaitSuccessfulExit(client: Daemon, logFile: string): Promise<void> {
   const code = await client.exited
-  if (code !== 0) throw new Error(`the lean client exited with ${code}: ${await readFile(logFile, 'utf8')}`)
+  if (code !== 0) throw new Error(`the baseline S3 client exited with ${code}: ${await readFile(logFile, 'utf8')}`)
 }

@@ -17,13 +17,12 @@ export async function benchEvents(bench: Bench, stack: Stack): Promise<void> {
     const { events } = await handle.fetchHistory()
     bench.say(`the ${backupType} backup's history has ${events?.length} events`)
     bench.add({
-      name: `events of one ${backupType} backup with 200 tables`,
-      against: 'nothing: the history as the server has it when the run has ended',
+      name: `history events of one ${backupType} backup with 200 tables`,
+      against: 'no baseline; counted in the workflow history after the run has ended',
       value: events?.length ?? 0,
       goal: MAX_EVENTS,
       goalText: `at most ${MAX_EVENTS}`,
-      limit:
-        'three events for each activity and three for each workflow task between them; tables cost none, they are read in one activity',
+      limit: 'three events per activity and three per workflow task; one activity reads all tables, so tables add no events',
     })
   }
 }

@@ -1,4 +1,4 @@
-/** Times a planned failover of the quickstart's failover group against a manual switch back (clean stop, `pg_promote`, `nsupdate`). */
+/** Compares the duration of a planned failover by Holdfast with a manual switchover (clean stop, `pg_promote`, `nsupdate`). */
 import { writeFile } from 'node:fs/promises'
 import { join } from 'node:path'
 import { type FailoverReport, FAILOVER_PHASES } from '../../src/contract/failover.ts'
@@ -34,25 +34,23 @@ export async function benchFailover(bench: Bench, stack: Stack): Promise<void> {
     const seconds = await raceWithAbort(switchManually(stack, { from: west, to: east }), bench.signal)
     if (counted) bare.push(seconds)
     bench.say(
-      `${counted ? `round ${number} of ${bench.rounds}` : 'warm-up'}: failover ${totalSeconds.toFixed(2)} s, by hand ${seconds.toFixed(2)} s`,
+      `${counted ? `round ${number} of ${bench.rounds}` : 'warm-up'}: failover ${totalSeconds.toFixed(2)} s, manual ${seconds.toFixed(2)} s`,
     )
     await raceWithAbort(rejoinAsStandby(west, east, slot), bench.signal)
   }
   const parts = FAILOVER_PHASES.filter((phase) => phase !== 'approval').map(
     (phase) => `${phase} ${round(median(phases[phase] ?? []), 2)} s`,
   )
-  const against = 'a clean stop through the same supervisor, pg_promote and nsupdate on the same pair, the other way'
-  const limit = `${parts.join(', ')}; each step is an activity on the host it is about, and the fence is verified by a start that must be refused`
+  const against = 'a manual switchover in the opposite direction: clean stop through the same supervisor, pg_promote and nsupdate'
+  const limit = `${parts.join(', ')}; each step is an activity on the affected host, and fencing is verified by checking that the old primary cannot start`
   const goal = { factor: 1, plusSeconds: 2 }
-  bench.add(
-    buildComparisonRow({ name: "failover's machine time, readiness, fence and proof included", against, limit }, machine, bare, goal),
-  )
+  bench.add(buildComparisonRow({ name: 'failover time, all phases except approval', against, limit }, machine, bare, goal))
   bench.add(
     buildComparisonRow(
       {
-        name: "failover's machine time from the fence to the first good write",
+        name: 'failover time from fencing to the first successful write',
         against,
-        limit: 'the same without the readiness checks, during which the old side still serves',
+        limit: 'as above, without the readiness checks, during which the old primary still accepts writes',
       },
       outage,
       bare,
@@ -72,11 +70,11 @@ async function runFailoverWorkflow(stack: Stack, number: number): Promise<Failov
   return awaitUnattendedResult<FailoverReport>(handle)
 }
 
-/** Switches sites with the commands that an administrator would type, without any checks. Returns the duration in seconds. */
+/** Makes `to` the primary with the commands that an administrator would type, without safety checks. Returns the duration in seconds. */
 async function switchManually({ dns }: Stack, { from, to }: { from: PairSite; to: PairSite }): Promise<number> {
   const started = performance.now()
   const stopped = await from.supervise('stop')
-  if (stopped.exitCode !== 0) throw new Error(`the stop of ${from.name}: ${stopped.message}`)
+  if (stopped.exitCode !== 0) throw new Error(`Cannot stop ${from.name}: ${stopped.message}`)
   await to.query('select pg_promote(true, 60)')
   const [host, port] = dns.server.split(':')
   const lines = [
@@ -92,7 +90,7 @@ async function switchManually({ dns }: Stack, { from, to }: { from: PairSite; to
   return (performance.now() - started) / 1000
 }
 
-/** Restarts the stopped site as a standby of `primary`, which restores the state from before the round. Not timed. */
+/** Restarts the stopped site as a standby of `primary`, so that the next benchmark round can fail over again. This step is not timed. */
 async function rejoinAsStandby(site: PairSite, primary: PairSite, slot: string): Promise<void> {
   const { address, port } = primary.config
   await primary.query(
@@ -104,7 +102,7 @@ async function rejoinAsStandby(site: PairSite, primary: PairSite, slot: string):
     args: ['--reference', join(site.config.dataDir, 'PG_VERSION'), join(site.config.dataDir, 'standby.signal')],
   })
   const answer = await site.supervise('start')
-  if (answer.exitCode !== 0) throw new Error(`the start of ${site.name}: ${answer.message}`)
+  if (answer.exitCode !== 0) throw new Error(`Cannot start ${site.name}: ${answer.message}`)
   await until(() => site.query('select 1').catch(() => false as const), { timeoutMs: 60_000, what: `${site.name} to answer` })
   await site.query(`alter system set primary_conninfo = 'host=${address} port=${port} user=repl application_name=${site.name}'`)
   await site.query(`alter system set primary_slot_name = '${slot}'`)
@@ -127,6 +125,6 @@ async function awaitTimeline(site: PairSite, primary: PairSite): Promise<void> {
       await site.query('checkpoint')
       return (await timelineOf(site)) === timeline
     },
-    { timeoutMs: 60_000, everyMs: 250, what: `${site.name} to note timeline ${timeline}` },
+    { timeoutMs: 60_000, everyMs: 250, what: `${site.name} to record timeline ${timeline}` },
   )
 }

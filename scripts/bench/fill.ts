@@ -3,7 +3,7 @@ import type { Cluster } from '../toolbox/postgres.ts'
 import { type Bench, raceWithAbort } from './bench.ts'
 import { DATABASE } from './names.ts'
 
-/** Includes the heap and the indexes. */
+/** Approximate disk space of one generated row, including its index entries. */
 const BYTES_PER_ROW = 210
 
 export async function fillOrderTables(cluster: Cluster, { size, say, signal }: Bench, tables: number): Promise<void> {

@@ -9,7 +9,7 @@ import { measureInRounds, formatCpuComparison } from './rounds.ts'
 import { buildComparisonRow } from './rows.ts'
 import type { BenchSource } from './source.ts'
 
-const BASELINE_DESCRIPTION = 'pg_dump -Fc -Z0 | zstd -3 | age | a node script of the SDK with 8 MiB parts, 4 at once, no digests'
+const BASELINE_DESCRIPTION = 'pg_dump -Fc -Z0 | zstd -3 | age | a minimal AWS SDK upload script (8 MiB parts, 4 at once, no checksums)'
 const KEY = 'bare/dump.zst.age'
 
 export async function benchLogical(bench: Bench, source: BenchSource): Promise<void> {
@@ -59,7 +59,7 @@ export async function benchLogical(bench: Bench, source: BenchSource): Promise<v
       {
         name: 'logical backup, without content digests',
         against: BASELINE_DESCRIPTION,
-        limit: `${formatCpuComparison(samples, 'pipeline', 'bare pipe', cores)}; the server's backend, pg_dump and zstd share the cores; BLAKE3 and CRC32 of what is stored are in it`,
+        limit: `${formatCpuComparison(samples, 'pipeline', 'bare pipe', cores)}; the server's backend, pg_dump and zstd share the cores; includes BLAKE3 and CRC32 checksums of the stored data`,
       },
       seconds['pipeline'] ?? [],
       seconds['bare pipe'] ?? [],
@@ -70,8 +70,8 @@ export async function benchLogical(bench: Bench, source: BenchSource): Promise<v
     buildComparisonRow(
       {
         name: 'logical backup',
-        against: `${BASELINE_DESCRIPTION}; it takes no digests of tables, no globals and looks at nothing first`,
-        limit: `${formatCpuComparison(samples, 'driver', 'bare pipe', cores)}; pg_dump's stream is measured on its way, for the digests that a verification compares; ${stored}`,
+        against: `${BASELINE_DESCRIPTION}; without table digests, globals or preflight checks`,
+        limit: `${formatCpuComparison(samples, 'driver', 'bare pipe', cores)}; table digests for verification are computed from pg_dump's output; ${stored}`,
       },
       seconds['driver'] ?? [],
       seconds['bare pipe'] ?? [],

@@ -34,7 +34,7 @@ async function main(): Promise<number> {
   const stream = values.stream === undefined ? defaultStreamBytes(size) : parseBenchSize(values.stream)
   const unknown = only.filter((name) => !PARTS.includes(name))
   if (values.help || !size || !stream || !(Number.isInteger(rounds) && rounds > 0) || unknown.length > 0) {
-    process.stdout.write(`${unknown.length > 0 ? `no part ${unknown.join(', ')}\n` : ''}${USAGE}\n`)
+    process.stdout.write(`${unknown.length > 0 ? `unknown benchmark: ${unknown.join(', ')}\n` : ''}${USAGE}\n`)
     return values.help ? 0 : 2
   }
   const abort = new AbortController()

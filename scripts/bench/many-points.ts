@@ -16,8 +16,8 @@ const PARTS = ['database', 'globals']
 const RECIPIENT = 'age1ql3z7hjy54pw3hyww5ayyfg7zqgvc7w3j2elw8zmrj2kg5sfn9aqmcac8p'
 
 /**
- * Creates the repository and returns the path of its configuration file. Writes the files directly, because the store would fsync each of
- * them.
+ * Creates the benchmark repository and returns the path of its configuration file. Bypasses the folder store, whose fsync of every file
+ * would be too slow.
  */
 export async function createLargeRepository(dir: string): Promise<string> {
   const signing = { keyId: 'bench', ...generateSigningKey() }

@@ -13,7 +13,7 @@ import { round } from './rows.ts'
 const [configFile, roles, bytes] = process.argv.slice(2) as [string, string, string]
 const config = await loadConfig(configFile)
 const repository = config.repositories['hot']
-if (!repository) throw new Error('the config has no repository hot')
+if (!repository) throw new Error('the configuration has no repository named "hot"')
 const worker = await startWorker(config, parseRoles(roles))
 const ready = readResidentMb('VmRSS')
 // Reset the kernel's peak RSS counter, so that only the upload is measured.
@@ -29,7 +29,7 @@ const artifact = await sink.store({
 })
 const seconds = (performance.now() - from) / 1000
 const most = readResidentMb('VmHWM')
-if (artifact.storedBytes < Number(bytes)) throw new Error('too little was stored')
+if (artifact.storedBytes < Number(bytes)) throw new Error('the stored artifact is smaller than the incompressible input')
 await store.delete(artifact.key)
 store.close()
 await worker.stop()

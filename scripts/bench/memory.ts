@@ -6,14 +6,14 @@ import { stringify } from 'yaml'
 import { generateSigningKey } from '../../src/repository/catalog/signing.ts'
 import { run } from '../../src/process/run.ts'
 import { flagsOf } from '../node-flags.mjs'
-import { findProgram } from '../toolbox/find.ts'
 import { startS3 } from '../toolbox/s3.ts'
 import { startTemporal } from '../toolbox/temporal.ts'
 import type { Bench } from './bench.ts'
 import { BUCKET } from './names.ts'
+import { createAgeIdentity } from './source.ts'
 import { initRepositories } from '../toolbox/repositories.ts'
 
-/** The worker's entry point. The measured process is started with the same Node flags. */
+/** The production worker's entry file. The measured process uses the Node flags from this file's shebang line. */
 const ENTRY = fileURLToPath(new URL('../../workers/holdfast.ts', import.meta.url))
 const WORKER = fileURLToPath(new URL('./memory-worker.ts', import.meta.url))
 const MAX_RESIDENT_MB = 200
@@ -34,7 +34,7 @@ export async function benchMemory(bench: Bench): Promise<void> {
       { signal: bench.signal },
     )
     const usage = JSON.parse(stdout.trim().split('\n').at(-1) ?? '') as MemoryUsage
-    bench.say(`${roles}, ${formatSize(bytes)}: ${usage.most} MB at most, ${usage.ready} MB before, in ${usage.seconds} s`)
+    bench.say(`${roles}, ${formatSize(bytes)}: ${usage.most} MB peak, ${usage.ready} MB after start-up, in ${usage.seconds} s`)
     return usage
   }
   const short = await measure('data', SHORT_STREAM_BYTES)
@@ -42,8 +42,8 @@ export async function benchMemory(bench: Bench): Promise<void> {
   const all = await measure('control,data', bench.stream)
   const row = (what: string, usage: MemoryUsage, limit: string) =>
     bench.add({
-      name: `MB resident of a worker, ${what}`,
-      against: 'nothing: the most that the kernel counted for the process while head of /dev/urandom went through zstd, age and the upload',
+      name: `peak resident memory of a worker in MB, ${what}`,
+      against: 'no baseline; peak RSS of the worker process while it compresses, encrypts and uploads random data',
       value: usage.most,
       goal: MAX_RESIDENT_MB,
       goalText: `${MAX_RESIDENT_MB} MB`,
@@ -54,9 +54,9 @@ export async function benchMemory(bench: Bench): Promise<void> {
   row(
     `role data, ${formatSize(bench.stream)}`,
     long,
-    `${base(long)}; ${formatSigned(long.most - short.most)} MB against ${formatSize(SHORT_STREAM_BYTES)}; ${long.seconds} s`,
+    `${base(long)}; ${formatSigned(long.most - short.most)} MB compared with ${formatSize(SHORT_STREAM_BYTES)}; ${long.seconds} s`,
   )
-  row(`roles control and data in one, ${formatSize(bench.stream)}`, all, `${base(all)}; and the isolate that the workflows run in`)
+  row(`roles control and data, ${formatSize(bench.stream)}`, all, `${base(all)}; plus the V8 isolate that runs workflows`)
 }
 
 async function startServersAndWriteConfig({ dir, cleanup, say }: Bench): Promise<string> {
@@ -72,9 +72,7 @@ async function startServersAndWriteConfig({ dir, cleanup, say }: Bench): Promise
     await writeFile(join(keys, fileName), text, { mode: 0o600 })
     return join(keys, fileName)
   }
-  const identityFile = join(keys, 'identity.txt')
-  await run({ program: findProgram('age-keygen'), args: ['-o', identityFile] })
-  const recipient = (await run({ program: findProgram('age-keygen'), args: ['-y', identityFile] })).stdout.trim()
+  const { identityFile, recipient } = await createAgeIdentity(keys)
   const signing = generateSigningKey()
   const secret = async (fileName: string, text: string) => `\${file:${await file(fileName, text)}}`
   const config = {

@@ -31,13 +31,12 @@ export async function benchPhysicalBackup(bench: Bench, source: BenchSource): Pr
         { factor: 1.05, plusSeconds: 2 },
       ),
     )
-  const calls =
-    "beside the copy: a preflight, the mark and its segment's way into the archive, and some ten calls of pgbackrest for info and manifests"
+  const calls = 'extra work: a preflight, creating a restore point and archiving its WAL segment, and about ten pgbackrest metadata calls'
   row('physical', 'physical backup', calls)
   row(
     'physical with barrier',
     'physical backup with barrier',
-    `${calls}; the contents are digested behind a short lock, so that a verification can compare them`,
+    `${calls}; it also takes a short lock and computes table digests for verification`,
   )
 }
 

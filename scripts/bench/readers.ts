@@ -11,7 +11,7 @@ import { type BenchSource, openLogicalSource } from './source.ts'
 
 const DATABASE = 'busy'
 const TABLES = 200
-/** Number of consecutive backups per variant and round. */
+/** Number of backups (or plain `pg_dump` runs) in one measurement. */
 const BACKUPS = 4
 const REFILL_MS = 500
 const REFILL = 'begin; truncate stage; insert into stage select generate_series(1, 100); commit'
@@ -29,8 +29,8 @@ export async function benchReaders(bench: Bench, source: BenchSource): Promise<v
     run: async () => {
       const waits = await measureSlowestRead(cluster, async () => {
         for (let taken = 0; taken < BACKUPS; taken++) {
-          // Vary the delay. A blocked refill finishes together with the backup, so later refills would always start at the same offset and
-          // miss most of a short dump.
+          // Start each backup after a different delay. Otherwise the periodic table refills would synchronize with the backups, and would
+          // rarely overlap with a short dump.
           await pause((REFILL_MS * taken) / BACKUPS)
           await backup()
         }
@@ -47,9 +47,8 @@ export async function benchReaders(bench: Bench, source: BenchSource): Promise<v
     buildComparisonRow(
       {
         name: 'longest wait of a reader during a logical backup',
-        against: `the same during pg_dump to nowhere; ${BACKUPS} of each in a round, ${TABLES} tables, one of them refilled twice a second`,
-        limit:
-          'the refill waits for pg_dump, which reads all tables before it lets go of any, and whoever reads that table waits behind it',
+        against: `the longest wait during pg_dump to /dev/null; ${BACKUPS} runs per round, ${TABLES} tables, one of them refilled twice a second`,
+        limit: 'pg_dump holds its table locks until it ends; the TRUNCATE waits for pg_dump, and readers queue behind the TRUNCATE',
       },
       longest['backup'] ?? [],
       longest['pg_dump alone'] ?? [],
@@ -59,7 +58,10 @@ export async function benchReaders(bench: Bench, source: BenchSource): Promise<v
   )
 }
 
-/** Runs `work` while the table is refilled and read continuously. Returns the duration of the slowest read in seconds. */
+/**
+ * Runs `work` while one client keeps refilling the table `stage` and another keeps reading it. Returns the slowest read's duration in
+ * seconds.
+ */
 async function measureSlowestRead({ address, port, user }: BenchSource['cluster'], work: () => Promise<void>): Promise<number> {
   const [writer, reader] = [0, 1].map(() => new pg.Client({ host: address, port, user, database: DATABASE })) as [pg.Client, pg.Client]
   await Promise.all([writer.connect(), reader.connect()])

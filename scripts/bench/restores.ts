@@ -25,16 +25,16 @@ import { buildComparisonRow, median, round } from './rows.ts'
 import type { BenchSource } from './source.ts'
 
 export interface RestoreBenchSelection {
-  /** Whether to measure the restore alone. */
+  /** If true, measures a restore without verification. */
   restore: boolean
-  /** Whether to measure `verifyRestore`. */
+  /** If true, measures a restore followed by verification, as the `verifyRestore` workflow runs them. */
   verify: boolean
 }
 
 export async function benchPhysicalRestore(bench: Bench, source: BenchSource, wanted: RestoreBenchSelection): Promise<void> {
-  bench.say('a physical point to restore')
+  bench.say('taking a physical backup to restore')
   const manifest = await source.take(source.physicalBarrier)
-  const bare = 'pgbackrest restore, and a server started on it that replays to the same mark'
+  const bare = 'pgbackrest restore, then starting a server that replays WAL to the same restore point'
   const samples = await measureRestores(bench, source, {
     driver: source.physicalBarrier,
     manifest,
@@ -47,7 +47,7 @@ export async function benchPhysicalRestore(bench: Bench, source: BenchSource, wa
         {
           name: 'physical restore',
           against: bare,
-          limit: `${formatBusyCores(samples, 'restore', bench.cores)}; beside the copy: the set is compared with the manifest, the archive is listed, and where replay stopped is read back`,
+          limit: `${formatBusyCores(samples, 'restore', bench.cores)}; extra work: comparing the backup with the manifest, listing the WAL archive and checking where replay stopped`,
         },
         samples.seconds['restore'] ?? [],
         samples.seconds['bare'] ?? [],
@@ -59,20 +59,20 @@ export async function benchPhysicalRestore(bench: Bench, source: BenchSource, wa
   const full = 'amcheck of all tables and indexes and the checksum of every page'
   addVerificationRows(bench, samples, 'physical', bare, `digests of all rows, ${full}`)
   const about = {
-    name: 'verifyRestore of a physical point without barrier, depth full',
+    name: 'verifyRestore of a physical backup without barrier, depth full',
     against: bare,
-    limit: `${full} read all of it again`,
+    limit: `${full} read all data a second time`,
   }
   bench.add(buildComparisonRow(about, samples.seconds[NO_BARRIER] ?? [], samples.seconds['bare'] ?? [], { factor: 1.5 }))
 }
 
-/** Benchmarks a logical restore. `shape` describes, for the report, how the rows are distributed over tables. */
+/** Benchmarks a logical restore. `shape` is a label for the report, such as "one large table". */
 export async function benchLogicalRestore(
   bench: Bench,
   source: BenchSource,
   { shape, verify }: { shape: string; verify: boolean },
 ): Promise<void> {
-  bench.say('a dump to restore')
+  bench.say('taking a logical backup to restore')
   const manifest = await source.take(source.logical)
   const pipe = await openPipe('put', { ...bench, s3: source.s3, bucket: BUCKET, key: BARE_DUMP })
   await pipe.run(baselineDumpScript(source), { RECIPIENT: source.recipient }).finally(() => pipe.end())
@@ -80,11 +80,11 @@ export async function benchLogicalRestore(
   const wanted = { restore: true, verify }
   const samples = await measureRestores(bench, source, { driver: source.logical, manifest, bare: logicalBaseline(bench, source), wanted })
   const { restore = [], bare = [], download = [] } = samples.seconds
-  const limit = `${formatBusyCores(samples, 'restore', bench.cores)}; Holdfast also downloads, checks digests, restores roles and analyzes; the bare download takes ${round(median(download), 1)} s more`
+  const limit = `${formatBusyCores(samples, 'restore', bench.cores)}; Holdfast also downloads, checks digests, restores roles and analyzes; downloading the baseline's file takes ${round(median(download), 1)} s more`
   const fromFile = bare.map((seconds, at) => seconds - (download[at] ?? 0))
   bench.add(buildComparisonRow({ name: `logical restore, ${shape}`, against: local, limit }, restore, fromFile, { factor: 0.9 }))
   const full = 'content digests of all rows, the definitions, and amcheck of all tables and indexes'
-  if (verify) addVerificationRows(bench, samples, 'logical', `a node script of the SDK | age -d | zstd -d > file, ${local}`, full)
+  if (verify) addVerificationRows(bench, samples, 'logical', `a minimal AWS SDK download script | age -d | zstd -d > file, ${local}`, full)
 }
 
 const NO_BARRIER = 'depth full, no barrier'
@@ -92,11 +92,12 @@ const BARE_DUMP = 'bare/restore.zst.age'
 
 function addVerificationRows(bench: Bench, samples: Samples, what: string, against: string, full: string): void {
   for (const depth of ['full', 'restore'] as const) {
-    const reads = depth === 'full' ? `${full} read all of it again` : 'the restore itself, and what the checks of this depth read'
+    const reads =
+      depth === 'full' ? `${full} read all data a second time` : 'the restore itself, and the queries of the checks at this depth'
     bench.add(
       buildComparisonRow(
         {
-          name: `verifyRestore of a ${what} point, depth ${depth}`,
+          name: `verifyRestore of a ${what} backup, depth ${depth}`,
           against,
           limit: `${formatBusyCores(samples, `depth ${depth}`, bench.cores)}; ${reads}`,
         },
@@ -142,7 +143,9 @@ async function measureRestores(
   return measureInRounds([bare, ...(wanted.restore ? [restore] : []), ...verifications], bench)
 }
 
-/** Baseline: restores the recovery point's pgBackRest backup and replays WAL up to its restore point. */
+/**
+ * Returns the baseline for a physical restore: plain pgBackRest restores the backup, and PostgreSQL replays WAL up to the restore point.
+ */
 function physicalBaseline(bench: Bench, source: BenchSource, manifest: Manifest): Variant {
   const dir = join(bench.dir, 'scratch', 'bare')
   const { reference, consistency } = manifest
@@ -173,7 +176,7 @@ function physicalBaseline(bench: Bench, source: BenchSource, manifest: Manifest)
       await started.start()
       await until(async () => (await started.query('select pg_get_wal_replay_pause_state() as state'))[0]?.['state'] === 'paused', {
         timeoutMs: 600_000,
-        what: 'the bare copy to reach its mark',
+        what: 'the baseline instance to reach its restore point',
         signal: bench.signal,
       })
     },

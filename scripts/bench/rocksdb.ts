@@ -19,7 +19,7 @@ import { createAgeIdentity, takeBackup, openBenchSource } from './source.ts'
 
 const VALUE_BYTES = 1000
 const KEY_BYTES = 16
-/** From this store size on, a round takes minutes, so the warm-up round is skipped. */
+/** The warm-up round is skipped for RocksDB stores of at least this many bytes, because one round takes minutes. */
 const SKIP_WARM_UP_BYTES = 5e9
 
 interface RocksdbFixture {
@@ -113,8 +113,8 @@ async function benchRestore(bench: Bench, { driver, store, identityFile, shell }
     { ...bench, warm: bench.size < SKIP_WARM_UP_BYTES },
   )
   for (const [what, reads] of [
-    ['restore', 'the digest of each file is compared on its way'],
-    ['verification', 'the restore, the digest of each file once more, and every key is read'],
+    ['restore', 'the digest of each file is checked during the download'],
+    ['verification', 'the restore, a second digest of each file, and reading every key'],
   ] as const) {
     const names = {
       name: `${what} of a RocksDB store of ${formatMegabytes(size)}`,

@@ -1,12 +1,18 @@
-/** Runs each variant once per round in rotating order, so that a temporary slowdown of the machine affects all variants alike. */
+/**
+ * Measures competing implementations (variants). Each round runs every variant once, in rotating order, so that a temporary slowdown of the
+ * machine affects all variants alike.
+ */
 import { readFileSync } from 'node:fs'
 import { median, round } from './rows.ts'
 
 export interface Variant {
   name: string
-  /** The timed work. `lap` records the elapsed time under a separate name. */
+  /** The operation to measure. It can call `lap(name)` to record an intermediate time. */
   run(lap: (name: string) => void): Promise<unknown>
-  /** CPU seconds to subtract. A child process that was started before `run` and exits during it has all of its CPU time counted. */
+  /**
+   * Returns the CPU seconds that a child process used before `run` started, which are subtracted from the measurement. The kernel adds a
+   * child's entire CPU time to its parent when the child exits.
+   */
   cpuBefore?(): number
   /** Setup and teardown, which are not timed. */
   before?(): Promise<unknown>
@@ -19,12 +25,12 @@ export interface RoundsOptions {
   say(line: string): void
   /** Returns the PIDs of servers whose CPU time is added to the CPU time of this process and its children. */
   servers?: () => number[]
-  /** If false, skips the round that only warms up caches. */
+  /** If false, skips the initial unmeasured round that warms up the caches. */
   warm?: boolean
 }
 
 export interface Samples {
-  /** Elapsed seconds per round, by variant or lap. */
+  /** Elapsed seconds of each round, keyed by the name of the variant or of an intermediate time recorded with `lap`. */
   seconds: Record<string, number[]>
   /** CPU seconds of this process, its children and the servers, by variant. */
   cpu: Record<string, number[]>
@@ -78,7 +84,7 @@ export function formatCpuComparison({ cpu, busy }: Samples, ours: string, bare: 
 }
 
 export function formatBusyCores({ busy }: Pick<Samples, 'busy'>, name: string, cores: number): string {
-  return `${round(median(busy[name] ?? []), 1)} of the machine's ${cores} cores busy meanwhile`
+  return `${round(median(busy[name] ?? []), 1)} of the machine's ${cores} cores busy`
 }
 
 function append(into: Record<string, number[]>, name: string, value: number): void {
@@ -87,9 +93,7 @@ function append(into: Record<string, number[]>, name: string, value: number): vo
 
 const TICKS_PER_SECOND = 100
 
-/**
- * Returns the total CPU seconds of the processes and their exited children. A server's sessions therefore count only once they have closed.
- */
+/** Returns the total CPU seconds of the given PIDs and their exited children. A PostgreSQL session is counted only after it has closed. */
 export function cpuSeconds(processes: readonly string[]): number {
   const ticks = processes.map((one) => {
     const fields = readFileSync(`/proc/${one}/stat`, 'utf8')

@@ -3,16 +3,20 @@
 export interface BenchRow {
   name: string
   against: string
-  /** Holdfast's median divided by the baseline's median. Absent if the row has a `value` instead. */
+  /** Holdfast's median time divided by the baseline's median time. Absent if the row reports an absolute `value`. */
   ratio?: number
   /** An absolute result, such as MB or a number of events. */
   value?: number
-  /** The highest ratio or value that meets the goal in this run. A fixed allowance such as "plus 2 s" is already included. */
+  /**
+   * The highest `ratio` or `value` that meets the performance goal. An allowance such as "plus 2 s" is already converted into the ratio.
+   */
   goal: number
   goalText: string
-  /** Describes the bottleneck, with the related measurements. */
+  /** Text that explains what limits the performance, with supporting measurements such as CPU time. */
   limit: string
-  /** The two medians, and the lowest and highest ratio of any round. A wide spread means that the machine was under other load. */
+  /**
+   * Median seconds of Holdfast and of the baseline. `spread` is the lowest and highest ratio of any round; a wide spread indicates noise.
+   */
   seconds?: number
   againstSeconds?: number
   spread?: [number, number]
@@ -23,7 +27,7 @@ export interface BenchGoal {
   plusSeconds?: number
 }
 
-/** Builds a result row from two series that were measured in the same rounds. */
+/** Builds a result row that compares Holdfast's times with the baseline's. Both arrays have one entry per round, in seconds. */
 export function buildComparisonRow(
   names: { name: string; against: string; limit: string },
   ours: readonly number[],
@@ -47,7 +51,7 @@ export function median(values: readonly number[]): number {
   const sorted = [...values].sort((a, b) => a - b)
   const middle = sorted.length / 2
   const upper = sorted[Math.floor(middle)]
-  if (upper === undefined) throw new Error('a median needs a value')
+  if (upper === undefined) throw new Error('Cannot compute the median of an empty list')
   return sorted.length % 2 ? upper : (upper + (sorted[middle - 1] as number)) / 2
 }
 
@@ -55,12 +59,12 @@ export function round(value: number, digits: number): number {
   return Number(value.toFixed(digits))
 }
 
-/** Formats the rows as text, each followed by its baseline and its bottleneck. */
+/** Formats the results for the terminal. Each has three lines: the measurement, the baseline and the bottleneck. */
 export function formatResults(rows: readonly BenchRow[]): string {
   const lines = rows.flatMap((row) => [
-    `${statusSymbol(row)} ${row.name}: ${formatMeasurement(row)}   goal ${row.goalText}${row.ratio !== undefined && row.goalText !== String(row.goal) ? ` (here ${row.goal}×)` : ''}`,
-    `    against: ${row.against}`,
-    `    limit:   ${row.limit}`,
+    `${statusSymbol(row)} ${row.name}: ${formatMeasurement(row)}   goal ${row.goalText}${row.ratio !== undefined && row.goalText !== String(row.goal) ? ` (${row.goal}× in this run)` : ''}`,
+    `    baseline:   ${row.against}`,
+    `    bottleneck: ${row.limit}`,
   ])
   return lines.join('\n')
 }

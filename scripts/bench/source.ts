@@ -35,11 +35,13 @@ export interface BenchSource {
   backrestConfig: string
   logical: Source
   physical: Source
-  /** The physical driver with `barrier: true`, so that verifications compare table contents. */
+  /**
+   * The physical source with `barrier: true`: its backups take a short lock and record table checksums, which verifications then compare.
+   */
   physicalBarrier: Source
   artifacts: ArtifactSource
   context: DriverContext
-  /** Runs the preflight and the backup as the dump activity does, under a new recovery point ID. */
+  /** Takes a backup without Temporal: calls the driver's preflight and backup directly, and returns the new recovery point's manifest. */
   take(driver: Source, kind?: PointKind, base?: Manifest): Promise<Manifest>
   /** Deletes the artifacts of a backup. Leaves the pgBackRest repository unchanged. */
   forget(manifest: Manifest): Promise<void>
@@ -117,8 +119,8 @@ export function openBucket(s3: S3Server): Store {
 }
 
 /**
- * Creates the stanza and enables WAL archiving. Called after the data load, whose WAL no backup needs. Returns the path of the pgBackRest
- * configuration.
+ * Creates the pgBackRest stanza and enables WAL archiving. Call it after loading the data, so that the load's WAL is not archived. Returns
+ * the path of the pgBackRest configuration.
  */
 async function enableArchiving(cluster: Cluster, s3: S3Server, dir: string): Promise<string> {
   const file = await writePgbackrestConfig({
@@ -177,13 +179,13 @@ export async function takeBackup(
   } as Manifest
 }
 
-/** Binds the logical driver to a database. `settings` are keys of a source in holdfast.yaml. */
+/** Opens a database as a `postgres-logical` source. `settings` has the same keys as a source in holdfast.yaml. */
 export function openLogicalSource(connection: string, settings: object): Source {
   const config = logicalSource.parse({ ...settings, driver: 'postgres-logical' })
   return openBenchSource(logicalDriver, config, connection)
 }
 
-/** Binds a driver to a source named `bench`. */
+/** Opens a backup source named `bench` with the given driver and configuration. */
 export function openBenchSource<C extends { driver: string }>(definition: DriverDefinition<C>, config: C, connection = ''): Source {
   const orchestrator = { address: '127.0.0.1:1', namespace: 'holdfast' }
   const driver = typeof definition === 'function' ? definition(config) : definition

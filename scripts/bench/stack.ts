@@ -14,7 +14,7 @@ export async function startBenchStack(bench: Bench): Promise<Stack> {
   const { primary } = stack.pair
   await primary.query('create table writes (id bigint primary key, note text not null, at timestamptz not null default clock_timestamp())')
   await primary.query("insert into writes select n, 'bench' from generate_series(1, 1000) n")
-  bench.say(`making ${SMALL_TABLES} small tables`)
+  bench.say(`creating ${SMALL_TABLES} small tables`)
   const tables = Array.from(
     { length: SMALL_TABLES },
     (_, at) => `create table small_${at} as select n, md5(n::text) from generate_series(1, 100) n`,
@@ -26,7 +26,7 @@ export async function startBenchStack(bench: Bench): Promise<Stack> {
 /** Waits for a workflow result. Rejects on Ctrl-C, or if the worker exits, because the workflow could then never finish. */
 export function awaitWhileWorkerRuns<T>(stack: Stack, run: Promise<T>, signal: AbortSignal): Promise<T> {
   const ended = stack.workerEnded.then((code): never => {
-    throw new Error(`the worker has ended with ${code}: see ${stack.dir}/worker.log`)
+    throw new Error(`the worker exited with ${code}: see ${stack.dir}/worker.log`)
   })
   ended.catch(() => {})
   return raceWithAbort(Promise.race([run, ended]), signal)

@@ -1,7 +1,4 @@
-/**
- * Measures the CPU cost of the status of 20,000 recovery points in 100 sources, for one command and for a server that refreshes it
- * repeatedly.
- */
+/** Measures the CPU time of `holdfast status` and of one refresh by `holdfast serve`, for 20,000 recovery points in 100 sources. */
 import { fileURLToPath } from 'node:url'
 import { loadConfig } from '../../src/config/load.ts'
 import { EXIT } from '../../src/core/errors.ts'
@@ -19,7 +16,7 @@ const BASELINE_DESCRIPTION = 'find -printf, which lists the same files with thei
 
 export async function benchStatus(bench: Bench): Promise<void> {
   const { dir, say, signal, cleanup } = bench
-  say('making a repository with 20,000 recovery points of 100 sources')
+  say('creating a repository with 20,000 recovery points of 100 sources')
   const configFile = await createLargeRepository(dir)
   const config = await loadConfig(configFile)
   const services = openServices(config)
@@ -31,12 +28,12 @@ export async function benchStatus(bench: Bench): Promise<void> {
     [
       { name: 'find', run: () => run({ program: 'sh', args: list }, { signal }) },
       { name: 'status', run: () => run({ program: process.execPath, args: status }, { signal, accept: [EXIT.ok, EXIT.degraded] }) },
-      { name: 'another look', run: () => listRecoveryPoints(services, config, undefined, seen) },
+      { name: 'refresh', run: () => listRecoveryPoints(services, config, undefined, seen) },
     ],
     bench,
   )
   const row = (variant: string, name: string, limit: string, factor: number) =>
     bench.add(buildComparisonRow({ name, against: BASELINE_DESCRIPTION, limit }, cpu[variant] ?? [], cpu['find'] ?? [], { factor }))
-  row('status', 'CPU of holdfast status, 20,000 recovery points', 'the start of Node, and one index of 10 MB that is read and verified', 10)
-  row('another look', 'CPU of another look by holdfast serve', 'the listing; no object is read', 3)
+  row('status', 'CPU time of holdfast status, 20,000 recovery points', 'starting Node, and reading and verifying a 10 MB index', 10)
+  row('refresh', 'CPU time of a status refresh by holdfast serve', 'listing the repository; no object is read', 3)
 }

@@ -1,4 +1,4 @@
-/** Measures, in a database of 100 equal tables, the restore of a single table and a backup after a single table has changed. */
+/** Benchmarks a database of 100 equal tables: restoring one table, and backing up after only one table has changed. */
 import { join } from 'node:path'
 import type { DriverRestoreOptions } from '../../src/drivers/job.ts'
 import type { Bench } from './bench.ts'
@@ -23,14 +23,14 @@ export async function benchTables(bench: Bench): Promise<void> {
   ]
   const backups = await measureInRounds(variants, { ...bench, servers })
   const name = `logical backup after 1 of ${TABLES} tables changed`
-  const limit = `${formatCpuComparison(backups, 'next', 'first', bench.cores)}; pg_dump still reads every table: only its rows tell that it has not changed`
+  const limit = `${formatCpuComparison(backups, 'next', 'first', bench.cores)}; pg_dump still reads every table, because changes are detected by comparing rows`
   bench.add(
     buildComparisonRow({ name, against: 'the first backup', limit }, backups.seconds['next'] ?? [], backups.seconds['first'] ?? [], {
       factor: 0.4,
     }),
   )
   bench.add({
-    ...{ name: `${name}, bytes stored`, against: 'those of one table', limit: 'roles and definitions are stored each time' },
+    ...{ name: `${name}, bytes stored`, against: 'the stored bytes of one table', limit: 'roles and definitions are stored each time' },
     ...{ value: round(next.storedBytes / (base.storedBytes / TABLES), 2), goal: 1.2, goalText: '1.2' },
   })
 
@@ -45,7 +45,7 @@ export async function benchTables(bench: Bench): Promise<void> {
   const restores = await measureInRounds([restore('all', {}), restore('one', { tables: ['orders_7'] })], bench)
   const about = {
     name: `restore of 1 of ${TABLES} tables`,
-    against: 'the restore of all',
+    against: 'a restore of all tables',
     limit: `${formatBusyCores(restores, 'one', bench.cores)}; initdb, the start of a server, and the definitions of all tables`,
   }
   bench.add(buildComparisonRow(about, restores.seconds['one'] ?? [], restores.seconds['all'] ?? [], { factor: 0.1 }))

@@ -79,7 +79,7 @@ async function configureBackrest(): Promise<void> {
 }
 
 async function createPrimary(): Promise<void> {
-  say(`${siteSettings.site}: making the primary`)
+  say(`${siteSettings.site}: creating the primary`)
   await removeDataDir()
   const cluster = await createCluster({
     dir: siteSettings.dir,
@@ -122,7 +122,7 @@ async function cloneStandby(): Promise<void> {
         () => true,
         (error: Error) => void say(error.message),
       ),
-    { timeoutMs: 900_000, everyMs: 2_000, what: `a copy of ${siteSettings.peer}` },
+    { timeoutMs: 900_000, everyMs: 2_000, what: `a base backup of ${siteSettings.peer}` },
   )
   const socket = await createPostgresDir(join(siteSettings.dir, 'socket'), 0o755)
   await appendFile(
@@ -164,7 +164,7 @@ async function clone(data: string): Promise<void> {
 
 const removeDataDir = () => rm(join(siteSettings.dir, 'data'), { recursive: true, force: true })
 
-/** Writes site.json. This must be the last step, so that an interrupted initialization starts over. */
+/** Writes site.json, which marks the site as initialized. This must be the last step, so that an interrupted initialization starts over. */
 const markInitialized = () =>
   writeFile(
     join(siteSettings.dir, 'site.json'),
@@ -182,7 +182,7 @@ async function runUntilSignalOrExit(daemons: Daemon[]): Promise<number> {
   })
   const reason = await Promise.race([
     signalled,
-    ...daemons.map(({ exited, pid }) => exited.then((code) => `process ${pid} ended with ${code ?? 'a signal'}`)),
+    ...daemons.map(({ exited, pid }) => exited.then((code) => `process ${pid} exited with ${code ?? 'a signal'}`)),
   ])
   say(`${siteSettings.site}: stopping: ${reason}`)
   for (const daemon of daemons) await daemon.stop({ graceMs: 30_000 })

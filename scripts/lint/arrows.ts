@@ -4,13 +4,13 @@ import { posix } from 'node:path'
 import type { SourceImport } from './imports.ts'
 
 interface ImportRule {
-  /** Folder of the importing file. The longest matching folder applies. */
+  /** The folder whose files this rule applies to. If several rules match a file, the rule with the longest folder wins. */
   from: string
-  /** Folders that it may import. */
+  /** Folders that files in `from` may import. */
   may: readonly string[]
-  /** Folders from which it may import only types. */
+  /** Folders from which files in `from` may import only types. */
   types?: readonly string[]
-  /** Matches the packages that it must not import. */
+  /** Matches the packages that files in `from` must not import. */
   never?: RegExp
 }
 
@@ -42,7 +42,7 @@ export function checkImport(file: string, { specifier, typeOnly }: SourceImport)
   const rule = RULES.filter(({ from }) => isWithin(file, from)).sort((a, b) => b.from.length - a.from.length)[0]
   if (!rule) return undefined
   const target = resolveImport(file, specifier)
-  if (target === undefined) return rule.never?.test(specifier) ? `${rule.from} never imports ${specifier}` : undefined
+  if (target === undefined) return rule.never?.test(specifier) ? `${rule.from} must not import ${specifier}` : undefined
   if (rule.may.some((folder) => isWithin(target, folder))) return undefined
   if (!rule.types?.some((folder) => isWithin(target, folder))) return `${rule.from} may not import ${target}: only ${rule.may.join(', ')}`
   return typeOnly ? undefined : `${rule.from} may import only types of ${target}: write "import type"`

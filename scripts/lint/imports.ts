@@ -1,8 +1,8 @@
-/** Lists the imports of a TypeScript source, and whether each remains after Node strips the types. */
+/** Lists the imports of a TypeScript file, and distinguishes type-only imports from runtime imports. */
 import { type ModuleItem, parseSync } from '@swc/core'
 
 export interface SourceImport {
-  /** As written: `../src/core/errors.ts`, `node:fs`, `zod`. */
+  /** The module specifier as written in the source, like `../src/core/errors.ts`, `node:fs` or `zod`. */
   specifier: string
   line: number
   /** True for `import type` and `export type` only: `import { type A }` still loads the module. */

@@ -22,7 +22,7 @@ export function lintImports(root: string): string[] {
       imports.flatMap((found) => resolveImport(file, found.specifier) ?? []),
     )
   }
-  return [...findings, ...findCycles(graph).map((cycle) => `${cycle[0]}: imports itself: ${cycle.join(' → ')}`)]
+  return [...findings, ...findCycles(graph).map((cycle) => `${cycle[0]}: import cycle: ${cycle.join(' → ')}`)]
 }
 
 if (import.meta.main) {

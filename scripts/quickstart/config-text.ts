@@ -40,7 +40,7 @@ export function renderQuickstartConfig(parts: QuickstartConfigInputs, adjust: (c
     repository: 'hot',
     osUser: pair.primary.config.osUser,
     scratchDir: join(dir, 'scratch'),
-    verify: { checks: [{ name: 'the writer has written', sql: 'select count(*) > 0 from writes' }] },
+    verify: { checks: [{ name: 'the writes table has rows', sql: 'select count(*) > 0 from writes' }] },
   }
   const site = ({ config, dir: siteDir }: PairSite) => ({ ...config, pgbackrestConfig: join(siteDir, 'backrest', 'pgbackrest.conf') })
   const config = {

@@ -3,7 +3,7 @@ import { existsSync } from 'node:fs'
 import { readdir, readFile, readlink } from 'node:fs/promises'
 import { join } from 'node:path'
 
-/** Returns the PID of every postmaster that the run's supervisors started. Call it before the directory is removed. */
+/** Returns the PID of every PostgreSQL server that the quickstart started. Reads the logs in `dir`, so call it before `dir` is removed. */
 export async function readPostmasterPids(dir: string): Promise<Set<string>> {
   const logs = await Promise.all(
     ['east', 'west'].map((site) => readFile(join(dir, 'pair', site, 'supervisor.log'), 'utf8').catch(() => '')),
@@ -11,7 +11,7 @@ export async function readPostmasterPids(dir: string): Promise<Set<string>> {
   return new Set([...logs.join('\n').matchAll(/started postmaster (\d+)/g)].map(([, pid]) => pid ?? ''))
 }
 
-/** Returns one description per remaining resource. */
+/** Describes each resource that a finished run left behind: its directory `dir`, its processes and its servers' shared memory. */
 export async function findLeftovers(dir: string, servers: Set<string>): Promise<string[]> {
   return [...(existsSync(dir) ? [`folder ${dir}`] : []), ...(await findProcesses(dir)), ...(await findSharedMemory(servers))]
 }

@@ -1,6 +1,6 @@
 /**
- * Background load for the failover step: many pgbench clients and a long procedure that commits repeatedly. Neither uses the writer's
- * table.
+ * Background load for the failover step: many pgbench clients and a long procedure that commits repeatedly. Neither touches the `writes`
+ * table, which is used to count lost writes.
  */
 import { join } from 'node:path'
 import { startDaemon } from '../../src/process/run.ts'
@@ -21,8 +21,8 @@ const PROCEDURE = `
   end $$`
 
 /**
- * Creates the table and procedure for the load, and waits until the standby has them. A failback cannot export objects that exist only on
- * the old primary.
+ * Creates the table and procedure for the background load, and waits until they are replicated to the standby. Otherwise the failback could
+ * not export the table's lost rows.
  */
 export async function prepareLoad({ primary, standby }: QuickstartSession): Promise<void> {
   await primary.query(PROCEDURE)

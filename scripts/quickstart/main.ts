@@ -92,7 +92,7 @@ async function main(): Promise<number> {
           await stack.client.workflow.start('evaluateReadiness', run)
         }
         say(`To back up, restore and fail over on the page, sign in with this token: ${await createSignInToken(stack)}`)
-        say(`Everything stays up until you press Ctrl-C. Look around at ${url}`)
+        say(`The servers keep running until you press Ctrl-C. Open the status page at ${url}`)
       }
     },
   })
@@ -115,11 +115,11 @@ async function main(): Promise<number> {
   const servers = await readPostmasterPids(dir)
   await cleanup.end()
   const left = await findLeftovers(dir, servers)
-  report.steps.push({ name: 'clean', ok: left.length === 0, seconds: 0, detail: left.length === 0 ? 'nothing is left' : left.join('; ') })
+  report.steps.push({ name: 'clean', ok: left.length === 0, seconds: 0, detail: left.length === 0 ? 'no leftovers' : left.join('; ') })
   const failures = findUnmetExpectations(report)
   report.ok = failures.length === 0
   process.stdout.write(
-    `\n${formatSteps(report.steps)}\n\n${report.ok ? `Everything passed.${values.keep ? '' : ' To look around at the end: npm run quickstart -- --keep'}` : `Failed:\n- ${failures.join('\n- ')}`}\n`,
+    `\n${formatSteps(report.steps)}\n\n${report.ok ? `Everything passed.${values.keep ? '' : ' To keep the servers running afterwards: npm run quickstart -- --keep'}` : `Failed:\n- ${failures.join('\n- ')}`}\n`,
   )
   if (values.json) await writeFile(values.json, `${JSON.stringify(report, null, 2)}\n`)
   return abort.signal.aborted && !wasKept ? 130 : report.ok ? 0 : 1
@@ -132,9 +132,9 @@ interface QuickstartRun {
   dir: string
   last: number
   scale: number
-  /** Also runs a sample of every other source type that can be installed. */
+  /** If true, also backs up and restores a sample of every other source type (Redis, NATS and so on) that can be installed. */
   all: boolean
-  /** Ends with a restore in place. */
+  /** If true, adds a final step that restores the database in place. */
   inPlace: boolean
   version: PostgresVersion | undefined
   onStart(start: Promise<unknown>): void
@@ -186,7 +186,7 @@ async function runSteps({
     }
     const url = await startPage(stack)
     onPage(stack, url)
-    return `watch it at ${url}; the runs are at ${stack.temporal.uiUrl}`
+    return `status page at ${url}; Temporal UI at ${stack.temporal.uiUrl}`
   })
   onStart(start)
   await start
@@ -199,7 +199,7 @@ async function runSteps({
     if (!session || index + 2 > last) return
     const now = session
     const workerFailure = now.stack.workerEnded.then(async (code) => {
-      throw new Error(`the worker ended with ${code}: ${await logTail(`${now.stack.dir}/worker.log`)}`)
+      throw new Error(`the worker exited with ${code}: ${await logTail(`${now.stack.dir}/worker.log`)}`)
     })
     workerFailure.catch(() => {})
     await timed(step.name, () => Promise.race([step.act(now), workerFailure]))

@@ -43,19 +43,23 @@ export function findUnmetExpectations({
   const failures: string[] = []
   const expect = (ok: boolean, sentence: string) => void (ok || failures.push(sentence))
   for (const step of steps) expect(step.ok, `${step.name}: ${step.detail}`)
-  if (verifications.length > 0) expect(verifications.every((p) => p.ok) && backups.length >= 2, 'two backups, each verification passed')
-  if (pitr) expect(pitr.rowsFound === pitr.rowsExpected && pitr.rowsFound > 0, `${pitr.rowsFound} of ${pitr.rowsExpected} rows are back`)
-  if (failover) expect(failover.fenceVerified, 'the fence is verified')
+  if (verifications.length > 0)
+    expect(verifications.every((p) => p.ok) && backups.length >= 2, 'expected two backups, and every verification to pass')
+  if (pitr) expect(pitr.rowsFound === pitr.rowsExpected && pitr.rowsFound > 0, `recovered ${pitr.rowsFound} of ${pitr.rowsExpected} rows`)
+  if (failover) expect(failover.fenceVerified, 'fencing of the old primary was not verified')
   if (failover && failback) {
     const { lost, reportedLost, unknown } = failover
-    expect(lost > 0, 'the crash lost something, so that there is something to count')
-    expect(lost <= reportedLost && reportedLost <= lost + unknown, `lost ${lost} ≤ reported ${reportedLost} ≤ ${lost} + unknown ${unknown}`)
+    expect(lost > 0, 'the simulated crash lost no writes, so the loss report was not tested')
+    expect(
+      lost <= reportedLost && reportedLost <= lost + unknown,
+      `reported ${reportedLost} lost writes, expected ${lost} to ${lost + unknown}`,
+    )
     expect(failback.lost === 0, `the failback lost ${failback.lost} acknowledged writes`)
-    expect(failback.acknowledged >= 10_000, `${failback.acknowledged} writes were acknowledged during the failback`)
+    expect(failback.acknowledged >= 10_000, `only ${failback.acknowledged} writes were acknowledged during the failback`)
   }
   for (const { source, verification, restoredEqual } of sources) {
-    expect(verification, `the verification of ${source} passed`)
-    expect(restoredEqual, `${source} is back as it was at its backup`)
+    expect(verification, `the verification of ${source} failed`)
+    expect(restoredEqual, `the restored contents of ${source} differ from its backup`)
   }
   return failures
 }

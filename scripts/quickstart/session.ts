@@ -1,4 +1,4 @@
-/** State and helpers that the quickstart steps share: the stack, the writer and the report. */
+/** State and helpers that the quickstart steps share: the running servers, the simulated application (writer.ts) and the report. */
 import { join } from 'node:path'
 import { fileURLToPath } from 'node:url'
 import type { WorkflowHandle } from '@temporalio/client'
@@ -26,8 +26,8 @@ export interface QuickstartSession {
 }
 
 /**
- * Starts the writer process. By default it inserts about 1,000 rows per second, with IDs from `first` on, and logs the outcome of each
- * write.
+ * Starts the simulated application (writer.ts). By default it inserts about 1,000 rows per second, with IDs starting at `first`, and logs
+ * the outcome of each write.
  */
 export async function startWriter(session: QuickstartSession, { first = 1, pauseMs = 3 } = {}): Promise<void> {
   const { stack } = session
@@ -80,7 +80,7 @@ export async function awaitUnattendedResult<T>(handle: WorkflowHandle): Promise<
   }
 }
 
-/** Returns all IDs in the writer's table on the given site. */
+/** Returns the IDs of all rows that the simulated application has inserted into the `writes` table, as seen on the given site. */
 export async function readWrittenIds(site: PairSite): Promise<Set<number>> {
   const rows = await site.query('select array_agg(id)::text as ids from writes')
   const text = String(rows[0]?.['ids'] ?? '{}')

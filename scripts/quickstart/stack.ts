@@ -31,11 +31,14 @@ export interface Stack {
   dns: DnsServer
   pair: Pair
   samples: Record<string, SampleSource>
-  /** Stops everything in reverse start order. Idempotent, and safe to call at any time. */
+  /** Stops all servers in reverse start order. Idempotent, and safe to call at any time. */
   stop(): Promise<void>
-  /** Resolves with the worker's exit code. Race it with workflow results, which would never arrive without a worker. */
+  /**
+   * Resolves with the exit code when the worker exits. Use it in `Promise.race` with a workflow result, which cannot arrive without a
+   * worker.
+   */
   workerEnded: Promise<number | null>
-  /** Registers the cleanup for something that a step started. It runs before the stack's own servers stop. */
+  /** Registers a cleanup action for a resource that a quickstart step started. The action runs before the servers stop. */
   onStop(what: () => Promise<void>): void
 }
 
@@ -55,7 +58,7 @@ export function createCleanup() {
         while (actions.length > 0)
           await actions
             .pop()?.()
-            .catch((error: Error) => process.stderr.write(`stop: ${error.message}\n`))
+            .catch((error: Error) => process.stderr.write(`cleanup failed: ${error.message}\n`))
       })()
       return ending
     },
@@ -66,13 +69,13 @@ export type Cleanup = ReturnType<typeof createCleanup>
 export interface StackOptions {
   /** PostgreSQL version. Defaults to the system's. */
   version?: PostgresVersion | undefined
-  /** Defaults to a temporary directory. The cleanup removes it in either case. */
+  /** Directory for all data and logs. Defaults to a temporary directory. The cleanup removes it even if the caller supplied it. */
   dir?: string
   /** Sample sources to start in addition to the PostgreSQL sites. */
   samples?: readonly (readonly [name: string, open: () => Promise<OpenSample>])[]
-  /** True by default. Without a worker, `workerEnded` never settles. */
+  /** Whether to start a Holdfast worker. Defaults to true. If false, `workerEnded` never settles. */
   hasWorker?: boolean
-  /** Changes holdfast.yaml before it is written. */
+  /** Callback that modifies the generated configuration before it is written to holdfast.yaml. */
   adjust?: (config: AdjustableConfig) => void
 }
 
@@ -123,7 +126,7 @@ export async function startStack(say: LogLine, cleanup: Cleanup, signal: AbortSi
       repo: {
         type: 's3',
         bucket: 'backups',
-        endpoint: withHostName(s3.endpoint),
+        endpoint: s3.endpoint,
         caFile: s3.caFile,
         accessKeyId: s3.accessKeyId,
         secretAccessKey: s3.secretAccessKey,
@@ -133,13 +136,13 @@ export async function startStack(say: LogLine, cleanup: Cleanup, signal: AbortSi
       settings: { 'process-max': '2', 'compress-type': 'zst' },
     })
   }
-  say('making the stanza')
+  say('creating the pgBackRest stanza')
   await createStanza(join(pair.primary.dir, 'backrest', 'pgbackrest.conf'), STANZA)
   const samples: Record<string, SampleSource> = {}
   for (const [name, open] of options.samples ?? []) {
     const own = join(dir, 'sources', name)
     await mkdir(own, { recursive: true, mode: 0o755 })
-    const sample = await begin(`a source of the kind ${name}`, async () => {
+    const sample = await begin(`the ${name} sample source`, async () => {
       const made = await (await open())(own)
       return { ...made, stop: () => made.close() }
     })
@@ -155,9 +158,6 @@ export async function startStack(say: LogLine, cleanup: Cleanup, signal: AbortSi
   const parts = { dir, configFile, config, client, temporal, s3, dns, pair, samples }
   return { ...parts, stop: cleanup.end, onStop: cleanup.add, workerEnded: worker?.exited ?? new Promise(() => {}) }
 }
-
-/** Replaces the IP address with `localhost`, because pgBackRest matches a certificate only against host names. */
-const withHostName = (endpoint: string) => endpoint.replace('127.0.0.1', 'localhost')
 
 type ConfigParts = Pick<Stack, 's3' | 'dns' | 'pair' | 'temporal' | 'samples'>
 
@@ -200,7 +200,7 @@ export function startWorkerProcess(
   return startDaemon({ ...worker, program, args }, { logFile: join(dir, 'worker.log') })
 }
 
-/** Returns a `holdfast` command that runs from this checkout. */
+/** Builds the command that runs this checkout's `holdfast` CLI with the given arguments. */
 export function holdfastCommand(args: string[], env: Record<string, string> = {}): Command {
   const entry = fileURLToPath(new URL('../../workers/holdfast.ts', import.meta.url))
   return { program: process.execPath, args: [entry, ...args], env }

@@ -14,14 +14,14 @@ export async function loadData(session: QuickstartSession): Promise<string> {
   await startWriter(session)
   const count = await awaitWrites(session.writerLog, 0, 200)
   const rows = await primary.query(`select pg_size_pretty(pg_database_size('${DATABASE}')) as size`)
-  return `${String(rows[0]?.['size'])}, the writer has ${count} acknowledged writes`
+  return `${String(rows[0]?.['size'])}, the sample application has committed ${count} writes`
 }
 
-/** Creates the pgbench tables, the writer's table and `price_list`, which a later step drops by mistake. */
+/** Creates the pgbench tables, the `writes` table for the simulated application, and `price_list`, which a later step drops on purpose. */
 export async function fillDatabase(session: QuickstartSession): Promise<void> {
   const { primary, scale } = session
   const { address, port } = primary.config
-  session.say(`pgbench -i at scale ${scale}`)
+  session.say(`loading pgbench data at scale ${scale}`)
   await run(postgresCommand('pgbench', ['-i', '-q', '-s', String(scale), '-h', address, '-p', String(port), '-U', 'postgres', DATABASE]), {
     timeoutMs: 900_000,
     signal: session.signal,
@@ -36,7 +36,7 @@ export async function applySchedules(session: QuickstartSession): Promise<string
   const { stack } = session
   await registerSearchAttributes(stack.client)
   const changes = await reconcileSchedules(stack.client, stack.config, { dryRun: false })
-  // Run the scheduled WAL switch once now. It writes the canary that the failover reads later.
+  // Run the scheduled WAL switch once now. It writes the canary, a timestamp row that the failover uses to measure data loss.
   const { segment } = await runWorkflow(session, 'walSwitch', { source: 'shop' })
   return `${changes.create.length} schedules created; ${segment} archived`
 }
@@ -44,7 +44,7 @@ export async function applySchedules(session: QuickstartSession): Promise<string
 export async function backupSources(session: QuickstartSession): Promise<string> {
   const taken: string[] = []
   for (const source of ['shop', 'shop-logical']) {
-    session.say(`backup of ${source}`)
+    session.say(`backing up ${source}`)
     const result = await runWorkflow(session, 'backup', { source, description: 'quickstart' })
     session.report.backups.push({ source, id: result.id, driver: result.driver, storedBytes: result.storedBytes, seconds: result.seconds })
     if (result.warnings.length > 0) session.say(`warnings: ${result.warnings.join('; ')}`)
@@ -56,7 +56,7 @@ export async function backupSources(session: QuickstartSession): Promise<string>
 export async function verifyBackups(session: QuickstartSession): Promise<string> {
   const summaries: string[] = []
   for (const { source, id } of session.report.backups) {
-    session.say(`verifyRestore of ${source} ${id}`)
+    session.say(`verifying ${source} ${id}`)
     const verification = await runWorkflow(session, 'verifyRestore', { source, recoveryPoint: id, depth: 'full' })
     session.report.verifications.push({
       source,
@@ -71,7 +71,10 @@ export async function verifyBackups(session: QuickstartSession): Promise<string>
   return summaries.join('; ')
 }
 
-/** Commits a DELETE and a DROP, recovers a new instance to the moment before them, and copies the two tables back. */
+/**
+ * Simulates an operator mistake (a DELETE and a DROP TABLE). Then recovers a new instance to the time just before the mistake, and copies
+ * the two tables back into the live database.
+ */
 export async function recoverFromMistake(session: QuickstartSession): Promise<string> {
   const { primary } = session
   const countRows = async () =>
@@ -82,7 +85,7 @@ export async function recoverFromMistake(session: QuickstartSession): Promise<st
   )) as [{ at: string }]
   await primary.query('begin; delete from pgbench_branches; commit')
   await primary.query('drop table price_list')
-  session.say(`the mistake is committed; recovering to ${at}`)
+  session.say(`deleted rows and dropped a table; recovering to ${at}`)
   const report = await runWorkflow(session, 'pointInTimeRecovery', {
     source: 'shop',
     target: { time: at },
@@ -101,5 +104,5 @@ export async function recoverFromMistake(session: QuickstartSession): Promise<st
   const back = await countRows()
   if (back !== expected) throw new Error(`the live database has ${back} of ${expected} rows after the copy-back`)
   await runWorkflow(session, 'discardInstance', { source: 'shop', instance: report.instance })
-  return `${found} of ${expected} rows back, replay stopped at ${session.report.pitr.stoppedAt}`
+  return `${found} of ${expected} rows recovered, WAL replay stopped at ${session.report.pitr.stoppedAt}`
 }

@@ -1,5 +1,6 @@
 /**
- * Quickstart step 8: the old primary gets its WAL back, its unreplicated writes are counted and exported, and it becomes the primary again.
+ * Quickstart step 8: failback. The crashed primary's WAL directory is put back, the writes that never reached the standby are exported, and
+ * the site becomes the primary again.
  */
 import { rename } from 'node:fs/promises'
 import type { FailbackReport } from '../../src/contract/failover.ts'
@@ -19,10 +20,10 @@ export async function failBack(session: QuickstartSession): Promise<string> {
   const handle = await stack.client.workflow.start('failback', {
     taskQueue: 'holdfast',
     workflowId: 'failback-shop',
-    args: [{ group: 'shop', reason: 'the old site is back', requestedBy: 'quickstart' }],
+    args: [{ group: 'shop', reason: 'the old primary site is available again', requestedBy: 'quickstart' }],
   })
   session.say(`failback: ${stack.temporal.uiUrl}/namespaces/default/workflows/failback-shop`)
-  await approveAs(handle, 'second-person', 'the standby streams', () =>
+  await approveAs(handle, 'second-person', 'the standby is streaming', () =>
     awaitWrites(session.writerLog, started, WRITES_BEFORE_APPROVAL, 300_000),
   )
   const result = await awaitUnattendedResult<FailbackReport>(handle)
@@ -43,5 +44,5 @@ export async function failBack(session: QuickstartSession): Promise<string> {
   if (slots[0]?.['active'] !== true) throw new Error(`the slot ${stack.pair.slot} is not in use on the primary`)
   if (!result.backup) throw new Error('the new timeline has no backup')
   report.backups.push({ source: 'shop', id: result.backup, driver: 'postgres-physical', storedBytes: 0, seconds: 0 })
-  return `${result.method}; this switch lost ${lost.length} of ${acknowledged.size} acknowledged writes; the ${report.failover?.reportedLost ?? 0} that the crash left behind are exported; backup ${result.backup}`
+  return `${result.method}; the failback lost ${lost.length} of ${acknowledged.size} acknowledged writes; exported ${report.failover?.reportedLost ?? 0} writes that the crash left unreplicated; backup ${result.backup}`
 }

@@ -17,17 +17,17 @@ export async function crashAndFailOver(session: QuickstartSession): Promise<stri
   const { primary, standby, stack } = session
   const { temporal } = stack
   await prepareLoad(session)
-  session.say('holding the standby back, loading the primary')
+  session.say('disconnecting the standby and starting load on the primary')
   await standby.query("alter system set primary_conninfo = 'host=127.0.0.1 port=1'")
   await standby.query('select pg_reload_conf()')
   await until(async () => (await primary.query('select 1 from pg_stat_replication')).length === 0, {
     timeoutMs: 30_000,
-    what: 'the standby to fall behind',
+    what: 'the standby to disconnect',
   })
   const load = await startLoad(session)
   await awaitWrites(session.writerLog, Date.now(), 400)
   const crashedAt = await crashWithWalLoss(primary)
-  session.say('the postmaster is killed; its log is out of reach')
+  session.say('killed the primary and made its WAL unavailable')
 
   const handle = await stack.client.workflow.start('failover', {
     taskQueue: 'holdfast',
@@ -44,7 +44,7 @@ export async function crashAndFailOver(session: QuickstartSession): Promise<stri
     ],
   })
   session.say(`failover: ${temporal.uiUrl}/namespaces/default/workflows/failover-shop`)
-  await approveAs(handle, 'second-person', 'the primary is gone')
+  await approveAs(handle, 'second-person', 'the primary is down')
   const result = await awaitUnattendedResult<FailoverReport>(handle)
   await load.stop()
   session.primary = standby
@@ -78,7 +78,7 @@ export async function killServer({ config }: PairSite): Promise<number> {
   return Date.now()
 }
 
-/** Waits until the workflow asks for approval and `ready` has resolved, then approves the plan by its hash. */
+/** Approves a failover or failback plan as `actor`. First waits until the workflow asks for approval and `ready` has resolved. */
 export async function approveAs(
   handle: WorkflowHandle,
   actor: string,

@@ -1,6 +1,6 @@
 /**
- * Quickstart steps that back up, verify, destroy and restore a source in place: the sample sources with `--all`, the database with
- * `--in-place`.
+ * Optional quickstart steps that back up a source, verify the backup, destroy the data and restore it in place. `--all` does this for the
+ * sample sources, and `--in-place` for the PostgreSQL database.
  */
 import { type RestoreScenarioResult, runRestoreScenario } from '../sources/story.ts'
 import { runWorkflow, type QuickstartSession } from './session.ts'
@@ -12,17 +12,19 @@ export async function exerciseSampleSources(session: QuickstartSession): Promise
   session.report.sources = rows
   for (const [source, sample] of Object.entries(session.stack.samples)) {
     session.signal.throwIfAborted()
-    session.say(`the story of ${source}`)
+    session.say(`backing up, destroying and restoring ${source}`)
     rows.push(await runRestoreScenario((type, input) => runWorkflow(session, type, input, `${type}-${source}-${++runs}`), source, sample))
     const left = await sample.leftovers()
-    if (left.length > 0) throw new Error(`left on ${source}: ${left.join(', ')}`)
+    if (left.length > 0) throw new Error(`leftovers on ${source}: ${left.join(', ')}`)
   }
   return rows
     .map(({ source, restoredEqual, seconds }) => `${source} ${restoredEqual ? 'equal' : 'DIFFERS'} in ${seconds.toFixed(0)} s`)
     .join(', ')
 }
 
-/** Restores the database in place. Only one table is compared, because the writer keeps changing its own table. */
+/**
+ * Tests a restore in place of the PostgreSQL database. Compares only `price_list`, because the simulated application keeps inserting rows.
+ */
 export async function restoreInPlace(session: QuickstartSession): Promise<string> {
   const { primary } = session
   const prices = {

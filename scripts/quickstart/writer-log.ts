@@ -1,4 +1,4 @@
-/** Reads the writer's log of write outcomes, and compares it with the rows in a database. */
+/** Reads the log in which the simulated application (writer.ts) records the outcome of each write, and finds lost writes. */
 import { readFile } from 'node:fs/promises'
 import { until } from '../../src/process/wait.ts'
 
@@ -33,7 +33,7 @@ export async function awaitWrites(file: string, since: number, count: number, ti
   )
 }
 
-/** Returns the acknowledged IDs that are missing from the table. */
+/** Returns the IDs of lost writes: the server acknowledged them, but they are not among the `present` rows. */
 export function findMissingIds(acknowledged: Set<number>, present: Set<number>): number[] {
   return [...acknowledged].filter((id) => !present.has(id))
 }

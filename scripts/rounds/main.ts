@@ -65,7 +65,7 @@ async function main(): Promise<number> {
   }
   await cleanup.end()
   if (values.json) await writeFile(values.json, `${JSON.stringify({ seed, rounds: reports, broken: failure }, null, 2)}\n`)
-  say(failure ? `${reports.length} of ${rounds} rounds kept every promise; again: --seed ${seed}` : 'every promise was kept in every round')
+  say(failure ? `${reports.length} of ${rounds} rounds passed; to reproduce: --seed ${seed}` : 'all rounds passed')
   return failure ? 1 : 0
 }
 
@@ -101,5 +101,5 @@ async function runRounds({ rounds, seed, scale, pauseMs, cleanup, signal, report
 function formatRound(report: RoundReport): string {
   const { round, way, rtoSeconds, acknowledged, lost, reportedLost, failbackBy, failbackSeconds, backup } = report
   const over = `round ${round}: ${way}, RTO ${rtoSeconds.toFixed(1)} s, lost ${lost} of ${acknowledged} acknowledged writes (reported ${reportedLost})`
-  return `${over}; back by ${failbackBy} in ${failbackSeconds.toFixed(0)} s; ${backup} verified`
+  return `${over}; failback by ${failbackBy} in ${failbackSeconds.toFixed(0)} s; ${backup} verified`
 }

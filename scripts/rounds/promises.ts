@@ -1,4 +1,4 @@
-/** The guarantees that a failover group must meet after every round. */
+/** Checks the guarantees that a failover group must meet after every round of failover and failback. */
 import type { LostWrites } from '../../src/contract/failover.ts'
 import { awaitStreaming, type PairSite } from '../toolbox/pair.ts'
 import { readWrittenIds, runWorkflow, type QuickstartSession } from '../quickstart/session.ts'
@@ -8,7 +8,7 @@ import { awaitArchived } from './traffic.ts'
 export interface RoundReport {
   round: number
   /** How the primary was taken down. */
-  way: 'planned' | 'killed' | 'killed, its log out of reach'
+  way: 'planned' | 'killed' | 'killed with WAL loss'
   rtoSeconds: number
   acknowledged: number
   /**
@@ -29,13 +29,16 @@ export async function findLostWrites({ writerLog, primary }: QuickstartSession):
 }
 
 interface Losses {
-  /** IDs that were missing after the failover. */
+  /** IDs of the acknowledged writes that were missing on the new primary after the failover, before the failback. */
   lostBefore: number[]
-  /** The writes that, according to the failback, existed only on the old primary. */
+  /** The unreplicated writes that the failback found on the old primary and exported. */
   exported: LostWrites
 }
 
-/** Checks the guarantees, and throws at the first violation. */
+/**
+ * Checks the state after a failover and failback: one primary, no unreported data loss, working WAL archiving and replication, and a new
+ * backup that passes verification. Throws at the first violation.
+ */
 export async function checkGuarantees(
   session: QuickstartSession,
   { lostBefore, exported }: Losses,
@@ -45,7 +48,7 @@ export async function checkGuarantees(
   const lostInFailback = (await findLostWrites(session)).length - lostBefore.length
   if (lostInFailback > 0) throw new Error(`the failback, a planned switch, lost ${lostInFailback} acknowledged writes`)
   const reportedLost = exported.tables.filter(({ name }) => name.endsWith('public.writes')).reduce((sum, { rows }) => sum + rows, 0)
-  if (lostBefore.length > reportedLost) throw new Error(`${lostBefore.length} writes are lost, and the report says ${reportedLost}`)
+  if (lostBefore.length > reportedLost) throw new Error(`${lostBefore.length} writes were lost, but the report lists ${reportedLost}`)
   await awaitArchived(primary)
   await awaitStreaming(primary)
   for (const site of [primary, standby]) await assertNoInactiveSlots(site)
@@ -60,8 +63,8 @@ async function assertSinglePrimary(primary: PairSite, standby: PairSite): Promis
   if (!(await isStandby(standby))) throw new Error(`${standby.name} accepts writes too`)
 }
 
-/** An inactive replication slot retains all WAL from its position on, until the disk is full. */
+/** Throws if the site has an inactive replication slot, which would retain WAL until the disk is full. */
 async function assertNoInactiveSlots(site: PairSite): Promise<void> {
   const slots = await site.query('select slot_name, restart_lsn from pg_replication_slots where not active and restart_lsn is not null')
-  if (slots.length > 0) throw new Error(`slots on ${site.name} keep log for nobody: ${JSON.stringify(slots)}`)
+  if (slots.length > 0) throw new Error(`inactive slots on ${site.name} retain WAL: ${JSON.stringify(slots)}`)
 }

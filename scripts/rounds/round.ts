@@ -17,11 +17,11 @@ const IDS_PER_ROUND = 1e9
 export interface RoundOptions {
   round: number
   random: Random
-  /** Pause between two writes of a client. */
+  /** Milliseconds that each client of the simulated application waits between two writes. */
   pauseMs: number
 }
 
-/** Runs one round. Throws at the first violated guarantee. */
+/** Runs one failover and one failback under load. Throws if a guarantee is violated, for example by unreported data loss. */
 export async function runRound(session: QuickstartSession, { round, random, pauseMs }: RoundOptions): Promise<RoundReport> {
   const { stack, primary: home, standby: other } = session
   await home.query('truncate writes')
@@ -32,7 +32,7 @@ export async function runRound(session: QuickstartSession, { round, random, paus
   const load = await startLoad(session)
   await awaitWrites(session.writerLog, 0, 200)
 
-  const way = round % 2 === 1 ? 'planned' : random(2) === 0 ? 'killed' : 'killed, its log out of reach'
+  const way = round % 2 === 1 ? 'planned' : random(2) === 0 ? 'killed' : 'killed with WAL loss'
   if (way !== 'planned') await home.supervise('mask')
   const failedAt = way === 'planned' ? undefined : await (way === 'killed' ? killServer(home) : crashWithWalLoss(home))
   const failover = await failOver(session, round, failedAt)
@@ -41,12 +41,12 @@ export async function runRound(session: QuickstartSession, { round, random, paus
   session.standby = home
   await awaitWrites(session.writerLog, Date.parse(failover.firstWrite.at), 100)
   const lost = await findLostWrites(session)
-  if (failover.loss.isZero && lost.length > 0) throw new Error(`the failover says that nothing is lost, and ${lost.length} writes are`)
+  if (failover.loss.isZero && lost.length > 0) throw new Error(`the failover reported no data loss, but ${lost.length} writes are missing`)
 
   await awaitArchived(other)
   await generateWalTraffic(other, random)
   const { walDir, away } = lostWalPaths(home)
-  if (way === 'killed, its log out of reach') await rename(away, walDir)
+  if (way === 'killed with WAL loss') await rename(away, walDir)
   const failback = await failBack(session, round)
   session.primary = home
   session.standby = other
@@ -69,13 +69,13 @@ async function failOver({ stack }: QuickstartSession, round: number, failedAt: n
   const unplanned = { mode: 'unplanned', acceptLoss: true, failedAt: new Date(failedAt ?? 0).toISOString() }
   const input = { group: 'shop', reason: `round ${round}`, requestedBy: 'rounds', ...(failedAt ? unplanned : { mode: 'planned' }) }
   const handle = await stack.client.workflow.start('failover', { taskQueue: 'holdfast', workflowId: `failover-${round}`, args: [input] })
-  await approveAs(handle, 'second-person', 'the plan is right')
+  await approveAs(handle, 'second-person', 'plan reviewed')
   return awaitUnattendedResult<FailoverReport>(handle)
 }
 
 async function failBack({ stack }: QuickstartSession, round: number): Promise<FailbackReport> {
   const input = { group: 'shop', reason: `round ${round}`, requestedBy: 'rounds' }
   const handle = await stack.client.workflow.start('failback', { taskQueue: 'holdfast', workflowId: `failback-${round}`, args: [input] })
-  await approveAs(handle, 'second-person', 'the plan is right')
+  await approveAs(handle, 'second-person', 'plan reviewed')
   return awaitUnattendedResult<FailbackReport>(handle)
 }

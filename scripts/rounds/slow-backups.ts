@@ -1,4 +1,4 @@
-/** Four throttled backups of the primary's database that are still running when it fails. */
+/** Runs four throttled backups, so that backups are still in progress when the primary fails. */
 import { until } from '../../src/process/wait.ts'
 import type { AdjustableConfig } from '../quickstart/config-text.ts'
 import type { QuickstartSession } from '../quickstart/session.ts'
@@ -6,8 +6,8 @@ import type { QuickstartSession } from '../quickstart/session.ts'
 const NAMES = ['slow-1', 'slow-2', 'slow-3', 'slow-4']
 const REPOSITORY = 'slow'
 /**
- * Creates incompressible tables. Each is stored as a separate object, and they outnumber the objects that a worker buffers ahead of the
- * upload, so `pg_dump` keeps running.
+ * SQL that creates 12 incompressible tables. A worker cannot buffer that many tables ahead of the throttled upload, so `pg_dump` stays
+ * connected to the primary.
  */
 const BALLAST = Array.from(
   { length: 12 },

@@ -30,7 +30,7 @@ export async function awaitArchived(primary: PairSite): Promise<string> {
     timeoutMs: 120_000,
     what: `${segment} to be archived`,
   }).catch(async () => {
-    throw new Error(`${primary.name} does not archive ${segment}: ${JSON.stringify(await archiver())}`)
+    throw new Error(`${primary.name} did not archive ${segment}: ${JSON.stringify(await archiver())}`)
   })
   return segment
 }

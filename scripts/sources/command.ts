@@ -8,7 +8,7 @@ import type { OpenSample } from './sample.ts'
 const LEDGER = fileURLToPath(new URL('./ledger.ts', import.meta.url))
 export const TOKEN = 'ledger-token-3141592653'
 
-/** Returns the command line that runs `verb` on the ledger in `root`. */
+/** Returns the command line that runs a subcommand (`verb`) of ledger.ts on the sample store in `root`. */
 export const ledgerCommandLine = (verb: string, root: string): string[] => [process.execPath, LEDGER, verb, root]
 
 /** Returns the `commands` section of the source in holdfast.yaml. */
@@ -22,7 +22,7 @@ export async function runLedger(verb: string, root: string): Promise<void> {
   await run({ program, args, env: { LEDGER_WORD: TOKEN, HOLDFAST_TARGET: 'source' } })
 }
 
-/** All entries, as text. */
+/** Returns all entries of the sample store in `root` as text, for comparison before and after a restore. */
 export async function ledgerContents(root: string): Promise<string> {
   const names = await readdir(join(root, 'entries')).catch(() => [] as string[])
   return (await Promise.all(names.sort().map((name) => readFile(join(root, 'entries', name), 'utf8')))).join('\n')

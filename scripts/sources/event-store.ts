@@ -1,4 +1,4 @@
-/** The schema and data of a sample event store: an event log, an outbox, watermarks, and four projections (lenses). */
+/** The schema and data of a sample event store: an event log, an outbox, four projections (the `lens_*` schemas) and their watermarks. */
 import type { Cluster } from '../toolbox/postgres.ts'
 
 export const WORLDS = ['11111111-1111-4111-8111-111111111111', '22222222-2222-4222-8222-222222222222'] as const
@@ -27,7 +27,10 @@ const SCHEMA = `
   create schema lens_emo;
   create table lens_emo.emo (emo_id bigint primary key, version int not null, content text);`
 
-/** Appends `events` events, alternating between the two worlds, each with an outbox row. Then updates all projections. */
+/**
+ * Appends the given number of events, alternating between the two tenants in `WORLDS`, each with an outbox row. Then updates all
+ * projections.
+ */
 export async function appendEvents(cluster: Cluster, database: string, events: number): Promise<void> {
   await cluster.query(
     `with numbered as (select coalesce((select max(global_seq) from event_core.event_log), 0) + i as n from generate_series(1, ${events}) i),
@@ -41,7 +44,7 @@ export async function appendEvents(cluster: Cluster, database: string, events: n
   await runProjectors(cluster, database)
 }
 
-/** Runs the projectors from their watermarks to the end of the event log. */
+/** Updates the projection tables with all events after each projector's watermark (the last event that it processed). */
 export async function runProjectors(cluster: Cluster, database: string, projectors = ['rel', 'sem', 'graph', 'emo']): Promise<void> {
   const sqlByProjector: Record<string, string> = {
     rel: `insert into lens_rel.note select world_id, global_seq, envelope ->> 'title' from fresh on conflict do nothing;

@@ -65,7 +65,7 @@ const VERBS: Readonly<Record<string, () => void>> = {
     if (target !== 'scratch') requireToken()
     const lines = readFileSync(0, 'utf8').trimEnd().split('\n')
     const { end } = JSON.parse(lines.pop() ?? '{}') as { end?: number }
-    if (end !== lines.length) throw new Error('the end of the entries is missing')
+    if (end !== lines.length) throw new Error('the input is truncated: its end marker is missing')
     rmSync(`${targetDir}.new`, { recursive: true, force: true })
     writeEntries(`${targetDir}.new`, lines)
     rmSync(targetDir, { recursive: true, force: true })
@@ -90,12 +90,12 @@ const VERBS: Readonly<Record<string, () => void>> = {
 
 function requireToken(): void {
   if (!existsSync(join(root, 'token')) || readFileSync(join(root, 'token'), 'utf8') === token) return
-  throw new Error(`the token ${token} is not the one of this ledger`)
+  throw new Error(`the token ${token} is not valid for this ledger`)
 }
 
 try {
   const act = VERBS[verb]
-  if (!act) throw new Error(`no verb ${verb}: ${Object.keys(VERBS).join(', ')}`)
+  if (!act) throw new Error(`unknown verb ${verb}; expected one of ${Object.keys(VERBS).join(', ')}`)
   act()
 } catch (error) {
   process.stderr.write(`${(error as Error).message}\n`)

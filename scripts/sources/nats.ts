@@ -1,6 +1,6 @@
 /**
- * Sample source: a NATS server with plain, mirrored, sourced, in-memory and work queue streams, key-value and object buckets, and consumers
- * with partial progress.
+ * Sample source: a NATS server with every kind of stream (plain, mirror, sourcing, in-memory, work queue), key-value and object buckets,
+ * and consumers that have acknowledged only some of their messages.
  */
 import { createHash } from 'node:crypto'
 import { join } from 'node:path'
@@ -122,15 +122,14 @@ function deterministicBytes(size: number, seed = size): Buffer {
 
 const webStream = (bytes: Buffer) => Readable.toWeb(Readable.from([bytes])) as unknown as ReadableStream<Uint8Array>
 
-/** Describes every stream, including the streams behind the two buckets, by a digest of its messages and the positions of its consumers. */
+/**
+ * Returns a comparable text form of the server's data: for every stream, a digest of its messages and the positions of its consumers.
+ * Key-value and object buckets are streams too, and are included.
+ */
 async function readContents(nc: NatsConnection): Promise<string> {
   const jsm = await nc.jetstreamManager()
   const lines: string[] = []
-  for (const { config } of await jsm.streams
-    .list()
-    .next()
-    .then((first) => first))
-    lines.push(...(await streamLines(jsm, config.name)))
+  for (const { config } of await jsm.streams.list().next()) lines.push(...(await streamLines(jsm, config.name)))
   return lines.sort().join('\n')
 }
 
@@ -158,7 +157,7 @@ async function change(nc: NatsConnection): Promise<void> {
   for await (const message of batch) message.ack()
 }
 
-/** Deletes four streams and a consumer, and purges one stream. The mirror and the sourcing stream are left in place. */
+/** Simulates data loss: deletes four streams and a consumer, and purges one stream. The two streams that replicate ORDERS remain. */
 async function destroy(nc: NatsConnection): Promise<void> {
   const jsm = await nc.jetstreamManager()
   await jsm.streams.purge('ORDERS')

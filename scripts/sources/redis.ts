@@ -8,7 +8,7 @@ import { findProgram } from '../toolbox/find.ts'
 import { type RedisServer, startRedis } from '../toolbox/redis.ts'
 import type { OpenSample } from './sample.ts'
 
-/** Runs `use` with a client of the server. */
+/** Connects to the Redis server, calls `use` with the client, and then disconnects. */
 export async function withRedis<T>({ url }: RedisServer, use: (client: Redis) => Promise<T>): Promise<T> {
   const client = new Redis(url, { retryStrategy: () => null })
   try {

@@ -1,7 +1,7 @@
 /** The interface of a sample source: a populated system that the quickstart and the end-to-end driver tests use. */
 
 export interface SampleSource {
-  /** The driver's name in the registry. */
+  /** The name of the backup driver for this source, like `redis`. */
   driver: string
   /** The source's entry in holdfast.yaml, without `repository`. Secrets are references to the variables in `env`. */
   config: Record<string, unknown>

@@ -2,7 +2,7 @@
 import { lookUpProgram } from '../toolbox/find.ts'
 import type { OpenSample } from './sample.ts'
 
-/** FalkorDB cannot be installed on every machine. */
+/** The FalkorDB sample. Empty if FalkorDB is not installed, since it is not available for every machine. */
 const falkordb: Record<string, () => Promise<OpenSample>> =
   lookUpProgram('falkordb-redis-server') === undefined ? {} : { falkordb: async () => (await import('./falkordb.ts')).openFalkorDB }
 

@@ -14,7 +14,9 @@ const SCHEMA = `PRAGMA journal_mode = WAL;
   CREATE TABLE IF NOT EXISTS notes (id INTEGER PRIMARY KEY, title TEXT NOT NULL, revision INTEGER NOT NULL DEFAULT 1);
   CREATE INDEX IF NOT EXISTS notes_by_title ON notes (title);`
 
-/** Creates `notes.db` with 200 rows in `dir`. `change` is repeatable, even after `destroy` has dropped the table. */
+/**
+ * Creates the sample database `notes.db` with 200 rows in `dir`. The sample's `change()` recreates the table if `destroy()` has dropped it.
+ */
 export const openSqlite: OpenSample = async (dir) => {
   const path = join(dir, 'notes.db')
   await querySqlite(path, SCHEMA, "INSERT INTO notes (title) SELECT 'note ' || value FROM generate_series(1, 200)")
@@ -29,7 +31,7 @@ export const openSqlite: OpenSample = async (dir) => {
     async destroy() {
       await querySqlite(path, 'DROP TABLE IF EXISTS notes')
     },
-    // A restore in place keeps the previous data on purpose.
+    // A restore in place deliberately keeps the previous database as `notes.db.before-restore-*`, so that file is not a leftover.
     leftovers: async () => (await readdir(dir)).filter((name) => !/^notes\.db($|\.before-restore-)/.test(name)),
     close: async () => {},
   }

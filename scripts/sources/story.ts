@@ -21,14 +21,17 @@ export type WorkflowRunner = <T extends WorkflowType>(type: T, input: WorkflowIn
 
 type ScenarioSample = Pick<SampleSource, 'driver' | 'contents' | 'change' | 'destroy'>
 
-/** Runs the scenario on a sample. Throws if a workflow fails, and reports a mismatch of the contents in `restoredEqual`. */
+/**
+ * Backs up a sample source, destroys its data and restores it in place. Throws if a workflow fails. If the restored contents differ, the
+ * result has `restoredEqual: false`.
+ */
 export async function runRestoreScenario(run: WorkflowRunner, source: string, sample: ScenarioSample): Promise<RestoreScenarioResult> {
   const started = Date.now()
   const before = await sample.contents()
   const { id, verification } = await run('backup', { source, description: 'before the loss', verify: 'full' })
   await sample.change()
   await sample.destroy()
-  if ((await sample.contents()) === before) throw new Error(`${source}: what was destroyed is still there`)
+  if ((await sample.contents()) === before) throw new Error(`${source}: destroying the sample data did not change its contents`)
   const restore = { source, recoveryPoint: id, target: 'in-place', requestedBy: 'quickstart' } as const
   await run('restore', { ...restore, confirm: await fetchTargetFingerprint(run, restore) })
   const restoredEqual = (await sample.contents()) === before
@@ -36,7 +39,10 @@ export async function runRestoreScenario(run: WorkflowRunner, source: string, sa
   return { source, driver: sample.driver, recoveryPoint: id, verification: verification?.ok === true, restoredEqual, seconds }
 }
 
-/** Returns the target's fingerprint by starting an unconfirmed restore in place, which is refused with that fingerprint. */
+/**
+ * Returns the fingerprint that confirms a restore in place. Starts the restore without confirmation, and reads the fingerprint from the
+ * resulting error.
+ */
 async function fetchTargetFingerprint(run: WorkflowRunner, input: WorkflowInput<'restore'>): Promise<string> {
   const failure = await run('restore', input).then(
     () => undefined,
@@ -47,5 +53,5 @@ async function fetchTargetFingerprint(run: WorkflowRunner, input: WorkflowInput<
     const { fingerprint } = (details as FailureParts | undefined) ?? {}
     if (fingerprint) return fingerprint
   }
-  throw new Error(`${input.source}: a restore that nobody confirmed was not refused with a fingerprint`, { cause: failure })
+  throw new Error(`${input.source}: an unconfirmed restore in place did not fail with the target's fingerprint`, { cause: failure })
 }

@@ -26,7 +26,7 @@ export const workflowsPath = fileURLToPath(new URL('./temporal-workflows.ts', im
 export interface TemporalSample extends SampleSource {
   server: TemporalServer
   client: Client
-  /** Runs `work` while a worker serves the workflows. */
+  /** Runs `work` while a Temporal worker executes the sample's workflows. */
   working<T>(work: () => Promise<T>): Promise<T>
 }
 
@@ -174,8 +174,8 @@ async function listScheduleIds(schedule: Client['schedule']): Promise<string[]> 
 }
 
 /**
- * Describes the namespace settings, search attributes and schedules. Omits the paused state, because a restore pauses schedules, and the
- * workflow runs, because closed runs cannot be restored.
+ * Returns the namespace settings, search attributes and schedules as text, for comparison after a restore. Omits the paused state, because
+ * a restore pauses all schedules. Omits workflow runs, because closed runs cannot be restored.
  */
 async function readContents({ schedule: schedules, connection: { workflowService, operatorService } }: Client): Promise<string> {
   const { namespaceInfo, config } = await workflowService.describeNamespace({ namespace: NAMESPACE })

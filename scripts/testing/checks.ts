@@ -1,4 +1,4 @@
-/** Static checks that run before the tests: types, style and import rules. Each counts as one test. */
+/** Static checks that run before the tests: types, style and import rules. Each check counts as one test in the final totals. */
 import { join } from 'node:path'
 import { run } from '../../src/process/run.ts'
 
@@ -18,10 +18,10 @@ export function checkSources(root: string, signal: AbortSignal): Promise<SourceC
     return { name, ok: result.exitCode === 0, output: truncateOutput(`${result.stdout}${result.stderr}`.trim()) }
   }
   return Promise.all([
-    // Each further checker repeats much of the work, and the other checks already use the second core.
+    // Use one type checker thread. More threads repeat much of the work, and the other checks already use the second core.
     check('types (tsc -p .)', bin('tsc'), '-p', '.', '--checkers', '1', '--pretty', 'false'),
     check('style (biome check .)', bin('biome'), 'check', '.', '--colors=off', '--max-diagnostics=30'),
-    check('import arrows (scripts/lint)', process.execPath, join(root, 'scripts', 'lint', 'main.ts')),
+    check('import rules (scripts/lint)', process.execPath, join(root, 'scripts', 'lint', 'main.ts')),
   ])
 }
 

@@ -12,8 +12,8 @@ declare module 'vitest' {
 const TICKS_PER_SECOND = 100
 
 const before = cpuSeconds()
-// The hook that is registered first runs last: by then the servers of the file have ended.
-// biome-ignore lint/correctness/noEmptyPattern: vitest reads the pattern to see which fixtures are wanted
+// Vitest runs `afterAll` hooks in reverse order, so this hook runs last, after the test file's servers have exited.
+// biome-ignore lint/correctness/noEmptyPattern: vitest parses the destructuring pattern to find the requested fixtures
 afterAll(({}, suite) => {
   suite.meta.cpuSeconds = cpuSeconds() - before
 })

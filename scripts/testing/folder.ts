@@ -8,13 +8,13 @@ import { run } from '../../src/process/run.ts'
 import { isRunning } from '../toolbox/running.ts'
 
 export interface TestFolder {
-  /** The `TMPDIR` of the tests. Anything that remains in it after the run is a leftover. */
+  /** The `TMPDIR` of the tests. The run fails if the tests leave any file in it. */
   tests: string
   report: string
   workflows: string
   /** Node's compile cache, shared by all processes of the run. */
   compiled: string
-  /** Data directories that tests copy instead of running initdb. */
+  /** Directory for PostgreSQL data directory templates, which tests copy instead of running initdb. */
   templates: string
   remove(): Promise<void>
 }
@@ -22,12 +22,12 @@ export interface TestFolder {
 const TMPFS_DIR = '/dev/shm'
 const GIB = 2 ** 30
 /**
- * Free tmpfs space and free memory required, in bytes. A test file with clusters was measured at 0.5 GiB, and four run at once. The
- * remaining memory is for the servers.
+ * Free tmpfs space and free memory, in bytes, that are required to run the tests on tmpfs. A test file with PostgreSQL clusters uses about
+ * 0.5 GiB, and four files run at once. The servers need the remaining memory.
  */
 export const REQUIRED_SPACE = { files: 6 * GIB, memory: 10 * GIB }
 
-/** Creates the directory, and removes the directories of killed runs. If `TMPDIR` is set, it is used instead of tmpfs. */
+/** Creates the test run's temporary directory, and removes those of killed runs. If `TMPDIR` is set, it is used instead of tmpfs. */
 export async function openTestFolder(): Promise<TestFolder> {
   const inMemory = !process.env['TMPDIR'] && (await canHostTests(TMPFS_DIR, REQUIRED_SPACE))
   const parent = inMemory ? TMPFS_DIR : tmpdir()
@@ -61,7 +61,7 @@ export async function canHostTests(folder: string, required: typeof REQUIRED_SPA
   }
 }
 
-/** Removes the current user's test directories whose process has exited. */
+/** Removes the temporary directories that the current user's killed test runs left in `parent`. */
 export async function removeAbandoned(parent: string): Promise<void> {
   for (const name of await readdir(parent)) {
     const pid = Number(/^hf-(\d+)$/.exec(name)?.[1])

@@ -34,7 +34,7 @@ function listMarkedProcesses(run: string): { pid: number; command: string }[] {
   })
 }
 
-/** Returns an empty string if the process has exited or belongs to another user. */
+/** Reads a file in /proc. Returns an empty string if the process has exited or belongs to another user. */
 function readProcFile(path: string): string {
   try {
     return readFileSync(path, 'utf8')

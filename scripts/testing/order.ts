@@ -2,7 +2,7 @@
 import { relative, sep } from 'node:path'
 import { BaseSequencer, type TestSpecification } from 'vitest/node'
 
-/** Ordered from minutes per file down to a second. Within a folder, vitest's own order applies (by file size or previous duration). */
+/** The test folders, slowest first. Within a folder, vitest orders the files by size or previous duration. */
 export const FOLDERS = ['e2e', 'chaos', 'workflows', 'drivers', 'stand-ins', 'replay', 'conformance', 'unit']
 
 export class LongestFirst extends BaseSequencer {

@@ -15,8 +15,8 @@ export interface TestCounts {
 }
 
 /**
- * Returns the test counts from a report file. A missing report, a run without passed tests, or a non-zero vitest `exitCode` (an error
- * outside any test) yields at least one failure.
+ * Returns the test counts from a vitest JSON report. Reports at least one failure if the report is missing, no test passed, or vitest's
+ * `exitCode` is not zero.
  */
 export function readTestCounts(file: string, exitCode: number | null): TestCounts {
   const report = readReport(file)

@@ -5,7 +5,7 @@ import type { Reporter, TestModule, Vitest } from 'vitest/node'
 export interface FileTime {
   /** Path relative to the project root. */
   file: string
-  /** From the import of the file to the end of its last hook. */
+  /** Elapsed time from the import of the test file to the end of its last hook. */
   seconds: number
   cpuSeconds: number
 }

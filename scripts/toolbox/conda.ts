@@ -6,7 +6,7 @@ import { run } from '../../src/process/run.ts'
 import { lookUpProgram } from './find.ts'
 import type { PinnedOrigins } from './ready-programs.ts'
 
-/** These clients accept the same arguments, so any of them can be used. */
+/** Conda-compatible package managers. They accept the same arguments, and the first one that is installed is used. */
 const CLIENTS = ['micromamba', 'mamba', 'conda']
 
 /** Unpacks the package with this name, version and SHA-256, without its dependencies and without running its scripts. */

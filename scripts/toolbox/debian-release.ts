@@ -5,10 +5,10 @@ import { HoldfastError } from '../../src/core/errors.ts'
 import { run } from '../../src/process/run.ts'
 
 const KEYRING = '/usr/share/keyrings/debian-archive-keyring.gpg'
-/** Matches the dependencies that a package's programs load or call at run time. */
+/** Matches the names of dependency packages that are needed at run time: shared libraries and helper programs. */
 const RUNTIME_DEPENDENCY = /^(lib(?!llvm)(?!.*perl)|zlib1g|postgresql-client-\d|valkey-tools)/
 
-/** Takes PostgreSQL 19 from experimental. All other packages come from sid. */
+/** An apt preference that takes PostgreSQL 19 from Debian experimental. All other packages come from Debian unstable (sid). */
 const EXPERIMENTAL_PIN = 'Package: src:postgresql-19\nPin: release a=experimental\nPin-Priority: 990\n'
 
 export interface DebianRelease {
@@ -84,8 +84,8 @@ async function findDebianMirror(signal: AbortSignal | undefined): Promise<string
   const { stdout } = await run({ program: 'apt-get', args }, { signal })
   const [, found] = /^Debian (\S+\/debian)\/?$/m.exec(stdout) ?? []
   if (found) return found
-  throw new HoldfastError('TOOL_MISSING', "this machine's package lists name no mirror of Debian", {
+  throw new HoldfastError('TOOL_MISSING', "No Debian mirror found in this machine's package lists", {
     object: 'apt-get',
-    next: 'add a line "deb <mirror>/debian <release> main" to /etc/apt/sources.list where there is none, then run apt-get update',
+    next: 'add a line "deb <mirror>/debian <release> main" to /etc/apt/sources.list if it is missing, then run apt-get update',
   })
 }

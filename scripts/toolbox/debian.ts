@@ -7,7 +7,7 @@ import type { ToolboxProgram } from './programs.ts'
 import { withProgressMessages, type InstallProgress } from './progress.ts'
 
 const FILE_MARKER = "# Put here by Holdfast's toolbox while it installs packages; removed afterwards.\n"
-/** Package scripts run this file before they start a service. Exit code 101 forbids the start. */
+/** Debian's package scripts run this hook before they start a service. If the hook exits with 101, the service is not started. */
 const POLICY_FILE = '/usr/sbin/policy-rc.d'
 /** Prevents the PostgreSQL package from creating and starting the cluster "main" on first installation. */
 const CREATECLUSTER_FILE = '/etc/postgresql-common/createcluster.d/zz-holdfast.conf'
@@ -37,10 +37,7 @@ export async function installDebian(packages: readonly string[], progress: Insta
   }
 }
 
-/**
- * Prevents services from starting during the installation, and returns a function that undoes this. An existing policy of the system is
- * left unchanged.
- */
+/** Prevents apt from starting services, and returns a function that undoes this. An existing policy-rc.d file is left unchanged. */
 async function suppressServiceStarts(): Promise<() => Promise<void>> {
   const files: string[] = []
   if (!existsSync(POLICY_FILE) || readFileSync(POLICY_FILE, 'utf8').includes(FILE_MARKER)) {

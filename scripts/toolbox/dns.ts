@@ -1,4 +1,6 @@
-/** Starts a local BIND 9 server for one zone that accepts updates signed with its TSIG key, and resolves names on it like a client. */
+/**
+ * Starts a local BIND 9 server for one zone, which accepts TSIG-signed updates. Also provides uncached DNS lookups against such a server.
+ */
 import { randomBytes } from 'node:crypto'
 import { writeFile } from 'node:fs/promises'
 import { lookup, Resolver } from 'node:dns/promises'
@@ -39,7 +41,7 @@ export interface DnsOptions {
 }
 
 export interface DnsServer extends Server {
-  /** `address:port`, the format that holdfast.yaml uses. */
+  /** The server's address as `address:port`, the format that holdfast.yaml uses. */
   server: string
   address: string
   port: number
@@ -76,7 +78,9 @@ interface ResolvedDnsOptions extends DnsOptions {
   lockFile: string
 }
 
-/** Before BIND 9.20, a second server on a machine needs `lock-file none`. Later versions reject the option. */
+/**
+ * Returns `lock-file none;` for BIND before 9.20, which needs it to run several servers on one machine. Later versions reject the option.
+ */
 async function lockFileOption(): Promise<string> {
   const { stdout } = await run({ program: findProgram('named'), args: ['-v'] })
   return Number(/^BIND 9\.(\d+)/.exec(stdout)?.[1]) < 20 ? 'lock-file none;' : ''
@@ -128,7 +132,7 @@ async function isServingZone(server: string, zone: string): Promise<boolean> {
   )
 }
 
-/** A longer CNAME chain is treated as a loop. */
+/** Maximum number of CNAME records to follow. A longer chain is treated as a loop. */
 const MAX_ALIASES = 8
 
 /**
@@ -156,7 +160,7 @@ export async function resolveCurrentAddress(record: string, server: string, { ti
   throw errors.notFound(`${server} has no address for ${record}`, { object: record, next: `check the DNS record on ${server}` })
 }
 
-/** Returns an empty list if the name or type does not exist, or if the server does not serve the zone. */
+/** Waits for a DNS query's records. Returns an empty list if the name or type does not exist, or if the server does not serve the zone. */
 async function awaitAnswer(question: Promise<string[]>, name: string, server: string): Promise<string[]> {
   try {
     return await question

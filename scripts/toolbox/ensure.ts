@@ -1,4 +1,4 @@
-/** Finds the toolbox programs on PATH or in the cache, and installs any that are missing. */
+/** Installs the external programs that tests and scripts need (the toolbox), unless they are already on PATH or in the cache. */
 import { HoldfastError, messageOf } from '../../src/core/errors.ts'
 import { withLock } from '../lock.mjs'
 import { debianPackages, installDebian, canInstallDebian } from './debian.ts'
@@ -10,7 +10,7 @@ import { installFromReleases, canUnpackDebian } from './releases.ts'
 import type { InstallProgress } from './progress.ts'
 
 export interface EnsureOptions {
-  /** The programs to install. Defaults to `PAIR` and `ENGINES`. */
+  /** The programs to install. Defaults to `QUICKSTART_PROGRAMS` and `ENGINES`. */
   only?: readonly ToolboxProgram[]
   /** Receives progress messages. Defaults to stderr. */
   progress?: InstallProgress
@@ -45,12 +45,15 @@ export async function ensureForFastTests(options: Omit<EnsureOptions, 'only'> = 
   await install('vault').catch(() => install('bao'))
 }
 
-/** Installs the programs of `npm run test:slow`. If an engine or another version cannot be installed, its tests are skipped. */
+/**
+ * Installs the programs for `npm run test:slow`. Only the quickstart's programs are required; tests that lack any other program are
+ * skipped.
+ */
 export async function ensureForSlowTests(options: Omit<EnsureOptions, 'only'> = {}): Promise<void> {
   const progress = options.progress ?? toStderr
   const uninstallable = findUninstallable(findMissingPrograms(ENGINES))
   for (const { message, next } of uninstallable.map(toToolMissingError))
-    progress(`${message}; tests that need it are skipped. To have it: ${next}`)
+    progress(`${message}; tests that need it are skipped. To install it: ${next}`)
   const programs = uninstallable.flatMap((way) => way.programs)
   await ensureToolbox({ ...options, only: [...PAIR, ...ENGINES].filter((program) => !programs.includes(program)) })
   const optional = Map.groupBy(OPTIONAL, ({ name, from }) => ('release' in from ? from.release : name))
@@ -81,7 +84,7 @@ async function install(programs: readonly ToolboxProgram[], progress: InstallPro
   if (stillMissing.length === 0) return
   const object = stillMissing.map(({ name }) => name).join(', ')
   const next = [...new Set(stillMissing.map(({ install }) => install))].join('; ')
-  throw new HoldfastError('TOOL_MISSING', `installed, and yet not there: ${object}`, { object, next })
+  throw new HoldfastError('TOOL_MISSING', `Programs are still missing after installation: ${object}`, { object, next })
 }
 
 interface UninstallableGroup {
@@ -99,12 +102,12 @@ function findUninstallable(programs: readonly ToolboxProgram[]): UninstallableGr
   const command = `sudo apt-get install --no-install-recommends ${debianPackages(debian).join(' ')}`
   return [
     { programs: debian, takes: 'root and apt-get', next: command },
-    { programs: wheel, takes: 'Debian on an x86-64 processor', next: 'use such a machine' },
-    { programs: release, takes: 'Debian', next: 'use such a machine' },
+    { programs: wheel, takes: 'Debian on an x86-64 processor', next: 'run on a machine that meets this requirement' },
+    { programs: release, takes: 'Debian', next: 'run on a machine that meets this requirement' },
   ].filter((way) => way.programs.length > 0)
 }
 
 function toToolMissingError({ programs, takes, next }: UninstallableGroup): HoldfastError {
   const names = programs.map(({ name }) => name).join(', ')
-  return new HoldfastError('TOOL_MISSING', `missing on this machine, and installing it takes ${takes}: ${names}`, { object: names, next })
+  return new HoldfastError('TOOL_MISSING', `Cannot install ${names}: installation requires ${takes}`, { object: names, next })
 }

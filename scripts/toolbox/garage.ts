@@ -1,4 +1,4 @@
-/** A single-node Garage on loopback: an S3 store that accepts `If-None-Match` and overwrites anyway. */
+/** Starts a local single-node Garage. Tests use it as an example of an S3 server that ignores `If-None-Match` and overwrites the object. */
 import { randomBytes } from 'node:crypto'
 import { writeFile } from 'node:fs/promises'
 import { join } from 'node:path'

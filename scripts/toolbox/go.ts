@@ -6,7 +6,7 @@ import { run } from '../../src/process/run.ts'
 import { unpackConda } from './conda.ts'
 import { isExecutable, lookUpProgram } from './find.ts'
 
-/** The toolchain for machines without Go. */
+/** The conda-forge package of the Go toolchain, which is downloaded if Go is not installed. */
 const GO = { name: 'go==1.26.3', sha256: '79ca91d63d14f0eb151a6e3e199b880e277e8485083f7001321b6c3178f877da' }
 
 /** Builds the module and returns the program's path. The build's downloads and cache are also stored in `folder`. */

@@ -1,5 +1,6 @@
 /**
- * Supervises one postmaster as systemd would: runs it as a child process, restarts it when it exits, and refuses to start it while masked.
+ * Supervises one PostgreSQL server as systemd would: runs it as a child process and restarts it when it exits. After the `mask` command,
+ * the server cannot be started until `unmask`.
  */
 import { appendFileSync } from 'node:fs'
 import { readFile, rm, stat } from 'node:fs/promises'
@@ -10,7 +11,7 @@ import { startDaemon } from '../../src/process/run.ts'
 import { postmasterCommand } from './postgres.ts'
 import { type SupervisorReply, type SupervisorVerb, controlSocketPath } from './supervisor-client.ts'
 
-/** The content of `<dir>/site.json`. */
+/** The supervisor's settings, which it reads from `<dir>/site.json`. */
 export interface SiteFile {
   dataDir: string
   binDir: string
@@ -22,7 +23,7 @@ const READY_MS = 120_000
 const STOP_MS = 60_000
 const pause = (ms: number) => new Promise((resolve) => setTimeout(resolve, ms))
 
-/** Tracks whether the postmaster of one site should run, is masked and is running. */
+/** Starts, stops and restarts the PostgreSQL server of one site. */
 class PostmasterSupervisor {
   private readonly dir: string
   private readonly site: SiteFile
@@ -63,7 +64,7 @@ class PostmasterSupervisor {
       case 'status':
         return this.status()
       default:
-        return { exitCode: 2, message: `no such command: ${String(verb)}` }
+        return { exitCode: 2, message: `unknown command: ${String(verb)}` }
     }
   }
 
@@ -71,12 +72,15 @@ class PostmasterSupervisor {
     const state = this.child
       ? `up, postmaster ${this.child.pid}`
       : `down${this.lastExit === undefined ? '' : `, last exit ${this.lastExit}`}`
-    return { exitCode: this.child ? 0 : 3, message: `${state}${this.masked ? ', masked' : ''}${this.wanted ? '' : ', not wanted'}` }
+    return {
+      exitCode: this.child ? 0 : 3,
+      message: `${state}${this.masked ? ', masked' : ''}${this.wanted ? '' : ', automatic restart off'}`,
+    }
   }
 
   /** Starts the postmaster and waits until it accepts connections. If it exits instead, the reply contains the end of its log. */
   private async start(): Promise<SupervisorReply> {
-    if (this.masked) return { exitCode: 4, message: 'masked: a start is refused' }
+    if (this.masked) return { exitCode: 4, message: 'masked: cannot start until unmasked' }
     this.wanted = true
     clearTimeout(this.retry)
     const child = this.child ?? (await this.spawn())
@@ -89,7 +93,7 @@ class PostmasterSupervisor {
     return { exitCode: 1, message: `postgres exited ${this.lastExit}: ${await this.said()}` }
   }
 
-  /** Returns the last five log lines since the most recent start. */
+  /** Returns the last five lines that PostgreSQL has logged since its most recent start. */
   private async said(): Promise<string> {
     const text = await readFile(this.logFile).catch(() => Buffer.alloc(0))
     return text.subarray(this.logFrom).toString('utf8').trim().split('\n').slice(-5).join('\n')
@@ -119,7 +123,7 @@ class PostmasterSupervisor {
     if (this.wanted && !this.masked && !this.child) await this.spawn().catch((error: Error) => this.log(`restart failed: ${error.message}`))
   }
 
-  /** Reads the status line of postmaster.pid, as `pg_ctl -w` does. */
+  /** Returns true if the server accepts connections, according to the status line of postmaster.pid. `pg_ctl -w` uses the same test. */
   private async ready(pid: number): Promise<boolean> {
     const lines = (await readFile(join(this.site.dataDir, 'postmaster.pid'), 'utf8').catch(() => '')).split('\n')
     return Number(lines[0]) === pid && /^(ready|standby)\s*$/.test(lines[7] ?? '')
@@ -133,7 +137,7 @@ class PostmasterSupervisor {
     process.kill(child.pid, 'SIGINT')
     const deadline = Date.now() + STOP_MS
     while (this.child === child && Date.now() < deadline) await pause(20)
-    return this.child === child ? { exitCode: 1, message: `postmaster ${child.pid} does not stop` } : { exitCode: 0, message: 'down' }
+    return this.child === child ? { exitCode: 1, message: `postmaster ${child.pid} did not stop` } : { exitCode: 0, message: 'down' }
   }
 
   /** Stops PostgreSQL, escalating from SIGINT to SIGQUIT and SIGKILL. */
@@ -170,7 +174,7 @@ export async function keepUp(dir: string): Promise<number> {
   })
   await rm(controlSocketPath(dir), { force: true })
   await new Promise<void>((resolve, reject) => server.once('error', reject).listen(controlSocketPath(dir), resolve))
-  supervisor.log(`keeps ${site.dataDir} up`)
+  supervisor.log(`supervising ${site.dataDir}`)
   await new Promise<void>((resolve) => {
     for (const signal of ['SIGTERM', 'SIGINT', 'SIGHUP'] as const) process.once(signal, () => resolve())
   })

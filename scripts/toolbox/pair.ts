@@ -24,7 +24,7 @@ import { type SupervisorReply, sendSupervisorCommand, controlSocketPath, type Su
 const SUPERVISOR = fileURLToPath(new URL('./supervisor.ts', import.meta.url))
 
 export interface PairOptions {
-  /** Defaults to the system's version. */
+  /** PostgreSQL version. Defaults to the version installed on the system. */
   version?: PostgresVersion
   dir?: string
   port?: number
@@ -92,7 +92,7 @@ export async function createPair(options: PairOptions = {}): Promise<Pair> {
       supervised.push(await superviseSite(name, join(dir, name), addresses[name], port, dbname, options))
     }
     const [primary, standby] = supervised
-    if (!primary || !standby) throw new Error('a pair has two sites')
+    if (!primary || !standby) throw new Error('expected two sites in the failover group')
     for (const site of [primary, standby]) {
       const answer = await site.supervise('start')
       if (answer.exitCode !== 0) throw new Error(`site ${site.name}: ${answer.message}`)

@@ -59,7 +59,7 @@ export async function writePgbackrestConfig({ dir, stanza, pg, repo, cipherPass,
   return file
 }
 
-/** The value of `archive_command` for a cluster. */
+/** Returns the PostgreSQL `archive_command` that pushes WAL to the pgBackRest stanza. */
 export function archiveCommand(configFile: string, stanza: string): string {
   return `${findProgram('pgbackrest')} --config=${configFile} --stanza=${stanza} archive-push %p`
 }

@@ -30,7 +30,7 @@ export async function freePortOn(addresses: readonly string[]): Promise<number> 
     'NOT_FOUND',
     `no port from ${FIRST_PORT} to ${FIRST_PORT + PORT_COUNT - 1} is free on ${addresses.join(' and ')}`,
     {
-      next: 'stop what listens there: ss -ltnp',
+      next: 'stop the processes that use these ports; list them with: ss -ltnp',
     },
   )
 }
@@ -78,7 +78,7 @@ function isUdpPortFree(port: number, address: string): Promise<boolean> {
   })
 }
 
-/** Resolves to false if the port is in use. Rejects on any other error, which means that the address is unusable. */
+/** Handles a failed bind: calls `resolve(false)` if the port is in use. Any other error means that the address is unusable, and rejects. */
 function handleBindError(
   error: NodeJS.ErrnoException,
   address: string,
@@ -87,5 +87,5 @@ function handleBindError(
 ): void {
   const next = 'check that the address exists on this machine: ip address show'
   if (error.code === 'EADDRINUSE') resolve(false)
-  else reject(new HoldfastError('NOT_FOUND', `no port can be had on ${address}: ${error.message}`, { object: address, next, cause: error }))
+  else reject(new HoldfastError('NOT_FOUND', `Cannot bind a port on ${address}: ${error.message}`, { object: address, next, cause: error }))
 }

@@ -6,10 +6,10 @@ import { join } from 'node:path'
 import { run } from '../../src/process/run.ts'
 import { withLock } from '../lock.mjs'
 
-/** Names the directory for templates. The test runner sets it for the duration of a run. */
+/** The environment variable with the directory of the data directory templates. The test runner sets it. */
 export const TEMPLATES_VARIABLE = 'HOLDFAST_PG_TEMPLATES'
 
-/** Offset of `xlp_sysid` in the long page header that starts each WAL segment. No checksum covers it. */
+/** Byte offset of the system identifier (`xlp_sysid`) in a WAL segment's first page header. The header has no checksum to update. */
 const WAL_SYSTEM_ID_OFFSET = 24
 
 /**
@@ -48,7 +48,7 @@ async function assignSystemId(dataDir: string): Promise<void> {
   }
 }
 
-/** The checksum is the last field of pg_control and covers all bytes before it. Its offset depends on the major version. */
+/** Returns the offset of the checksum in pg_control, which varies by major version. The checksum is the CRC-32C of all bytes before it. */
 function findChecksum(control: Buffer): number {
   for (let offset = 8; offset < 512; offset += 4) if (control.readUInt32LE(offset) === crc32c(control.subarray(0, offset))) return offset
   throw new Error('pg_control of the template has no valid checksum')

@@ -25,7 +25,7 @@ export const OS_USER = process.getuid?.() === 0 ? 'postgres' : undefined
 export type PostgresVersion = '15-security' | 14 | 16 | 17 | 18 | 19
 
 /**
- * Returns the program directory of a version, by default the system's.
+ * Returns the bin directory of a PostgreSQL version, by default the version installed on the system.
  *
  * @throws TOOL_MISSING if the requested version is not installed.
  */
@@ -37,7 +37,7 @@ export type StopMode = 'smart' | 'fast' | 'immediate'
 export type Row = Record<string, unknown>
 
 export interface ClusterOptions {
-  /** Defaults to the system's version. */
+  /** PostgreSQL version. Defaults to the version installed on the system. */
   version?: PostgresVersion
   /** Directory for the data, sockets and log. Defaults to a temporary directory. */
   dir?: string
@@ -80,7 +80,7 @@ export function postgresCommand(program: string, args: string[], env: Record<str
   return { program: join(binDir, program), args, env, cwd: '/', user: OS_USER }
 }
 
-/** Returns the command that runs the postmaster as a direct child. It receives SIGINT when its parent dies. */
+/** Returns the command that runs PostgreSQL as a direct child process. The server receives SIGINT (fast shutdown) if its parent dies. */
 export function postmasterCommand(dataDir: string, binDir = POSTGRES_BIN, user = OS_USER): Command {
   return { program: 'setpriv', args: ['--pdeathsig', 'INT', join(binDir, 'postgres'), '-D', dataDir], cwd: '/', user }
 }

@@ -10,11 +10,11 @@ const POSTGRES_BY_RELEASE: Readonly<Record<string, number>> = { bookworm: 15, tr
 const RELEASE = existsSync('/etc/os-release') ? /^VERSION_CODENAME=(\w+)/m.exec(readFileSync('/etc/os-release', 'utf8'))?.[1] : undefined
 const POSTGRES_MAJOR = POSTGRES_BY_RELEASE[RELEASE ?? ''] ?? 15
 
-/** The programs of a single PostgreSQL version. The wrappers on PATH would select a version by cluster. */
+/** The bin directory of the system's PostgreSQL. It is used instead of Debian's wrappers on PATH, which may select another version. */
 export const POSTGRES_BIN = `/usr/lib/postgresql/${POSTGRES_MAJOR}/bin`
 export const POSTGRES_PACKAGE = `postgresql-${POSTGRES_MAJOR}`
 
-/** Debian packages, and the programs used from each, for two PostgreSQL sites, their repository and their name server. */
+/** Maps Debian packages to the programs used from them, for the quickstart's PostgreSQL servers, backups and DNS server. */
 const PAIR_DEBIAN = {
   [POSTGRES_PACKAGE]: [
     'initdb',
@@ -45,7 +45,7 @@ const PAIR_DEBIAN = {
   openssl: ['openssl'],
 } as const
 
-/** Debian packages for the other engines, for SSH repositories and for further tests. */
+/** Maps Debian packages to the programs used from them, for tests of other source types, SSH repositories, the web page and metrics. */
 const ENGINES_DEBIAN = {
   [`${POSTGRES_PACKAGE}-cron`]: ['pg_cron.so'],
   'redis-server': ['redis-server'],
@@ -68,16 +68,16 @@ const ENGINES_RELEASES = {
   'nats-server': ['forky', 'nats-server', 'usr/sbin/nats-server'],
 } as const
 
-/** Other versions of the system's programs, and Valkey. */
+/** Optional programs from other Debian releases: other versions of PostgreSQL, pgBackRest, age and RocksDB, and the Valkey server. */
 const OPTIONAL_RELEASES = {
   // The newest minor release from the security updates, which the system may not have yet.
   'postgres-15-security': ['bookworm-security', 'postgresql-15', 'usr/lib/postgresql/15/bin/postgres'],
   'postgres-17': ['trixie', 'postgresql-17', 'usr/lib/postgresql/17/bin/postgres'],
   'postgres-18': ['forky', 'postgresql-18', 'usr/lib/postgresql/18/bin/postgres'],
   'pgbackrest-newest': ['forky', 'pgbackrest', 'usr/bin/pgbackrest'],
-  // Supports post-quantum keys.
+  // This version of age supports post-quantum keys.
   'age-1.3': ['forky', 'age', 'usr/bin/age'],
-  // Unlike in 7.8, its checkpoints from a secondary instance omit the WAL.
+  // RocksDB 9. Unlike version 7.8, it omits the WAL from checkpoints that are taken through a secondary instance.
   'ldb-9': ['trixie', 'rocksdb-tools', 'usr/bin/ldb'],
   'valkey-8': ['trixie', 'valkey-server', 'usr/bin/valkey-server'],
   'valkey-server': ['forky', 'valkey-server', 'usr/bin/valkey-server'],
@@ -88,7 +88,7 @@ const OPTIONAL_RELEASES = {
 /** Used in place of a Debian release name for packages from conda-forge. */
 export const CONDA = 'conda-forge'
 
-/** Versions that only `npm run matrix` needs. */
+/** PostgreSQL versions that only the compatibility test (`npm run matrix`) needs. */
 const MATRIX_RELEASES = {
   'postgres-14': [CONDA, 'postgresql=14', 'bin/postgres'],
   'postgres-16': [CONDA, 'postgresql=16', 'bin/postgres'],
@@ -101,7 +101,7 @@ export const FALKORDB_WHEEL = 'falkordblite==0.10.0'
 export interface ReleasePackage {
   release: string
   package: string
-  /** Path in the package. */
+  /** Path of the executable inside the package, like `usr/bin/age`. */
   path: string
 }
 
@@ -122,7 +122,7 @@ const FALKORDB: readonly ToolboxProgram[] = ['falkordb-redis-server', 'falkordb-
   install: `npm run toolbox -- ${name}`,
 }))
 
-/** The programs for testing the drivers of other engines. */
+/** The programs for testing sources other than PostgreSQL (Redis, RocksDB, NATS and so on), SSH repositories, the web page and metrics. */
 export const ENGINES: readonly ToolboxProgram[] = [...debianPrograms(ENGINES_DEBIAN), ...releasePrograms(ENGINES_RELEASES), ...FALKORDB]
 
 const SLOW_SUITE_PACKAGES = [`${POSTGRES_PACKAGE}-cron`, 'gnupg', 'prometheus', 'prometheus-alertmanager']
@@ -132,10 +132,10 @@ export const FAST_SUITE: readonly ToolboxProgram[] = [...PAIR, ...ENGINES].filte
   ({ from }) => !('debian' in from && SLOW_SUITE_PACKAGES.includes(from.debian)),
 )
 
-/** Programs that tests use if they can be installed: other S3 servers, other versions and other engines. */
+/** Optional programs: additional S3 servers, Vault, Valkey and other versions. Their tests are skipped if they cannot be installed. */
 export const OPTIONAL: readonly ToolboxProgram[] = [...pinnedPrograms(OPTIONAL_PINNED), ...releasePrograms(OPTIONAL_RELEASES)]
 
-/** Every program of the toolbox. */
+/** Every external program that `npm run toolbox` can install. */
 export const PROGRAMS: readonly ToolboxProgram[] = [...PAIR, ...ENGINES, ...OPTIONAL, ...releasePrograms(MATRIX_RELEASES)]
 
 function debianPrograms(packages: Readonly<Record<string, readonly string[]>>): ToolboxProgram[] {
@@ -166,7 +166,10 @@ export function cacheBin(): string {
   return join(cacheDir(), 'bin')
 }
 
-/** Returns the directory of a pinned program. Its name is a hash of the pins, so changing a pin triggers a new installation. */
+/**
+ * Returns the cache directory of a program that is pinned to a version and checksum. The directory name is a hash of the pinned values, so
+ * changing them triggers a new installation.
+ */
 export function pinnedBin(from: PinnedOrigins): string {
   return join(cacheBin(), createHash('sha256').update(JSON.stringify(from)).digest('hex').slice(0, 12))
 }

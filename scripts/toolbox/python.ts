@@ -22,7 +22,7 @@ export async function installPython(label: string, folder: string, args: readonl
     if (signal?.aborted) throw error
     throw new HoldfastError('TOOL_MISSING', `${label} could not be installed: ${messageOf(error)}`, {
       object: label,
-      next: 'install Python with pip (apt-get install --no-install-recommends python3-pip), see that pip reaches its registry, try again',
+      next: 'install Python with pip (apt-get install --no-install-recommends python3-pip), check that pip can reach PyPI, and try again',
       cause: error,
     })
   }

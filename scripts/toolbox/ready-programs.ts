@@ -1,6 +1,6 @@
 /** Download locations and checksums of the programs that do not come from Debian. */
 
-/** The origins of one program, in the order in which they are tried. Prebuilt binaries are pinned by SHA-256. */
+/** The places to download one program from, in the order in which they are tried. Prebuilt binaries are pinned by SHA-256. */
 export interface PinnedOrigins {
   /** The upstream release archive for x86-64. */
   release?: { url: string; sha256: string }
@@ -33,7 +33,8 @@ export const PAIR_PINNED = {
 
 /** Programs that only some tests need. */
 export const OPTIONAL_PINNED = {
-  // An S3 server that lists in byte order and starts quickly. No registry has a prebuilt binary, so `weed` is the required server instead.
+  // An S3 server that lists keys in byte order and starts quickly. It is optional because no package registry has a prebuilt binary;
+  // SeaweedFS (`weed`) is the fallback.
   versitygw: {
     release: {
       url: 'https://github.com/versity/versitygw/releases/download/v1.8.0/versitygw_v1.8.0_Linux_x86_64.tar.gz',

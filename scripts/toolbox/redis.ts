@@ -20,7 +20,7 @@ export interface RedisOptions {
 export interface RedisServer extends Server {
   port: number
   dir: string
-  /** Includes the password, if any. */
+  /** The `redis://` URL of the server, including the password if one is set. */
   url: string
 }
 

@@ -23,15 +23,15 @@ export function canUnpackDebian(): boolean {
   return process.platform === 'linux' && ['apt-get', 'dpkg-deb'].every((name) => lookUpProgram(name))
 }
 
-/** Returns a package's directory. For root it is in /var/cache, because the user `postgres` cannot access root's home directory. */
+/** Returns the directory that a package is unpacked into. Root uses /var/cache, because the user `postgres` cannot access root's home. */
 function packageDir({ release, package: name }: ReleasePackage): string {
   const cache = process.getuid?.() === 0 && !process.env.HOLDFAST_CACHE ? '/var/cache/holdfast' : cacheDir()
   return join(cache, 'debian', release, name)
 }
 
 /**
- * Installs the programs that come from another release into the cache. Each Debian package is installed atomically. The caller must hold
- * the toolbox lock.
+ * Installs programs from other Debian releases or conda-forge into the cache. Each Debian package is installed atomically. The caller must
+ * hold the installation lock that `ensureToolbox` acquires.
  */
 export async function installFromReleases(
   programs: readonly ToolboxProgram[],
@@ -42,7 +42,7 @@ export async function installFromReleases(
   await mkdir(cacheBin(), { recursive: true })
   for (const name of new Set(all.map(({ from }) => from.release))) {
     const wanted = all.filter(({ from }) => from.release === name)
-    const what = `fetching ${wanted.map(({ from }) => from.package).join(', ')} of ${name}`
+    const what = `fetching ${wanted.map(({ from }) => from.package).join(', ')} from ${name}`
     await withProgressMessages(progress, what, () => (name === CONDA ? installFromConda : installFromRelease)(name, wanted, signal))
   }
 }
@@ -99,8 +99,8 @@ async function unpackAtomically(
 }
 
 /**
- * Patches the binaries in the subdirectory `programs` to use the release's loader and libraries, with the paths that apply once `root` is
- * renamed to `target`.
+ * Patches the binaries in `<root>/<programs>` to use the dynamic loader and libraries that were unpacked with them. The patched paths start
+ * with `target`, because the caller then renames `root` to `target`.
  */
 async function bindToLibraries(root: string, target: string, programs: string, signal: AbortSignal | undefined): Promise<void> {
   const [loader = ''] = await globPaths(root, '{usr/lib,lib}/*-linux-gnu/ld-linux*.so.*')

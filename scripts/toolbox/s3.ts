@@ -16,16 +16,16 @@ import { type Server, createServerDir, startServer } from './server.ts'
 const HEALTH_PATH = '/healthz'
 
 export interface S3Options {
-  /** `weed` is SeaweedFS. Defaults to versitygw if it is installed. */
+  /** The server program. Defaults to versitygw if it is installed, otherwise `weed` (SeaweedFS). */
   program?: 'versitygw' | 'weed'
   /** Directory for objects and certificates, kept after `stop()`. Defaults to a temporary directory that `stop()` removes. */
   dir?: string
-  /** True by default. */
+  /** Whether to serve HTTPS. Defaults to true. */
   tls?: boolean
   port?: number
-  /** Random by default. Pass the previous credentials to restart a server on the same directory. */
+  /** The server's credentials, random by default. Pass the previous credentials to restart a server on the same directory. */
   credentials?: { accessKeyId: string; secretAccessKey: string }
-  /** The credentials may only read and list. Only with `program: 'weed'`. */
+  /** If true, the credentials can only read and list objects. Requires `program: 'weed'`. */
   isReadOnly?: boolean
 }
 

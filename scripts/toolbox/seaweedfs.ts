@@ -12,13 +12,13 @@ export interface GatewayOptions {
   certificate: Certificate | undefined
   accessKeyId: string
   secretAccessKey: string
-  /** The key may only read and list. */
+  /** If true, the credentials can only read and list objects. */
   isReadOnly?: boolean | undefined
 }
 
 /**
- * Without these flags, newer versions listen on a fixed port and create a bucket for every misspelled name. Older versions reject the
- * flags.
+ * Flags that stop newer SeaweedFS versions from opening an extra fixed port and from creating missing buckets automatically. Older versions
+ * reject these flags.
  */
 const NEWER_VERSION_FLAGS = ['-s3.port.lance=0', '-s3.autoCreateBucket=false']
 

@@ -16,7 +16,7 @@ export interface ServerOptions {
   answers(pid: number): Promise<boolean>
   /** Error code to use if the server exits during start-up. Defaults to PROCESS_FAILED. */
   code?: ErrorCode
-  /** Runs after the server has exited, even if it failed to start. */
+  /** Cleanup callback. It runs after the server has exited, even if the server failed to start. */
   cleanUp(): Promise<void>
 }
 
@@ -53,7 +53,7 @@ export async function startServer({ what, command, logFile, answers, code = 'PRO
   })
   try {
     await until(async () => ended || (await answers(daemon.pid)), { timeoutMs: 90_000, what })
-    if (ended) throw new HoldfastError(code, `${what} ended at once: ${await readLogTail(logFile)}`, { object: what })
+    if (ended) throw new HoldfastError(code, `${what} exited during start-up: ${await readLogTail(logFile)}`, { object: what })
   } catch (error) {
     await stop()
     throw error

@@ -20,9 +20,9 @@ export interface SshServer extends Server {
   host: string
   port: number
   user: string
-  /** Private key that the server accepts. */
+  /** Path of a private key that clients can log in with. */
   identityFile: string
-  /** Contains the server's host key. */
+  /** Path of a known_hosts file that contains the server's host key. */
   knownHostsFile: string
 }
 
@@ -58,7 +58,7 @@ export async function startSsh(options: SshOptions = {}): Promise<SshServer> {
   return { host: HOST, port, user, identityFile, knownHostsFile, pid: server.pid, stop }
 }
 
-/** Returns the PIDs of the server's sessions. Each has its own process group and would outlive the server. */
+/** Returns the PIDs of sshd's session processes. Each has its own process group, so stopping sshd does not stop them. */
 async function listSessionPids(pid: number): Promise<number[]> {
   const children = await readFile(`/proc/${pid}/task/${pid}/children`, 'utf8').catch(() => '')
   return children.split(' ').filter(Boolean).map(Number)

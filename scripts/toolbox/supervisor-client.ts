@@ -1,4 +1,7 @@
-/** The supervisor's protocol and client. It has few imports, because fencing waits for its start-up. */
+/**
+ * Protocol and client of the PostgreSQL supervisor. Keep the imports few: a failover runs this client to stop the old primary, so the
+ * client's start-up time adds to the outage.
+ */
 import { connect } from 'node:net'
 import { join } from 'node:path'
 
@@ -22,9 +25,11 @@ export function sendSupervisorCommand(dir: string, verb: SupervisorVerb): Promis
     socket.on('data', (chunk: string) => {
       text += chunk
     })
-    socket.on('error', (error) => reject(new Error(`no supervisor answers in ${dir}: ${error.message}`)))
+    socket.on('error', (error) => reject(new Error(`Cannot reach the supervisor in ${dir}: ${error.message}`)))
     socket.on('close', () =>
-      text === '' ? reject(new Error(`the supervisor in ${dir} ended without an answer`)) : resolve(JSON.parse(text) as SupervisorReply),
+      text === ''
+        ? reject(new Error(`the supervisor in ${dir} closed the connection without a reply`))
+        : resolve(JSON.parse(text) as SupervisorReply),
     )
   })
 }

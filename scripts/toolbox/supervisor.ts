@@ -2,7 +2,7 @@
  * A PostgreSQL supervisor for machines without systemd.
  *
  * `node supervisor.ts run <dir>` runs it in the foreground, and `node supervisor.ts <start|stop|mask|unmask|status> <dir>` sends it a
- * command. This file has few imports, because fencing waits for its start-up.
+ * command. Keep the imports few: a failover runs this file to stop the old primary, so its start-up time adds to the outage.
  */
 import { sendSupervisorCommand, SUPERVISOR_VERBS, type SupervisorVerb } from './supervisor-client.ts'
 

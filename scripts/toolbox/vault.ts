@@ -8,7 +8,7 @@ import { freePort } from './ports.ts'
 import { type Server, createServerDir, startServer } from './server.ts'
 
 export interface VaultOptions {
-  /** `bao` is OpenBao. `vault` by default. */
+  /** The server program: `vault` (the default), or `bao` for OpenBao. */
   program?: 'vault' | 'bao'
   /**
    * Directory for the storage, log and keys. A restart unseals with the stored keys. Defaults to a temporary directory that `stop()`
@@ -101,6 +101,6 @@ async function callApi(url: string, token: string, method: string, path: string,
   const answer = await fetch(`${url}/v1/${path}`, { method, headers, ...(body && { body: JSON.stringify(body) }) })
   const text = await answer.text()
   if (answer.status === 404) return undefined
-  if (!answer.ok) throw new Error(`Vault answers ${method} ${path} with ${answer.status}: ${text.trim()}`)
+  if (!answer.ok) throw new Error(`Vault request ${method} ${path} failed with status ${answer.status}: ${text.trim()}`)
   return text ? (JSON.parse(text) as Record<string, unknown>) : {}
 }

@@ -107,7 +107,7 @@ describe('the crash harness', () => {
   })
 
   it('throws if the workflow never reaches the activity', async () => {
-    await expect(crash('vanish', 'before')).rejects.toThrow('the run ended without this activity')
+    await expect(crash('vanish', 'before')).rejects.toThrow('the workflow ended without running this activity')
   })
 })
 

@@ -131,7 +131,7 @@ describe('a secret in env', () => {
         },
       } as never)
       .catch((caught: unknown) => caught)
-    expect(error).toMatchObject({ code: 'PROCESS_FAILED', message: expect.stringContaining('the token *** is not the one') })
+    expect(error).toMatchObject({ code: 'PROCESS_FAILED', message: expect.stringContaining('the token *** is not valid') })
     expect(JSON.stringify([error, (error as Error).message, (error as Error).cause])).not.toContain(wrong)
     const check = await driverOf({}, {}, wrong).preflight(contextFor())
     expect(JSON.stringify(check)).not.toContain(wrong)

@@ -53,7 +53,7 @@ test('the quickstart verifies two backups, runs a PITR, reports the failover los
   await rm(file)
   expect(report.steps.every((step) => step.ok)).toBe(true)
   // The last step checks for leftover directories, processes and shared memory.
-  expect(report.steps.at(-1)).toMatchObject({ name: 'clean', detail: 'nothing is left' })
+  expect(report.steps.at(-1)).toMatchObject({ name: 'clean', detail: 'no leftovers' })
   expect(report.verifications.map((verification) => [verification.depth, verification.ok])).toEqual([
     ['full', true],
     ['full', true],
@@ -74,7 +74,7 @@ test.each(['starting a primary', 'backup of shop'])(
   },
   async (moment) => {
     const { code, output } = await quickstart(['--scale', '1'], moment)
-    expect(output).toContain('nothing is left')
+    expect(output).toContain('no leftovers')
     expect(code).toBe(130)
   },
 )

@@ -16,9 +16,9 @@ test('a failover group under load and backups completes a planned and a crash fa
   try {
     const args = [MAIN, '--rounds', '2', '--scale', '1', '--seed', '11', '--pause', '40', '--json', file]
     const { stdout } = await run({ program: process.execPath, args, env: { TMPDIR: folder } }, { accept: [0, 1] })
-    expect(stdout).toContain('every promise was kept in every round')
+    expect(stdout).toContain('all rounds passed')
     const { rounds } = JSON.parse(await readFile(file, 'utf8')) as { rounds: RoundReport[] }
-    expect(rounds).toMatchObject([{ way: 'planned', lost: 0 }, { way: expect.stringContaining('killed') }])
+    expect(rounds).toMatchObject([{ failureMode: 'planned', lost: 0 }, { failureMode: expect.stringContaining('killed') }])
     expect(await readdir(folder)).toEqual(['rounds.json'])
   } finally {
     await rm(folder, { recursive: true, force: true })

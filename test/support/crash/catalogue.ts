@@ -1,4 +1,7 @@
-/** Lists all crash scenarios in execution order. Within a lane, each scenario leaves the state that the next one starts from. */
+/**
+ * Lists all crash scenarios in execution order, each with its lane. A lane is an isolated test environment whose scenarios run in sequence,
+ * each starting from the state that the previous scenario left.
+ */
 import type { Scenario } from './scenario.ts'
 import { openBooks } from './scenarios/books.ts'
 import { openLifecycleLane } from './scenarios/keeping.ts'
@@ -46,19 +49,19 @@ const SITES = [
   ['site', 'migrate'],
   ['site', 'rebuildProjection'],
 ] as const
-/** Workflows without a scenario, and why. */
+/** Maps each workflow that has no crash scenario to the reason why it needs none. */
 export const WITHOUT: Readonly<Record<string, string>> = {
   backupWhenDue: 'only decides whether to start the backup workflow',
   notify: 'changes no data; test/workflows/notify.test.ts stops its worker during a delivery',
   resourceLock: 'runs no activity; every other scenario acquires and releases locks during its crashes',
 }
-/** Every other kind of source has its own lane. */
+/** Scenarios for the sample sources (Redis, NATS and so on). Each source has its own lane, an isolated test environment. */
 const OTHERS = Object.keys(ALL_SAMPLES).flatMap((name) =>
   ['backup', 'verifyRestore', 'restore in-place'].map((workflow) => [name, `${workflow} ${name}`] as const),
 )
 export const SCENARIOS: readonly (readonly [lane: string, name: string])[] = [...POSTGRES, ...POINTS, ...SITES, ...OTHERS]
 
-/** Starts the servers of a lane and returns its scenarios. */
+/** Starts the servers of a lane (an isolated test environment) and returns the scenarios that run in it. */
 export async function openScenarios(stage: CrashStage, lane: string): Promise<Scenario[]> {
   if (lane === 'books') {
     const { backup, verifyRestore, restore, restoreInPlace, copyBack, discard, retention } = await openBooks(stage)

@@ -12,7 +12,7 @@ import { type Daemon, startDaemon } from '../../../src/process/run.ts'
 import { until } from '../../../src/process/wait.ts'
 import { CRASH_ENV, type CrashPlan, type CrashTime, encodePlan, filesOf } from './plan.ts'
 
-/** Kills the replacement worker later in the same run. */
+/** A second crash in the same workflow run, which kills the worker that replaced the first. */
 export interface SecondKill {
   activity: string
   when: 'before' | 'after'
@@ -24,16 +24,16 @@ export interface CrashOptions {
   workerArgs?: readonly string[]
   env?: Readonly<Record<string, string>>
   startWorkflow(): Promise<WorkflowHandle>
-  /** The activity type, or `type#id` as returned by `activitiesOf`. */
+  /** The activity to crash at: its type, or `type#id` as returned by `listActivities`. */
   activity: string
   when: CrashTime
-  /** Valid only if `when` kills the first worker. A third worker then finishes the run. */
+  /** Also kills the replacement worker, so that a third worker finishes the run. Requires `when` to be `before` or `after`. */
   secondKill?: SecondKill | undefined
-  /** Resumes a frozen worker when it returns true. The worker also resumes when the activity is retried or the run ends. */
+  /** Polled while the worker is frozen; returning true resumes the worker. It also resumes when the activity is retried or the run ends. */
   resumeWhen?(): boolean | Promise<boolean>
   /** Timeout for the entire run; 120 s by default. */
   timeoutMs?: number
-  /** Aborts the wait and stops the workers. */
+  /** Aborts the crash test and stops its workers. */
   signal?: AbortSignal | undefined
   /** Runs concurrently with the workflow until it ends, for example to simulate an operator. */
   alongside?(handle: WorkflowHandle): Promise<void>
@@ -47,9 +47,11 @@ export interface CrashResult {
   outcome: { value: unknown } | { error: unknown }
   /** The attempt that crashed. Undefined if `when` is `never`. */
   crashed?: Hit
-  /** A substring of CRASH_ENV that identifies every process started by the workers. */
+  /**
+   * A unique string in the `HOLDFAST_CRASH` environment variable. All children of the workers inherit it, so it can be used to find them.
+   */
   mark: string
-  /** The outcome of the stale attempt after its frozen worker was resumed. */
+  /** How the frozen worker's activity attempt ended after the worker was resumed. Set only for the `freeze` crash times. */
   late?: 'resolved' | 'rejected'
 }
 
@@ -130,8 +132,8 @@ class CrashRun {
       if (!crashed && !alive) throw endedByItself(worker)
       return crashed
     })
-    if (!existsSync(marker)) throw new Error('the run ended without this activity')
-    await this.#wait('the worker to be gone', () => (this.#frozen ? stateOf(worker.pid) === 'T' : !stateOf(worker.pid)))
+    if (!existsSync(marker)) throw new Error('the workflow ended without running this activity')
+    await this.#wait('the worker to exit or freeze', () => (this.#frozen ? stateOf(worker.pid) === 'T' : !stateOf(worker.pid)))
   }
 
   async #crash(first: Daemon, over: () => boolean): Promise<void> {
@@ -144,7 +146,7 @@ class CrashRun {
     await this.#startWorker(secondKill ? 'third' : 'second', this.#plan)
     if (!this.#frozen) return
     const again = () => this.#options.when !== 'freeze-late' && existsSync(this.#files.again)
-    await this.#wait('the activity to begin again', async () => over() || again() || (await this.#options.resumeWhen?.()))
+    await this.#wait('the activity to be retried', async () => over() || again() || (await this.#options.resumeWhen?.()))
     process.kill(first.pid, 'SIGCONT')
     await this.#wait('the resumed activity to end', () => existsSync(this.#files.late))
   }
@@ -188,8 +190,8 @@ class CrashRun {
   }
 }
 
-/** Reports a worker that exited unexpectedly. Otherwise the run would wait until the timeout. */
-const endedByItself = ({ pid }: Daemon) => new Error(`the worker ${pid} ended by itself`)
+/** Creates the error for a worker that exited before or after its planned crash, so that the test fails without waiting for its timeout. */
+const endedByItself = ({ pid }: Daemon) => new Error(`the worker ${pid} exited unexpectedly`)
 
 function settle(promise: Promise<unknown>): Promise<{ value: unknown } | { error: unknown }> {
   return promise.then(

@@ -36,12 +36,12 @@ function inbound(plan: CrashPlan, info: Info): ActivityInboundCallsInterceptor {
   }
 }
 
-/** Does not return after SIGKILL. After SIGSTOP it returns when the process receives SIGCONT. */
+/** Kills (SIGKILL) or freezes (SIGSTOP) this process. After a freeze, the call returns when the process receives SIGCONT. */
 function crash({ when }: CrashPlan): void {
   process.kill(process.pid, when === 'before' || when === 'after' ? 'SIGKILL' : 'SIGSTOP')
 }
 
-/** Creates the marker file. Returns false if another attempt under the same plan has already created it. */
+/** Records the activity attempt in a marker file that the harness waits for. Returns false if the file already exists. */
 function write(file: string, { activityType, activityId, attempt }: Info, outcome?: string): boolean {
   try {
     writeFileSync(file, JSON.stringify({ pid: process.pid, activityType, activityId, attempt, outcome }), { flag: 'wx' })

@@ -1,6 +1,6 @@
 /**
- * `npm run crash`: for every activity of every workflow, kills the worker before the activity, kills it afterwards, and freezes and resumes
- * it. Lanes run in parallel. The last output line is `N passed, N failed`.
+ * `npm run crash`: tests three crashes for every activity of every workflow: killing the worker before the activity, killing it afterwards,
+ * and freezing and resuming it. The last output line is `N passed, N failed`.
  */
 import { parseArgs } from 'node:util'
 import { messageOf } from '../../../src/core/errors.ts'
@@ -11,10 +11,10 @@ import { playCalm, play, type Scenario } from './scenario.ts'
 import { type CrashStage, openCrashStage } from './stage.ts'
 import { type Row, table } from './table.ts'
 
-const USAGE = `npm run crash [-- --only backup,"restore in-place"] [--lane books,redis] [--when before,after,freeze] [--activity dump,publish]
+const USAGE = `npm run crash [-- --only backup,"restore in-place"] [--lane failover,redis] [--when before,after,freeze] [--activity dump,publish]
 lanes: ${[...new Set(SCENARIOS.map(([lane]) => lane))].join(', ')}
 scenarios: ${SCENARIOS.map(([, name]) => name).join(', ')}
-times: ${CRASH_TIMES.filter((time) => time !== 'never').join(', ')}; before, after and freeze where none is named
+times: ${CRASH_TIMES.filter((time) => time !== 'never').join(', ')} (default: before, after, freeze)
 `
 const started = performance.now()
 const say = (line: string): void =>
@@ -44,7 +44,7 @@ async function main(): Promise<number> {
     const ended = await Promise.allSettled(lanes.map((lane) => playLane(stage, lane, { ...choice, signal: stop.signal }, rows)))
     for (const lane of ended) if (lane.status === 'rejected') say(messageOf(lane.reason))
     if (ended.some(({ status }) => status === 'rejected'))
-      rows.push({ scenario: 'crash', activity: 'lanes', when: 'calm', seconds: 0, problems: ['ended early'] })
+      rows.push({ scenario: 'crash', activity: 'lanes', when: 'no crash', seconds: 0, problems: ['ended early'] })
   } finally {
     await stage.close()
   }
@@ -83,7 +83,7 @@ function chosen(): Choice | undefined {
   return known.every(Boolean) && !values.help ? choice : undefined
 }
 
-/** Matches by prefix: `backup` also selects `backup physical`. */
+/** Returns true if an `--only` value selects the scenario `name`. Matches leading words: `backup` also selects `backup physical`. */
 const fits = (word: string, name: string): boolean => name === word || name.startsWith(`${word} `)
 const wanted = ({ only, lane: lanes }: Pick<Choice, 'only' | 'lane'>, [lane, name]: readonly [lane: string, name: string]): boolean =>
   (only.length === 0 || only.some((word) => fits(word, name))) && (lanes.length === 0 || lanes.includes(lane))
@@ -106,10 +106,12 @@ interface Round {
   when: CrashTime
 }
 
-/** Runs the scenario without a crash, checks the resulting state, and derives the crash rounds from that run's history. */
+/**
+ * Runs the scenario once without a crash and records the result. Returns one crash run per selected activity of that run and crash time.
+ */
 async function roundsOf(scenario: Scenario, { when, activity }: Choice, rows: Row[]): Promise<Round[]> {
   let names: string[] = []
-  await timed(rows, { scenario: scenario.name, activity: '', when: 'calm' }, async () => {
+  await timed(rows, { scenario: scenario.name, activity: '', when: 'no crash' }, async () => {
     const { handle, problems } = await playCalm(scenario)
     names = activitiesOf(await handle.fetchHistory()).map(({ name }) => name)
     return problems
@@ -118,7 +120,9 @@ async function roundsOf(scenario: Scenario, { when, activity }: Choice, rows: Ro
   return when.flatMap((time) => hit.map((name) => ({ scenario, activity: name, when: time })))
 }
 
-/** Orders the rounds. Failover and failback rounds come last and alternate, because a failback needs a preceding failover. */
+/**
+ * Puts the crash runs in execution order. Failovers and failbacks come last and alternate, because a failback needs a preceding failover.
+ */
 function inTurn(queues: Round[][]): Round[] {
   const names = queues.map(([first]) => first?.scenario.name)
   const [there, back] = [names.indexOf('failover'), names.indexOf('failback')]

@@ -8,7 +8,7 @@ import { SEARCH_ATTRIBUTES } from '../../../src/contract/search-attributes.ts'
 
 const EVERY_MS = 500
 
-/** Acts as the operator until the run ends. Adds a line to `parked` for each distinct reason that the run waited. */
+/** Answers the workflow's requests for an operator decision until the run ends. Appends each distinct request to `operatorWaits`. */
 export async function attend(handle: WorkflowHandle, parked: string[]): Promise<void> {
   while (true) {
     const { status, typedSearchAttributes } = await handle.describe()

@@ -16,7 +16,7 @@ export interface CrashPlan {
   /** The activity type, or `type#activityId` if there are several of that type. */
   activity: string
   when: CrashTime
-  /** Path of the file that the crashing worker creates. If it exists, no worker crashes. */
+  /** Path of the file that a worker creates just before it crashes. Workers do not crash if it exists, so the crash happens only once. */
   marker: string
 }
 
@@ -31,16 +31,16 @@ export function decodePlan(text: string): CrashPlan {
   const [activity, when, ...rest] = text.split(':')
   const marker = rest.join(':')
   if (!activity || !marker || !CRASH_TIMES.includes(when as CrashTime))
-    throw new Error(`${CRASH_ENV} is <activity>:<${CRASH_TIMES.join('|')}>:<file>, not ${text}`)
+    throw new Error(`${CRASH_ENV} must be <activity>:<${CRASH_TIMES.join('|')}>:<file>, not ${text}`)
   return { activity, when: when as CrashTime, marker }
 }
 
-/** Returns the paths of the files that the harness waits for. Each is written once. */
+/** Returns the paths of the marker files through which workers report their progress to the crash harness. Each is written once. */
 export const filesOf = (marker: string) => ({
   /** Written just before the worker crashes. */
   crashed: marker,
   /** Written when any worker retries the activity. */
   again: `${marker}.again`,
-  /** Written when the resumed worker has finished its stale attempt. */
+  /** Written when a frozen worker has been resumed and has finished its outdated activity attempt. */
   late: `${marker}.late`,
 })

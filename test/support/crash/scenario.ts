@@ -6,10 +6,10 @@ import type { CrashTime } from './plan.ts'
 import type { Crashed, Lane, Start } from './stage.ts'
 
 export interface Scenario {
-  /** Starts with the workflow's name, for example `backup` or `backup physical`. */
+  /** The scenario's name, which starts with the workflow type: `backup` or `backup physical`, for example. */
   name: string
   lane: Lane
-  /** Matches an acceptable workflow failure, in which the run has rolled back its changes. */
+  /** Matches the error of a workflow failure that the scenario accepts, because the workflow has rolled back its changes. */
   mayFail?: RegExp
   /** Sets up the initial state. Returns functions that start the run and check the final state. */
   prepare(): Promise<Prepared>
@@ -28,14 +28,14 @@ export async function play(scenario: Scenario, activity: string, when: CrashTime
   return problemsOf(crashed, await compare(crashed, when), scenario.mayFail)
 }
 
-/** Runs one round without a crash. */
+/** Runs the scenario without a crash. Returns the workflow handle and the problems found. */
 export async function playCalm(scenario: Scenario): Promise<{ handle: WorkflowHandle; problems: string[] }> {
   const { start, compare } = await scenario.prepare()
   const ran = await scenario.lane.calm(start)
   return { handle: ran.handle, problems: problemsOf(ran, await compare(ran, 'never')) }
 }
 
-/** An expected wait for an operator: the worker on the old primary's host was frozen during planning. */
+/** Matches the only acceptable request for an operator: fencing cannot be verified because the old primary's worker was frozen. */
 const RIGHTLY_ASKED = /^fenceOldPrimary: FENCE_UNVERIFIED: .*the worker on the host of \w+ does not answer/
 
 function problemsOf({ outcome, parked, left }: Crashed, found: string[], mayFail?: RegExp): string[] {

@@ -24,14 +24,16 @@ import { initRepositories } from '../../../scripts/toolbox/repositories.ts'
 
 export interface CrashStage {
   stack: Stack
-  /** Opens a lane. `change` modifies a copy of the quickstart's configuration for it. */
+  /**
+   * Creates a lane: an isolated Temporal namespace and configuration. `change` modifies the lane's copy of the quickstart configuration.
+   */
   openLane(name: string, change: (settings: Settings) => void, env?: Record<string, string>): Promise<Lane>
   /** Registers a cleanup function that runs before the servers stop. */
   onClose(what: () => Promise<void>): void
   close(): Promise<void>
 }
 
-// biome-ignore lint/suspicious/noExplicitAny: a document that is checked when it is read again
+// biome-ignore lint/suspicious/noExplicitAny: parsed YAML, which is validated when the configuration is loaded
 export type Settings = Record<string, any>
 
 export interface Lane {
@@ -39,12 +41,12 @@ export interface Lane {
   config: Config
   client: Client
   services: ReturnType<typeof openServices>
-  /** The directory for this lane's scratch instances. */
+  /** The directory in which restores and verifications create their temporary instances. */
   scratchDir: string
-  /** Changes the configuration for the workers of later rounds. `config` in this process is not updated. */
+  /** Rewrites holdfast.yaml for workers that start later. The `config` property is not updated. */
   reconfigure(change: (settings: Settings) => void): Promise<void>
   crash(round: Round): Promise<Crashed>
-  /** Runs without a crash. This baseline run also determines which activities can be crashed. */
+  /** Runs a workflow without a crash, to prepare a scenario or to record which activities the workflow executes. */
   calm(start: Start): Promise<Crashed>
 }
 
@@ -100,7 +102,7 @@ interface LaneOptions {
   signal: AbortSignal
   name: string
   change(settings: Settings): void
-  /** Secrets that this lane's sources refer to. */
+  /** Environment variables for the workers, with the secrets that the configured sources refer to. */
   env: Record<string, string>
 }
 
@@ -177,7 +179,9 @@ async function openNamespace({ temporal }: Stack, namespace: string): Promise<Cl
   return client
 }
 
-/** Waits for all runs to end. Lock workflows end after their release, but only while a worker is running. */
+/**
+ * Waits up to a minute for all workflows to end. Call it while a worker is running, because released lock workflows need one to complete.
+ */
 async function awaitQuiet(client: Client): Promise<void> {
   await until(async () => (await openRuns(client)).length === 0, { timeoutMs: 60_000, everyMs: 300, what: 'all runs to end' }).catch(
     () => {},

@@ -1,4 +1,4 @@
-/** Formats the results as a table with a row per activity and a column per crash time. */
+/** Formats crash test results as a table, with a row per activity and a column per crash time (`before`, `after`, `freeze` and so on). */
 export interface Row {
   scenario: string
   activity: string

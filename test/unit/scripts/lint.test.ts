@@ -118,13 +118,13 @@ describe('lintImports', () => {
     write('src/drivers/c.ts', "import { b } from './b.ts'\nexport const c = b\n")
     expect(lintImports(root)).toEqual([
       'workflows/w.ts:2: workflows may not import src/drivers/b.ts: only workflows, src/contract, src/core',
-      'src/drivers/b.ts: imports itself: src/drivers/b.ts → src/drivers/c.ts → src/drivers/b.ts',
+      'src/drivers/b.ts: import cycle: src/drivers/b.ts → src/drivers/c.ts → src/drivers/b.ts',
     ])
   })
 
   it('reports a cycle that consists only of type imports', () => {
     write('src/drivers/b.ts', "import type { C } from './c.ts'\nexport type B = C\n")
     write('src/drivers/c.ts', "import type { B } from './b.ts'\nexport type C = B\n")
-    expect(lintImports(root)).toEqual(['src/drivers/b.ts: imports itself: src/drivers/b.ts → src/drivers/c.ts → src/drivers/b.ts'])
+    expect(lintImports(root)).toEqual(['src/drivers/b.ts: import cycle: src/drivers/b.ts → src/drivers/c.ts → src/drivers/b.ts'])
   })
 })

@@ -91,7 +91,7 @@ withRedis('reports a slow startup failure even if another server responds on the
     const slow = { name: 'Slow', program: findProgram('sh'), before: ['-c', 'sleep 0.5; echo no; exit 1'], settings: [] }
     await expect(startRedisCompatible(slow, { port })).rejects.toMatchObject({
       code: 'PROCESS_FAILED',
-      message: expect.stringContaining('at once: no'),
+      message: expect.stringContaining('during start-up: no'),
     })
   } finally {
     await stop()

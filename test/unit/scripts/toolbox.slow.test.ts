@@ -101,9 +101,9 @@ describe('a user who cannot install packages', () => {
     have(PROGRAMS.filter(({ name }) => !['redis-cli', 'falkordb-check-rdb', 'postgres-18'].includes(name)))
     await ensureForSlowTests({ progress })
     expect(lines).toEqual([
-      expect.stringMatching(/: redis-cli; .*skipped.*apt-get install --no-install-recommends redis-tools$/),
-      expect.stringMatching(/Debian on an x86-64 processor: falkordb-check-rdb; .*skipped/),
-      expect.stringMatching(/ Debian: postgres-18; .*skipped$/),
+      expect.stringMatching(/install redis-cli: .*; .*skipped.*apt-get install --no-install-recommends redis-tools$/),
+      expect.stringMatching(/install falkordb-check-rdb: .*Debian on an x86-64 processor; .*skipped/),
+      expect.stringMatching(/install postgres-18: .* Debian; .*skipped$/),
     ])
   })
 
@@ -235,7 +235,7 @@ it('opening another Debian release fails with a next step if no mirror is config
   process.env.PATH = `${join(folder, 'bin')}:${before.PATH}`
   await expect(openRelease('trixie', join(folder, 'apt'))).rejects.toMatchObject({
     code: 'TOOL_MISSING',
-    message: expect.stringContaining('no mirror of Debian'),
+    message: expect.stringContaining('No Debian mirror'),
     next: expect.stringMatching(/sources\.list.*apt-get update/),
   })
 })

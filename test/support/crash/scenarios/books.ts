@@ -1,4 +1,4 @@
-/** The crash lane for a logical source: backup, verification, restore and retention of a small standalone database. */
+/** Crash scenarios for a `postgres-logical` source: backup, verification, restore and retention of a small standalone database. */
 import { writeFile } from 'node:fs/promises'
 import { join } from 'node:path'
 import { type Cluster, createCluster } from '../../../../scripts/toolbox/postgres.ts'

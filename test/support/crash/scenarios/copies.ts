@@ -17,8 +17,8 @@ export const replicas = (subject: Subject, to: string): Scenario => ({
         const [here, there] = [await idsOf(subject), (await pointsOf(lane, source, to)).map((point) => point.id)]
         const copied = reportOf<ReplicationReport>(crashed)?.replicas.flatMap((made) => made.replicated) ?? []
         return [
-          ...(there.join() === here.join() ? [] : [`${to} has ${there.join(', ') || 'no point'} instead of ${here.join(', ')}`]),
-          ...(copied.join() === id ? [] : [`the run says that it copied ${copied.join(', ') || 'nothing'} instead of ${id}`]),
+          ...(there.join() === here.join() ? [] : [`${to} has ${there.join(', ') || 'no recovery points'} instead of ${here.join(', ')}`]),
+          ...(copied.join() === id ? [] : [`the run reports replicating ${copied.join(', ') || 'nothing'} instead of ${id}`]),
           ...(await replicaProblems(subject, to, id)),
           ...(await repositoryProblems(lane, source, [id], to)).map((problem) => `${to}: ${problem}`),
           ...(await commonProblems(subject, crashed)),
@@ -28,13 +28,13 @@ export const replicas = (subject: Subject, to: string): Scenario => ({
   },
 })
 
-/** Checks that the notes were replicated and that the new replica has exactly one successful `read` verification. */
+/** Checks that the replica has all annotations (holds, key rotations and so on) and exactly one successful `read` verification. */
 async function replicaProblems({ lane: { services }, source }: Subject, to: string, id: string): Promise<string[]> {
   const states = await (await services.catalog('hot')).compareReplicas(await services.store(to), source)
   const verifications = (await (await services.catalog(to)).listVerifications(source, id)).filter(({ depth, ok }) => depth === 'read' && ok)
   return [
     ...states.flatMap((state) => state.missingAnnotations.map((key) => `${key} is not in ${to}`)),
     ...states.filter(({ hasOwnVerification }) => !hasOwnVerification).map((state) => `the replica of ${state.id} was not verified`),
-    ...(verifications.length === 1 ? [] : [`the copy of ${id} has ${verifications.length} verifications`]),
+    ...(verifications.length === 1 ? [] : [`the replica of ${id} has ${verifications.length} verifications`]),
   ]
 }

@@ -18,7 +18,7 @@ export const expiry = (subject: Subject): Scenario => ({
       async compare(crashed) {
         const left = await idsOf(subject)
         const right = left.length === 1 && left[0] === ids.at(-1)
-        const wrong = right ? [] : [`left: ${left.join(', ') || 'none'} instead of ${ids.at(-1)}`]
+        const wrong = right ? [] : [`remaining: ${left.join(', ') || 'none'} instead of ${ids.at(-1)}`]
         return [...wrong, ...(await commonProblems(subject, crashed, { audit: false }))]
       },
     }

@@ -9,9 +9,9 @@ import { reportOf } from './restores.ts'
 const DAY_MS = 24 * 3_600_000
 
 export interface Manager {
-  /** The directory in which the store's own backup manager keeps its backups. */
+  /** The directory in which the application's previous backup tool stores the backups to import. */
   dir: string
-  /** The path of the store. */
+  /** The path of the RocksDB store that is backed up. */
   path: string
 }
 
@@ -29,12 +29,14 @@ export const importScenario = (subject: Subject, manager: Manager): Scenario => 
         const fresh = (await idsOf(subject)).filter((id) => !before.has(id))
         const told = reportOf<ImportResult>(crashed)?.imported.map(({ id }) => id) ?? []
         const count =
-          fresh.length === 1 && fresh.join() === told.join() ? [] : [`new points: ${fresh.join(', ') || 'none'}; the run says ${told}`]
+          fresh.length === 1 && fresh.join() === told.join() ? [] : [`new points: ${fresh.join(', ') || 'none'}; the run reports ${told}`]
         const catalog = await lane.services.catalog('hot')
         const manifests = await Promise.all(fresh.map(async (id) => (await catalog.readManifest(source, id)).manifest))
         const strange = manifests
           .filter(({ imported, createdAt: at }) => imported?.from !== folder || at !== createdAt)
-          .map(({ id, imported, createdAt: at }) => `${id} is of ${imported?.from} at ${at} instead of ${folder} at ${createdAt}`)
+          .map(
+            ({ id, imported, createdAt: at }) => `${id} was imported from ${imported?.from} at ${at} instead of ${folder} at ${createdAt}`,
+          )
         return [...count, ...strange, ...(await commonProblems(subject, crashed, { fresh }))]
       },
     }

@@ -1,4 +1,4 @@
-/** The crash lane for managing recovery points: replication, keys, holds, deletion and import. Its sources share one small store. */
+/** Crash scenarios for managing recovery points: replication, keys, holds, deletion and import. All use one small RocksDB store. */
 import { randomUUID } from 'node:crypto'
 import { appendFile, copyFile, mkdir } from 'node:fs/promises'
 import { join } from 'node:path'

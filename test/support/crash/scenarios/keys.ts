@@ -1,6 +1,6 @@
 /**
- * Crash scenarios for key rotation and the key check. After a rotation, a new recipient must be able to decrypt every recovery point, and
- * each has exactly one note for that recipient.
+ * Crash scenarios for key rotation and the key check. After a rotation, the new key must decrypt every recovery point, and each recovery
+ * point must have exactly one rotation record for that key.
  */
 import { readFile } from 'node:fs/promises'
 import { listOwnEncryptedArtifacts } from '../../../../src/repository/catalog/annotations.ts'
@@ -13,9 +13,9 @@ import { commonProblems, idsOf, starting, type Subject, takePoint } from './poin
 import { reportOf } from './restores.ts'
 
 export interface KeyRing {
-  /** The directory for new identities. */
+  /** The directory for newly generated age private keys. */
   dir: string
-  /** Appends an identity to the workers' identity file. */
+  /** Appends an age private key (identity) to the key file that the workers decrypt with. */
   know(identity: string): Promise<void>
 }
 
@@ -35,7 +35,7 @@ export const rotation = (subject: Subject, { dir, know }: KeyRing): Scenario => 
       start: starting(lane, 'rotateKeys', { source }),
       async compare(crashed) {
         const report = reportOf<{ sources: RotationReport[] }>(crashed)?.sources[0]
-        const told = report?.points === ids.length ? [] : [`the run says ${report?.points} points instead of ${ids.length}`]
+        const told = report?.points === ids.length ? [] : [`the run reports ${report?.points} points instead of ${ids.length}`]
         const closed = await Promise.all(ids.map((id) => decryptionProblems(subject, id, next)))
         return [...told, ...closed.flat(), ...(await commonProblems(subject, crashed))]
       },
@@ -46,12 +46,12 @@ export const rotation = (subject: Subject, { dir, know }: KeyRing): Scenario => 
 async function decryptionProblems({ lane: { services }, source }: Subject, id: string, { file, recipient }: Identity): Promise<string[]> {
   const [store, catalog] = [await services.store('hot'), await services.catalog('hot')]
   const notes = (await catalog.listKeyRotations(source, id)).filter(({ recipients }) => recipients.includes(recipient))
-  const counted = notes.length === 1 ? [] : [`${id} has ${notes.length} notes for the new recipient`]
+  const counted = notes.length === 1 ? [] : [`${id} has ${notes.length} rotation records for the new recipient`]
   const { manifest } = await catalog.readManifest(source, id)
   const opened = listOwnEncryptedArtifacts(manifest).map((artifact) =>
     checkDecryptable(artifact, { store, identityFile: file, headersOf: catalog.headers() }).then(
       () => [],
-      (error: unknown) => [`${artifact.key} does not open: ${messageOf(error)}`],
+      (error: unknown) => [`${artifact.key} cannot be decrypted: ${messageOf(error)}`],
     ),
   )
   return [...counted, ...(await Promise.all(opened)).flat()]
@@ -68,7 +68,10 @@ export const keyCheck = (subject: Subject): Scenario => ({
       start: starting(lane, 'checkKeys', { source }),
       async compare(crashed) {
         const opened = reportOf<{ sources: KeyCheck[] }>(crashed)?.sources[0]?.point
-        return [...(opened === oldest ? [] : [`it opened ${opened} instead of ${oldest}`]), ...(await commonProblems(subject, crashed))]
+        return [
+          ...(opened === oldest ? [] : [`the run checked ${opened} instead of ${oldest}`]),
+          ...(await commonProblems(subject, crashed)),
+        ]
       },
     }
   },

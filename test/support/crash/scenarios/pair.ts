@@ -1,4 +1,4 @@
-/** The crash lane for a failover group: planned and unplanned failover, failback, standby rebuild and restore in place. */
+/** Crash scenarios for a failover group: planned and unplanned failover, failback, standby rebuild and restore in place. */
 import { rm } from 'node:fs/promises'
 import type { RunCompletion } from '../../../../src/contract/updates-and-signals.ts'
 import type { FailbackReport, FailoverReport, StandbyReport } from '../../../../src/contract/failover.ts'
@@ -61,7 +61,7 @@ interface ScenarioContext {
 
 const switchOver = (lane: Lane, type: string, input: object): Start => starting(lane, type, { group: GROUP, ...why, ...input })
 
-/** The readiness check must not change the failover group. */
+/** Crash scenario for the readiness check, which must not change the failover group. */
 const readiness = (place: ScenarioContext): Scenario => ({
   name: 'evaluateReadiness',
   lane: place.lane,
@@ -75,8 +75,8 @@ const readiness = (place: ScenarioContext): Scenario => ({
         const ready = 'value' in outcome && (outcome.value as { ready: boolean }).ready
         const [primaries, after] = [(await primariesOf(stack)).join(' and '), await highestEpoch(stack)]
         return [
-          ...(ready ? [] : ['the pair is said not to be ready']),
-          ...(primaries === now && after === epoch ? [] : [`${primaries} takes writes at epoch ${after}; it was ${now} at ${epoch}`]),
+          ...(ready ? [] : ['the failover group was reported as not ready']),
+          ...(primaries === now && after === epoch ? [] : [`the primary is ${primaries} at epoch ${after}; expected ${now} at ${epoch}`]),
         ]
       },
     }
@@ -165,7 +165,7 @@ const restoreInPlace = (place: ScenarioContext): Scenario => ({
         const { outcome: end, warnings = [], keptAs } = outcome.value as RestoreReport & RunCompletion
         const told = end === 'success' ? [] : [`the outcome is ${end}: ${warnings.join('; ')}`]
         if (keptAs !== undefined) await rm(keptAs, { recursive: true })
-        const left = keptAs === undefined ? ['what was replaced is not kept'] : []
+        const left = keptAs === undefined ? ['the replaced data directory was not kept'] : []
         // The standby is fenced twice: for the restore and for its rebuild.
         const epoch = { [now]: own, [other(place, now)]: before + 2 }
         return [...told, ...left, ...(await pairProblems(stage.stack, { primary: now, other: 'streaming', epoch, folders, row }))]
@@ -174,7 +174,10 @@ const restoreInPlace = (place: ScenarioContext): Scenario => ({
   },
 })
 
-/** Inserts a row before the role switch, and checks the failover group afterwards. */
+/**
+ * Prepares a failover or failback scenario. Inserts a row on the current primary, and returns a check that the roles were switched and the
+ * row survived.
+ */
 async function switching(
   { stage, folders }: ScenarioContext,
   start: Start,
@@ -188,7 +191,7 @@ async function switching(
     start,
     async compare({ outcome }) {
       const to = sitesOf(stack).find(({ name }) => name !== from)?.name ?? ''
-      if ('error' in outcome) return [`after the failure ${(await primariesOf(stack)).join(' and ') || 'nobody'} takes writes`]
+      if ('error' in outcome) return [`after the failure ${(await primariesOf(stack)).join(' and ') || 'no site'} accepts writes`]
       const report = outcome.value as (FailoverReport | FailbackReport) & RunCompletion
       const epoch = 'switch' in report ? report.switch.epoch : report.epoch
       const told = [
@@ -210,7 +213,7 @@ const other = ({ stage }: ScenarioContext, name: string) => sitesOf(stage.stack)
 async function primary({ stage }: ScenarioContext): Promise<string> {
   const primaries = await primariesOf(stage.stack)
   if (primaries.length === 1 && primaries[0]) return primaries[0]
-  throw new Error(`the pair cannot be used: ${primaries.join(' and ') || 'nobody'} takes writes`)
+  throw new Error(`expected exactly one primary, but ${primaries.join(' and ') || 'no site'} accepts writes`)
 }
 
 /** Runs a failback unless the standby is streaming. Returns the name of the primary site. */
@@ -224,6 +227,6 @@ async function ensureStreaming(place: ScenarioContext): Promise<string> {
 
 async function runWithoutCrash({ lane }: ScenarioContext, type: string, input: object): Promise<Crashed> {
   const ran = await lane.calm('source' in input ? starting(lane, type, input) : switchOver(lane, type, input))
-  if ('error' in ran.outcome) throw new Error(`the pair could not be prepared: ${type} failed: ${formatErrorChain(ran.outcome.error)}`)
+  if ('error' in ran.outcome) throw new Error(`Cannot prepare the failover group: ${type} failed: ${formatErrorChain(ran.outcome.error)}`)
   return ran
 }

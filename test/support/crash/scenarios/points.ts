@@ -9,9 +9,9 @@ import type { SampleSource } from '../../../../scripts/sources/sample.ts'
 export interface Subject {
   lane: Lane
   source: string
-  /** Appended to the workflow's name if several sources have the same scenario. */
+  /** A suffix for scenario names, like `physical` in `backup physical`. It distinguishes sources that run the same workflow. */
   kind?: string
-  /** Checks the systems behind this source, such as its server, failover group or the engine's own repository. */
+  /** Returns the problems found on the source's own systems, such as leftover sessions on its server or orphaned pgBackRest backups. */
   problems(): Promise<string[]>
 }
 
@@ -40,7 +40,9 @@ export async function takePoint({ lane, source }: Subject): Promise<string> {
   throw new Error(`no backup of ${source} could be taken: ${formatErrorChain(outcome.error)}`)
 }
 
-/** Checks the invariants that apply after every run. The recovery points in `fresh` are read completely. */
+/**
+ * Checks the repository, the source's servers and the audit log after a run. Also reads every artifact of the recovery points in `fresh`.
+ */
 export async function commonProblems(
   subject: Subject,
   { handle }: Crashed,
@@ -64,7 +66,7 @@ export const backup = (subject: Subject): Scenario => ({
       async compare(crashed) {
         const fresh = (await idsOf(subject)).filter((id) => !before.has(id))
         const told = 'value' in crashed.outcome ? (crashed.outcome.value as { id: string }).id : undefined
-        const count = fresh.length === 1 && fresh[0] === told ? [] : [`new points: ${fresh.join(', ') || 'none'}; the run says ${told}`]
+        const count = fresh.length === 1 && fresh[0] === told ? [] : [`new points: ${fresh.join(', ') || 'none'}; the run reports ${told}`]
         return [...count, ...(await commonProblems(subject, crashed, { fresh }))]
       },
     }

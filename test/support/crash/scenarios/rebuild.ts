@@ -11,7 +11,7 @@ const NAME = 'shelf-view'
 const POLLS_PER_REBUILD = 3
 
 export interface Application {
-  /** The application's section of holdfast.yaml. */
+  /** The `projections` section of holdfast.yaml that points to this fake application. */
   settings: Settings
   /** Returns the number of status polls until the current rebuild is done. */
   left(): number
@@ -52,8 +52,8 @@ export const rebuild = (lane: Lane, application: Application): Scenario => ({
       async compare() {
         const { rebuilds, overlaps } = application
         return [
-          ...(rebuilds > 0 && application.left() === 0 ? [] : [`of ${rebuilds} rebuilds the last is not done`]),
-          ...(overlaps === 0 ? [] : [`it was asked ${overlaps} times while it was at it`]),
+          ...(rebuilds > 0 && application.left() === 0 ? [] : [`the last of ${rebuilds} rebuilds did not finish`]),
+          ...(overlaps === 0 ? [] : [`${overlaps} rebuilds were requested while another was running`]),
         ]
       },
     }

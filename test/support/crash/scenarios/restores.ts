@@ -8,11 +8,11 @@ import type { Scenario } from '../scenario.ts'
 import type { Crashed, Lane } from '../stage.ts'
 import { commonProblems, ensurePoint, idsOf, nameOf, starting, type Subject } from './points.ts'
 
-const COUNT = 'select count(*)::int as books, count(*) filter (where id > 2000)::int as strange from book'
+const COUNT = 'select count(*)::int as books, count(*) filter (where id > 2000)::int as extra from book'
 
-/** Inspects an instance that a run left running for its requester, then destroys it. */
+/** Runs `inspect` on a restored instance that the workflow left running, then destroys the instance. Returns the problems found. */
 export async function withInstance(subject: Subject, name: string, look: () => Promise<string[]>): Promise<string[]> {
-  const found = await look().catch((error: Error) => [`the instance ${name} is not as it was reported: ${error.message}`])
+  const found = await look().catch((error: Error) => [`Cannot inspect the reported instance ${name}: ${error.message}`])
   const driver = await subject.lane.services.driver(subject.source)
   await driver.destroy({ dir: join(subject.lane.scratchDir, basename(name)) })
   return found
@@ -35,7 +35,7 @@ export const restoreToNewInstance = (subject: Subject): Scenario => ({
   },
 })
 
-/** Discards an instance that an earlier restore created. */
+/** Crash scenario for discarding an instance that an earlier restore created. */
 export const discard = (subject: Subject): Scenario => ({
   name: nameOf('discardInstance', subject),
   lane: subject.lane,
@@ -43,7 +43,7 @@ export const discard = (subject: Subject): Scenario => ({
     const { lane, source } = subject
     const id = await ensurePoint(subject)
     const made = reportOf<RestoreReport>(await lane.calm(starting(lane, 'restore', { source, recoveryPoint: id, requestedBy: 'crash' })))
-    if (!made) throw new Error(`${id} could not be restored beside`)
+    if (!made) throw new Error(`${id} could not be restored to a new instance`)
     return {
       start: starting(lane, 'discardInstance', { source, instance: basename(made.instance) }),
       compare: (crashed) => commonProblems(subject, crashed, { audit: false }),
@@ -51,7 +51,9 @@ export const discard = (subject: Subject): Scenario => ({
   },
 })
 
-/** Copies into a new table, so a retry that is not idempotent would fail on the existing name. */
+/**
+ * Crash scenario for copying a restored table back under a new name. A retry that is not idempotent would fail because that name exists.
+ */
 export const copyBack = (subject: Subject, cluster: Cluster, database: string): Scenario => ({
   name: nameOf('copyBack', subject),
   lane: subject.lane,
@@ -74,7 +76,7 @@ export const copyBack = (subject: Subject, cluster: Cluster, database: string): 
   },
 })
 
-/** Adds a row after the backup. The restore must remove that row and take exactly one safety backup. */
+/** Crash scenario for a restore in place. It must remove a row that was added after the backup, and take exactly one safety backup. */
 export const restoreInPlace = (subject: Subject, cluster: Cluster, database: string): Scenario => ({
   name: nameOf('restore in-place', subject),
   lane: subject.lane,
@@ -82,7 +84,7 @@ export const restoreInPlace = (subject: Subject, cluster: Cluster, database: str
     const { lane, source } = subject
     const id = await ensurePoint(subject)
     const before = new Set(await idsOf(subject))
-    await cluster.query(`insert into book select 1 + max(id), 'strange' from (select id from book union all select 2000) b`, database)
+    await cluster.query(`insert into book select 1 + max(id), 'extra' from (select id from book union all select 2000) b`, database)
     const confirm = await readTargetFingerprint(lane, source)
     return {
       start: starting(lane, 'restore', { source, recoveryPoint: id, target: 'in-place', confirm, requestedBy: 'crash' }),
@@ -103,13 +105,13 @@ export const restoreInPlace = (subject: Subject, cluster: Cluster, database: str
 
 export async function readTargetFingerprint({ services }: Lane, source: string): Promise<string> {
   const { inPlace: live } = await services.driver(source)
-  if (!live) throw new Error(`${source} is not restored over a live database`)
+  if (!live) throw new Error(`${source} does not support restore in place`)
   return live.fingerprint(createSilentContext())
 }
 
 async function contentProblems(connection: string): Promise<string[]> {
-  const row = await withClient(connection, {}, async (client) => (await client.query<{ books: number; strange: number }>(COUNT)).rows[0])
-  return row?.books === 2000 && row.strange === 0 ? [] : [`it holds ${row?.books} books, ${row?.strange} of them strange`]
+  const row = await withClient(connection, {}, async (client) => (await client.query<{ books: number; extra: number }>(COUNT)).rows[0])
+  return row?.books === 2000 && row.extra === 0 ? [] : [`found ${row?.books} books, ${row?.extra} added after the backup`]
 }
 
 export function reportOf<T>({ outcome }: Crashed): T | undefined {

@@ -1,4 +1,4 @@
-/** A crash lane for each remaining kind of source: backup, verification and restore in place. */
+/** Crash scenarios for the sample sources (Redis, NATS and so on): backup, verification and restore in place. */
 import { mkdir } from 'node:fs/promises'
 import { join } from 'node:path'
 import type { SampleSource } from '../../../../scripts/sources/sample.ts'
@@ -30,15 +30,15 @@ export async function openSampleLane(stage: CrashStage, name: string): Promise<S
     settings['failoverGroups'] = {}
   }
   const lane = await stage.openLane(name, configure, sample.env)
-  const problems = async () => (await sample.leftovers()).map((left) => `left on ${name}: ${left}`)
+  const problems = async () => (await sample.leftovers()).map((left) => `leftover on ${name}: ${left}`)
   const subject: Subject = { lane, source: name, kind: name, problems }
   return { backup: backup(subject), verifyRestore: verifyRestore(subject), restoreInPlace: restoreInPlace(subject, sample) }
 }
 
-/** Extra options, by source, for a restore in place that overwrites changed data instead of replacing lost data. */
+/** Restore options that a source needs in order to overwrite existing data, keyed by source name. */
 const OVERWRITE_OPTIONS: Readonly<Record<string, Pick<RestoreInputOptions, 'mode'>>> = { temporal: { mode: 'replace' } }
 
-/** The restore must undo the changes made after the recovery point and take exactly one safety backup. */
+/** Crash scenario for a restore in place. It must undo the changes made after the backup, and take exactly one safety backup. */
 function restoreInPlace(subject: Subject, sample: SampleSource): Scenario {
   let asCaptured: string | undefined
   return {
@@ -66,7 +66,7 @@ function restoreInPlace(subject: Subject, sample: SampleSource): Scenario {
           const fresh = (await idsOf(subject)).filter((one) => !before.has(one))
           const points =
             fresh.length === 1 && fresh[0] === safety ? [] : [`new points: ${fresh.join(', ') || 'none'}; the safety backup is ${safety}`]
-          const content = (await sample.contents()) === asCaptured ? [] : [`${source} does not hold what it held when ${id} was taken`]
+          const content = (await sample.contents()) === asCaptured ? [] : [`${source} differs from its contents at backup ${id}`]
           return [...points, ...content, ...(await commonProblems(subject, crashed, { fresh }))]
         },
       }

@@ -1,4 +1,4 @@
-/** Crash scenarios for sets: backing up several sources under one record, and recovering all of them from that record. */
+/** Crash scenarios for recovery sets, which are groups of sources that are backed up together and recovered together. */
 import { createSetActivities } from '../../../../activities/backup/sets.ts'
 import type { Services } from '../../../../activities/runtime/services.ts'
 import type { BackupSetResult } from '../../../../src/contract/results.ts'
@@ -12,7 +12,7 @@ import { readTargetFingerprint, reportOf } from './restores.ts'
 const setsOf = async ({ services }: Lane, set: string): Promise<SetRecord[]> => (await services.catalog('hot')).listSets(set)
 const laneOf = ([first]: readonly Member[]): Lane => {
   if (first) return first.lane
-  throw new Error('a set has members')
+  throw new Error('a recovery set needs at least one member')
 }
 
 export function setBackup(members: readonly Member[], set: string): Scenario {
@@ -32,7 +32,7 @@ export function setBackup(members: readonly Member[], set: string): Scenario {
           const problems =
             sets.length === before + 1 && record?.id === told
               ? []
-              : [`${sets.length - before} new sets, the newest is ${record?.id}; the run says ${told}`]
+              : [`${sets.length - before} new sets, the newest is ${record?.id}; the run reports ${told}`]
           for (const member of members) {
             const fresh = (await idsOf(member)).filter((id) => !known.has(id))
             const named = record?.members.find(({ source }) => source === member.source)?.id
@@ -71,8 +71,7 @@ export function siteRecovery(members: readonly Member[], set: string): Scenario 
           const problems: string[] = []
           for (const member of members) {
             const { source, sample } = member
-            if ((await sample.contents()) !== contents.get(source))
-              problems.push(`${source} does not hold what it held when ${id} was taken`)
+            if ((await sample.contents()) !== contents.get(source)) problems.push(`${source} differs from its contents at backup ${id}`)
             problems.push(...(await idsOf(member)).filter((one) => !known.has(one)).map((one) => `new point ${one} of ${source}`))
             problems.push(...(await commonProblems(member, crashed)))
           }
@@ -86,7 +85,7 @@ export function siteRecovery(members: readonly Member[], set: string): Scenario 
 async function takeBaseline(members: readonly Member[], set: string): Promise<SetBaseline> {
   const lane = laneOf(members)
   const ran: Crashed = await lane.calm(starting(lane, 'backupSet', { set }))
-  if ('error' in ran.outcome) throw new Error(`no set could be taken: ${formatErrorChain(ran.outcome.error)}`)
+  if ('error' in ran.outcome) throw new Error(`the backup of the recovery set failed: ${formatErrorChain(ran.outcome.error)}`)
   const contents = new Map<string, string>()
   for (const { source, sample } of members) contents.set(source, await sample.contents())
   return { id: (ran.outcome.value as BackupSetResult).id, contents }

@@ -19,7 +19,7 @@ function holding(subject: Subject, name: string, held: boolean): Scenario {
           const holds = await (await lane.services.catalog('hot')).listHolds(source, id)
           const own = holds.filter((one) => one.reason === reason)
           const right = own.length === 1 && own[0]?.held === held
-          const wrong = right ? [] : [`${id} has ${own.length} notes of the run`]
+          const wrong = right ? [] : [`${id} has ${own.length} hold records from this run`]
           return [...wrong, ...(await commonProblems(subject, crashed, { audit: false }))]
         },
       }
@@ -41,7 +41,7 @@ export const deletion = (subject: Subject): Scenario => ({
       async compare(crashed) {
         const left = await idsOf(subject)
         const right = left.join() === before.filter((one) => one !== id).join()
-        return [...(right ? [] : [`left: ${left.join(', ') || 'none'}`]), ...(await commonProblems(subject, crashed))]
+        return [...(right ? [] : [`remaining: ${left.join(', ') || 'none'}`]), ...(await commonProblems(subject, crashed))]
       },
     }
   },

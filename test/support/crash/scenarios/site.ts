@@ -1,4 +1,6 @@
-/** The crash lane for a small site: a set of a directory and a RocksDB store, a migration, and a projection rebuild. */
+/**
+ * Crash scenarios for a recovery set (a directory and a RocksDB store that are backed up together), a migration and a projection rebuild.
+ */
 import { mkdir } from 'node:fs/promises'
 import { join } from 'node:path'
 import { openFiles } from '../../../../scripts/sources/files.ts'
@@ -33,7 +35,7 @@ export async function openSite(stage: CrashStage): Promise<Scenario[]> {
     settings['failoverGroups'] = {}
   })
   const members = Object.entries(samples).map(([source, sample]): Member => {
-    const problems = async () => (await sample.leftovers()).map((left) => `left on ${source}: ${left}`)
+    const problems = async () => (await sample.leftovers()).map((left) => `leftover on ${source}: ${left}`)
     return { lane, source, sample, problems }
   })
   const changed = members.filter(({ source }) => source === 'ledger').map(migration)

@@ -21,7 +21,7 @@ export interface StanzaScenarios {
   retention: Scenario
 }
 
-/** Two sources on one stanza. `KEPT` retains all recovery points, and `SHORT` only the newest. */
+/** Names of two sources that share a pgBackRest stanza. The first retains all recovery points, and the second only the newest. */
 export const KEPT = 'shop'
 export const SHORT = 'shop-short'
 
@@ -44,7 +44,7 @@ export function stanzaScenarios(stage: CrashStage, lane: Lane): StanzaScenarios 
 async function primarySite({ stack }: CrashStage): Promise<PairSite> {
   const [name] = await primariesOf(stack)
   const site = sitesOf(stack).find((one) => one.name === name)
-  if (!site) throw new Error('nobody takes writes')
+  if (!site) throw new Error('no site accepts writes')
   return site
 }
 
@@ -56,17 +56,20 @@ async function engineProblems(stage: CrashStage, lane: Lane): Promise<string[]> 
   const { busy, backups } = await engine.info()
   const points = (await Promise.all([KEPT, SHORT].map((source) => pointsOf(lane, source)))).flat()
   return [
-    ...(busy ? ['the engine is busy'] : []),
+    ...(busy ? ['pgBackRest is still running'] : []),
     ...backups
       .filter(({ label }) => points.filter((point) => point.label === label).length !== 1)
-      .map(({ label, pointId }) => `backup ${label}, taken for ${pointId}, is of no point or of two`),
+      .map(({ label, pointId }) => `backup ${label}, taken for ${pointId}, does not belong to exactly one recovery point`),
     ...points
       .filter((point) => !backups.some(({ label }) => label === point.label))
-      .map(({ id, label }) => `the backup ${label} of ${id} is not there`),
+      .map(({ id, label }) => `the backup ${label} of ${id} is missing`),
   ]
 }
 
-/** Inserts a row before and a row after the target time. The new instance must have only the first, and the live database both. */
+/**
+ * Crash scenario for point-in-time recovery. Inserts one row before and one after the target time. The new instance must have only the
+ * first row, and the live database must keep both.
+ */
 const pointInTimeRecovery = (subject: Subject, stage: CrashStage): Scenario => ({
   name: 'pointInTimeRecovery',
   lane: subject.lane,
@@ -85,7 +88,7 @@ const pointInTimeRecovery = (subject: Subject, stage: CrashStage): Scenario => (
         const report = reportOf<RecoveryReport>(crashed)
         const look = async (connection: string) => {
           const { rows } = await withClient(connection, {}, (client) => client.query<{ wanted: number; late: number }>(count))
-          return rows[0]?.wanted === 1 && rows[0].late === 0 ? [] : [`the copy holds ${JSON.stringify(rows[0])}`]
+          return rows[0]?.wanted === 1 && rows[0].late === 0 ? [] : [`the new instance holds ${JSON.stringify(rows[0])}`]
         }
         const copy = report ? await withInstance(subject, report.instance, () => look(report.connection)) : []
         const [now] = await live.query(count)
@@ -96,7 +99,7 @@ const pointInTimeRecovery = (subject: Subject, stage: CrashStage): Scenario => (
   },
 })
 
-/** WAL written before the switch must be archived afterwards. */
+/** Crash scenario for a WAL switch. All WAL that was written before the workflow started must be archived when it ends. */
 const walSwitch = (subject: Subject, stage: CrashStage): Scenario => ({
   name: 'walSwitch',
   lane: subject.lane,
@@ -118,7 +121,7 @@ const walSwitch = (subject: Subject, stage: CrashStage): Scenario => ({
   },
 })
 
-/** Retention must prune the older of two recovery points together with its pgBackRest backup. */
+/** Crash scenario for retention, which must prune the older of two recovery points together with its pgBackRest backup. */
 const retention = (subject: Subject): Scenario => ({
   name: nameOf('retention', subject),
   lane: subject.lane,
@@ -138,7 +141,7 @@ const retention = (subject: Subject): Scenario => ({
         const left = await idsOf(subject)
         const right = left.length === 1 && left[0] === newer && newer !== older
         return [
-          ...(right ? [] : [`left: ${left.join(', ') || 'none'} instead of ${newer}`]),
+          ...(right ? [] : [`remaining: ${left.join(', ') || 'none'} instead of ${newer}`]),
           ...(await commonProblems(subject, crashed, { audit: false })),
         ]
       },

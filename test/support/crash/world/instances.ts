@@ -1,4 +1,4 @@
-/** Checks for leftover scratch instances. */
+/** Checks that a run left none of the temporary instances that restores and verifications create. */
 import { readdir } from 'node:fs/promises'
 import { join } from 'node:path'
 import { processesIn } from '../../../../src/process/find-processes.ts'

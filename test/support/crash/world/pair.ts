@@ -37,23 +37,23 @@ export async function foldersOf(stack: Stack): Promise<Record<string, string[]>>
 export interface ExpectedPairState {
   primary: string
   other: Other
-  /** One epoch for both sites, or an epoch per site. */
+  /** The expected epoch (a counter that each fencing increases): one value for both sites, or a value per site name. */
   epoch: number | Readonly<Record<string, number>>
   folders: Record<string, string[]>
-  /** The `note` of a row that must exist. */
+  /** The `note` value of a test row that was inserted before the run and must exist exactly once on the primary. */
   row: string
 }
 
 export async function pairProblems(stack: Stack, wanted: ExpectedPairState): Promise<string[]> {
   const [primary, other] = sitesOf(stack).sort(({ name }) => (name === wanted.primary ? -1 : 1)) as [PairSite, PairSite]
   const primaries = await primariesOf(stack)
-  if (primaries.join() !== wanted.primary) return [`${primaries.join(' and ') || 'nobody'} takes writes instead of ${wanted.primary}`]
+  if (primaries.join() !== wanted.primary) return [`${primaries.join(' and ') || 'no site'} accepts writes instead of ${wanted.primary}`]
   const address = await resolveCurrentAddress(RECORD, stack.dns.server)
   const rows = await primary.query(`select count(*)::int as found from kept where note = '${wanted.row}'`)
   const folders = await foldersOf(stack)
   return [
     ...(address === primary.config.address ? [] : [`${RECORD} is ${address} instead of ${primary.config.address}`]),
-    ...(rows[0]?.['found'] === 1 ? [] : [`the row "${wanted.row}" is there ${rows[0]?.['found']} times`]),
+    ...(rows[0]?.['found'] === 1 ? [] : [`the row "${wanted.row}" exists ${rows[0]?.['found']} times`]),
     ...(await epochProblems(stack, wanted)),
     ...(await intentProblems(stack, wanted)),
     ...Object.entries(wanted.folders).flatMap(([site, before]) => unexpected(site, before, folders[site] ?? [])),
@@ -72,7 +72,7 @@ async function epochProblems(stack: Stack, { primary, other, epoch }: ExpectedPa
 
 const epochOf = (epoch: ExpectedPairState['epoch'], site: string): number | undefined => (typeof epoch === 'number' ? epoch : epoch[site])
 
-/** Finds unresolved promotion intents. The promoted site keeps its current intent so that a retried step is idempotent. */
+/** Finds leftover intent files, which a site writes before it is promoted. Only the current primary may keep one, for its current epoch. */
 async function intentProblems(stack: Stack, { primary, epoch }: ExpectedPairState): Promise<string[]> {
   const found = sitesOf(stack).map(async (site) => {
     const own = site.name === primary ? `promote-${epochOf(epoch, primary)}.json` : ''
@@ -96,7 +96,7 @@ async function fencedProblems(stack: Stack, site: PairSite): Promise<string[]> {
   return [
     ...(started.exitCode === 0 ? [`the fenced ${site.name} could be started`] : []),
     ...running.map(({ pid, name }) => `process ${pid} ${name} on the fenced ${site.name}`),
-    ...((await isStartBlocked(siteOf(stack.pair, site))) ? [] : [`${site.name} is not pinned`]),
+    ...((await isStartBlocked(siteOf(stack.pair, site))) ? [] : [`${site.name} can still start`]),
   ]
 }
 

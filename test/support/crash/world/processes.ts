@@ -4,8 +4,8 @@ import { until } from '../../../../src/process/wait.ts'
 import { CRASH_ENV } from '../plan.ts'
 
 /**
- * Describes the processes that are still running after 30 s. `mark` is part of the crash plan, which every child inherits. Processes
- * working under the directory `except` are checked separately.
+ * Waits up to 30 s for the workers' child processes to exit, and describes the remaining ones. They are recognized by `mark` in their
+ * inherited environment. Processes whose working directory is under `except` are ignored.
  */
 export async function markedProcesses(mark: string, except: string): Promise<string[]> {
   let left: string[] = []

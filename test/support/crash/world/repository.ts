@@ -17,7 +17,9 @@ export async function pointsOf(lane: Lane, source: string, repository = reposito
   return (await lane.services.catalog(repository)).listPoints(source)
 }
 
-/** Returns all problems found. The artifacts of the recovery points in `fresh` are read completely. */
+/**
+ * Returns the source's pending uploads, damaged records and orphaned objects. Also reads every artifact of the recovery points in `fresh`.
+ */
 export async function repositoryProblems(
   lane: Lane,
   source: string,
@@ -33,7 +35,7 @@ export async function repositoryProblems(
   for (const { id } of scan.points) manifests.set(id, (await catalog.readManifest(source, id)).manifest)
   for await (const { key } of store.list(sourcePrefix(source))) {
     const id = parsePointKey(key)?.id
-    if (id !== undefined && !belongs(key, source, id, manifests.get(id))) problems.push(`object ${key} belongs to no point`)
+    if (id !== undefined && !belongs(key, source, id, manifests.get(id))) problems.push(`object ${key} belongs to no recovery point`)
   }
   for (const id of fresh) problems.push(...(await unreadable(lane, store, `${source} ${id}`, manifests.get(id))))
   return problems

@@ -17,7 +17,7 @@ export interface Expected {
   databases?: readonly string[]
 }
 
-/** Waits up to 30 s for sessions to end, because the server takes time to notice a killed client. */
+/** Returns the leftovers on a PostgreSQL server. First waits up to 30 s for sessions to end, because a killed client is noticed late. */
 export async function serverProblems(server: Server, { slots = [], databases = [] }: Expected = {}): Promise<string[]> {
   let sessions: string[] = []
   await until(
