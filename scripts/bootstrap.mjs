@@ -10,7 +10,7 @@ import { constants } from 'node:os'
 import { delimiter, dirname, join, resolve } from 'node:path'
 import { fileURLToPath } from 'node:url'
 import { withLock } from './lock.mjs'
-import { flagsOf } from './node-flags.mjs'
+import { readNodeFlags } from './node-flags.mjs'
 
 const root = dirname(dirname(fileURLToPath(import.meta.url)))
 const bin = join(root, 'node_modules', '.bin')
@@ -22,24 +22,24 @@ async function main() {
   const [script, ...args] = process.argv.slice(2)
   if (!script) fail('usage: node scripts/bootstrap.mjs <script.ts> [arguments]')
   if (Number(process.versions.node.split('.')[0]) < 20) fail(`Node 20 or later and npm are required; found Node ${process.versions.node}`)
-  if (!packagesFit()) await withLock(root, install, { onWait: () => say('another run is installing the packages: waiting for it') })
+  if (!arePackagesCurrent()) await withLock(root, install, { onWait: () => say('another run is installing the packages: waiting for it') })
   const path = resolve(root, script)
-  become(join(bin, 'node'), [...flagsOf(path), path, ...args])
+  execProgram(join(bin, 'node'), [...readNodeFlags(path), path, ...args])
 }
 
 /** True if node_modules matches package-lock.json. npm writes its own lock file there as the last step of an install. */
-function packagesFit() {
-  const wanted = packagesOf(join(root, 'package-lock.json'))
-  const present = packagesOf(join(root, 'node_modules', '.package-lock.json'))
-  if (!wanted || !present || !existsSync(join(bin, 'node'))) return false
-  const same = (/** @type {string} */ path) => present[path]?.version === wanted[path]?.version
+function arePackagesCurrent() {
+  const locked = readLockedPackages(join(root, 'package-lock.json'))
+  const present = readLockedPackages(join(root, 'node_modules', '.package-lock.json'))
+  if (!locked || !present || !existsSync(join(bin, 'node'))) return false
+  const same = (/** @type {string} */ path) => present[path]?.version === locked[path]?.version
   // An optional package for another platform may be missing. Every installed package must have the locked version.
-  const needed = Object.keys(wanted).filter((path) => path !== '' && !wanted[path].optional && !wanted[path].devOptional)
-  return needed.every(same) && Object.keys(present).every((path) => !(path in wanted) || same(path))
+  const needed = Object.keys(locked).filter((path) => path !== '' && !locked[path].optional && !locked[path].devOptional)
+  return needed.every(same) && Object.keys(present).every((path) => !(path in locked) || same(path))
 }
 
 /** @returns {Record<string, { version?: string, optional?: boolean, devOptional?: boolean }> | undefined} */
-function packagesOf(/** @type {string} */ file) {
+function readLockedPackages(/** @type {string} */ file) {
   try {
     return JSON.parse(readFileSync(file, 'utf8')).packages
   } catch {
@@ -48,7 +48,7 @@ function packagesOf(/** @type {string} */ file) {
 }
 
 async function install() {
-  if (packagesFit()) return
+  if (arePackagesCurrent()) return
   say('installing packages (npm ci), once: about a minute')
   const started = Date.now()
   const seconds = () => Math.round((Date.now() - started) / 1000)
@@ -57,7 +57,7 @@ async function install() {
   const { code, output } = await npm(['ci', '--ignore-scripts=false', '--no-audit', '--no-fund', '--loglevel=error'])
   clearInterval(ticker)
   if (code !== 0) fail(`npm ci exited with ${code}:\n${output.trim().split('\n').slice(0, 40).join('\n')}`)
-  if (!packagesFit()) fail(`node_modules is incomplete after npm ci; remove node_modules and try again\n${output.trim()}`)
+  if (!arePackagesCurrent()) fail(`node_modules is incomplete after npm ci; remove node_modules and try again\n${output.trim()}`)
   say(`packages installed in ${seconds()} s`)
 }
 
@@ -104,7 +104,7 @@ function killGroup(/** @type {number | undefined} */ pid, /** @type {NodeJS.Sign
 }
 
 /** Runs `program` in place of this process, using execve on Node 22.15 and later. Older versions spawn a child and exit with its status. */
-function become(/** @type {string} */ program, /** @type {string[]} */ args) {
+function execProgram(/** @type {string} */ program, /** @type {string[]} */ args) {
   const env = { ...process.env, PATH: [bin, process.env.PATH].join(delimiter) }
   const { execve } = /** @type {{ execve?: (file: string, args: string[], env: NodeJS.ProcessEnv) => never }} */ (
     /** @type {unknown} */ (process)

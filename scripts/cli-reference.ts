@@ -38,7 +38,7 @@ ${exits.join('\n')}
 ## Options of every command
 
 ${renderOptionsTable(program)}
-${families.flatMap((family) => [`## ${family.replace(/:$/, '')}\n`, ...program.commands.filter((one) => one.helpGroup() === family).flatMap((one) => renderSections(one))]).join('\n')}`
+${families.flatMap((family) => [`## ${family.replace(/:$/, '')}\n`, ...program.commands.filter((member) => member.helpGroup() === family).flatMap((member) => renderSections(member))]).join('\n')}`
 }
 
 /** Renders the Markdown section of a command. A command with subcommands gets one section per subcommand instead. */

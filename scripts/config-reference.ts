@@ -16,7 +16,7 @@ export function renderConfigDocs(): Record<string, string> {
 /** Returns the names of the generated files in docs/ that no longer match the configuration schema. */
 export function findOutdatedDocs(): string[] {
   return Object.entries(renderConfigDocs())
-    .filter(([name, wanted]) => readDoc(name) !== wanted)
+    .filter(([name, expected]) => readDoc(name) !== expected)
     .map(([name]) => name)
 }
 
@@ -52,17 +52,17 @@ ${renderSections(collectRows(schema, '', true)).join('\n')}`
 interface ReferenceRow {
   path: string
   kind: string
-  standing: string
+  defaultText: string
   meaning: string
 }
 
 /** Renders one table per top-level key. A key with several variants, such as the source drivers, gets one table per variant. */
 function renderSections(all: ReferenceRow[]): string[] {
   const tables = new Map<string, Map<string, string>>()
-  for (const { path, kind, standing, meaning } of all) {
+  for (const { path, kind, defaultText, meaning } of all) {
     const [, section = path, key = ''] = /^(\w+(?:\.<name>)?(?: \([^)]*\))?)\.?(.*)$/.exec(path) ?? []
     const table = tables.get(section) ?? new Map<string, string>()
-    table.set(key, `| ${inlineCode(key)} | ${kind} | ${standing} | ${meaning} |`)
+    table.set(key, `| ${inlineCode(key)} | ${kind} | ${defaultText} | ${meaning} |`)
     tables.set(section, table)
   }
   return [...extractSharedRows(tables)].map(
@@ -79,11 +79,11 @@ function extractSharedRows(tables: Map<string, Map<string, string>>): Map<string
   for (const [section, table] of tables) {
     const part = section.replace(/ \(.*/, '')
     const kinds = [...tables].filter(([other]) => other.startsWith(`${part} (`)).map(([, rows]) => rows)
-    const inAll = (key: string, row: string) => part !== section && kinds.length > 1 && kinds.every((rows) => rows.get(key) === row)
-    for (const ofAll of [true, false])
+    const isShared = (key: string, row: string) => part !== section && kinds.length > 1 && kinds.every((rows) => rows.get(key) === row)
+    for (const isSharedPass of [true, false])
       for (const [key, row] of table) {
-        const place = inAll(key, row) ? part : section
-        if (ofAll === (place === part)) found.set(place, (found.get(place) ?? new Map<string, string>()).set(key, row))
+        const targetSection = isShared(key, row) ? part : section
+        if (isSharedPass === (targetSection === part)) found.set(targetSection, (found.get(targetSection) ?? new Map<string, string>()).set(key, row))
       }
   }
   return found
@@ -136,9 +136,9 @@ function isPlain(shape: JsonSchemaNode): boolean {
 }
 
 function buildRow(shape: JsonSchemaNode, path: string, required: boolean, group: string | undefined): ReferenceRow {
-  const needed = required ? (group ? `required in ${inlineCode(group)}` : '') : 'optional'
-  const standing = shape.default === undefined ? needed : inlineCode(JSON.stringify(shape.default))
-  return { path, kind: describeType(shape), standing, meaning: escapeMarkdown(shape.description ?? '') }
+  const requirement = required ? (group ? `required in ${inlineCode(group)}` : '') : 'optional'
+  const defaultText = shape.default === undefined ? requirement : inlineCode(JSON.stringify(shape.default))
+  return { path, kind: describeType(shape), defaultText, meaning: escapeMarkdown(shape.description ?? '') }
 }
 
 function describeType(shape: JsonSchemaNode): string {

@@ -15,7 +15,7 @@ import type { QuickstartReport } from './quickstart/report.ts'
 import { ensureToolbox } from './toolbox/ensure.ts'
 import { findProgram } from './toolbox/find.ts'
 import { POSTGRES_BIN, postgresBin, type PostgresVersion, createAccessibleTempDir } from './toolbox/postgres.ts'
-import { PAIR, PROGRAMS } from './toolbox/programs.ts'
+import { QUICKSTART_PROGRAMS, PROGRAMS } from './toolbox/programs.ts'
 
 const README = join(import.meta.dirname, '../README.md')
 const QUICKSTART = join(import.meta.dirname, 'quickstart/main.ts')
@@ -34,7 +34,7 @@ const HEAD = `| PostgreSQL | pgBackRest | ${Object.values(STEPS).join(' | ')} |\
 const stop = new AbortController()
 for (const signal of ['SIGINT', 'SIGTERM', 'SIGHUP'] as const) process.on(signal, () => stop.abort())
 
-await ensureToolbox({ only: PAIR, signal: stop.signal })
+await ensureToolbox({ only: QUICKSTART_PROGRAMS, signal: stop.signal })
 const systemMajor = String(Number.parseInt(await readProgramVersion(join(POSTGRES_BIN, 'postgres')), 10))
 const others = PROGRAMS.flatMap(({ name }) => /^postgres-(\d+)$/.exec(name)?.[1] ?? [])
 const all = [...new Set([systemMajor, ...others])].sort()
@@ -69,7 +69,7 @@ async function testVersion(major: string): Promise<{ ok: boolean; row: string }>
     stop.signal.throwIfAborted()
     const report = JSON.parse(await readFile(file, 'utf8')) as QuickstartReport
     const cells = Object.keys(STEPS).map((name) => {
-      const step = report.steps.find((one) => one.name === name)
+      const step = report.steps.find((candidate) => candidate.name === name)
       return step === undefined ? 'not reached' : step.ok ? 'yes' : 'failed'
     })
     const versions = await Promise.all([

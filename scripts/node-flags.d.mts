@@ -1,2 +1,2 @@
 /** Returns the Node flags in the shebang line of the script at this path, or an empty list. */
-export function flagsOf(script: string): string[]
+export function readNodeFlags(script: string): string[]

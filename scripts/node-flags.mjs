@@ -2,7 +2,7 @@
 import { readFileSync } from 'node:fs'
 
 /** @param {string} script its path @returns {string[]} */
-export function flagsOf(script) {
+export function readNodeFlags(script) {
   const [first = ''] = readFileSync(script, 'utf8').split('\n', 1)
   return /^#!\S+ -S node (.+)$/.exec(first)?.[1]?.split(' ') ?? []
 }

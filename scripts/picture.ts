@@ -48,9 +48,9 @@ export function sampleOverview(): Overview {
     completedRun('verifyRestore', 'orders', 12, 312),
     completedRun('backup', 'sessions', 190, 7),
   ]
-  const known = (more: Pick<SourceFactsInput, 'driver' | 'points' | 'restoreSeconds' | 'objectives'>, next: number): SourceFactsInput => ({
+  const factsInput = (overrides: Pick<SourceFactsInput, 'driver' | 'points' | 'restoreSeconds' | 'objectives'>, next: number): SourceFactsInput => ({
     ...{ freshness: '25h', runs, now: NOW, next: ago(-next) },
-    ...more,
+    ...overrides,
   })
   const orders = samplePoints('orders', 88, 14, 48e9, (day) => day !== 31)
   const sessions = samplePoints('sessions', 60, 190, 2.1e9, () => true)
@@ -58,10 +58,10 @@ export function sampleOverview(): Overview {
   const sources = [
     buildSourceFacts(
       'orders',
-      known({ driver: 'postgres-physical', points: orders, restoreSeconds: 312, objectives: { rpo: '15m', rto: '1h' } }, 46),
+      factsInput({ driver: 'postgres-physical', points: orders, restoreSeconds: 312, objectives: { rpo: '15m', rto: '1h' } }, 46),
     ),
-    buildSourceFacts('sessions', known({ driver: 'redis', points: sessions, restoreSeconds: 9 }, 170)),
-    buildSourceFacts('uploads', known({ driver: 'bucket', points: uploads, restoreSeconds: 1900 }, 480)),
+    buildSourceFacts('sessions', factsInput({ driver: 'redis', points: sessions, restoreSeconds: 9 }, 170)),
+    buildSourceFacts('uploads', factsInput({ driver: 'bucket', points: uploads, restoreSeconds: 1900 }, 480)),
   ]
   return assessHealth({ ...emptyObservations(), at: new Date(NOW).toISOString(), sources, runs })
 }
@@ -72,9 +72,9 @@ const VIEWER = { name: 'ana', role: 'operator' } as const
 /** Returns the SHA-256 of the rendered page and its style sheet. */
 export function fingerprint(): string {
   const style = readFileSync(join(ROOT, 'src/server/style.css'), 'utf8')
-  const shown = overviewPage(sampleOverview(), { person: { ...VIEWER, by: 'token' }, once: '' })
+  const html = overviewPage(sampleOverview(), { person: { ...VIEWER, by: 'token' }, once: '' })
   return createHash('sha256')
-    .update(shown + style)
+    .update(html + style)
     .digest('hex')
 }
 

@@ -63,14 +63,14 @@ async function runTests(args: readonly string[]): Promise<TestCounts> {
     const exitCode = await runVitest(buildTestEnvironment(folder), [...reporters, ...args])
     // Give servers time to finish shutting down. After Ctrl-C, wait only briefly, because the interrupted tests never stopped their
     // servers.
-    const left = [
+    const leftovers = [
       ...(await stopLeftovers(folder.tests, stop.signal.aborted ? 500 : 10_000)),
       ...(await readdir(folder.tests)).map((name) => `${name} was left in the temporary folder`),
     ]
     stop.signal.throwIfAborted()
     const counts = readTestCounts(folder.report, exitCode)
-    if (left.length === 0) return counts
-    say(`FAIL the tests left files or processes behind\n${left.join('\n')}`)
+    if (leftovers.length === 0) return counts
+    say(`FAIL the tests left files or processes behind\n${leftovers.join('\n')}`)
     return { ...counts, failed: counts.failed + 1 }
   } finally {
     await folder.remove()

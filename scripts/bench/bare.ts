@@ -11,7 +11,7 @@ import { cpuSeconds } from './rounds.ts'
 
 const CLIENT = fileURLToPath(new URL('./bare-client.ts', import.meta.url))
 
-export interface BarePipe {
+export interface BaselinePipe {
   /** Runs a bash script whose stdout is uploaded (`put`) or whose stdin is the download (`get`). Resolves when the transfer is complete. */
   run(script: string, env: Record<string, string>): Promise<void>
   /** CPU seconds that the S3 client spent on start-up. The benchmark subtracts them from its measurement. */
@@ -20,10 +20,10 @@ export interface BarePipe {
 }
 
 /** Creates a FIFO that is connected to the S3 object `key` by the minimal client (bare-client.ts). Resolves once the client has started. */
-export async function openPipe(
+export async function openBaselinePipe(
   verb: 'put' | 'get',
   options: { dir: string; s3: S3Server; bucket: string; key: string; signal: AbortSignal },
-): Promise<BarePipe> {
+): Promise<BaselinePipe> {
   const { dir, s3, bucket, key, signal } = options
   const [fifo, logFile] = [join(dir, `bare-${verb}.fifo`), join(dir, `bare-${verb}.log`)]
   await rm(fifo, { force: true })

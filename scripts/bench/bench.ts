@@ -7,7 +7,7 @@ export interface Bench {
   signal: AbortSignal
   say(line: string): void
   /** Cleanup actions run in reverse order when the benchmark group ends, or on Ctrl-C. */
-  cleanup: { add(what: () => Promise<void>): void }
+  cleanup: { add(action: () => Promise<void>): void }
   /** Size of the database, in bytes. */
   size: number
   /** Size of the long stream in the memory benchmark, in bytes. */

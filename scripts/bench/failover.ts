@@ -16,9 +16,9 @@ import { awaitWhileWorkerRuns } from './stack.ts'
 
 export async function benchFailover(bench: Bench, stack: Stack): Promise<void> {
   const { primary: east, standby: west, slot } = stack.pair
-  const machine: number[] = []
+  const totalTimes: number[] = []
   const outage: number[] = []
-  const bare: number[] = []
+  const manualTimes: number[] = []
   const phases: Record<string, number[]> = {}
   // Round 0 is a warm-up and is not counted, because it includes compilation, connections and other one-time setup.
   for (let number = 0; number <= bench.rounds; number++) {
@@ -27,12 +27,12 @@ export async function benchFailover(bench: Bench, stack: Stack): Promise<void> {
     const report = await awaitWhileWorkerRuns(stack, runFailoverWorkflow(stack, number), bench.signal)
     const totalSeconds = FAILOVER_PHASES.filter((phase) => phase !== 'approval').reduce((sum, phase) => sum + report.phases[phase], 0)
     if (counted) {
-      machine.push(totalSeconds)
+      totalTimes.push(totalSeconds)
       outage.push(totalSeconds - report.phases.detect)
       for (const phase of FAILOVER_PHASES) phases[phase] = [...(phases[phase] ?? []), report.phases[phase]]
     }
     const seconds = await raceWithAbort(switchManually(stack, { from: west, to: east }), bench.signal)
-    if (counted) bare.push(seconds)
+    if (counted) manualTimes.push(seconds)
     bench.say(
       `${counted ? `round ${number} of ${bench.rounds}` : 'warm-up'}: failover ${totalSeconds.toFixed(2)} s, manual ${seconds.toFixed(2)} s`,
     )
@@ -44,7 +44,7 @@ export async function benchFailover(bench: Bench, stack: Stack): Promise<void> {
   const against = 'a manual switchover in the opposite direction: clean stop through the same supervisor, pg_promote and nsupdate'
   const limit = `${parts.join(', ')}; each step is an activity on the affected host, and fencing is verified by checking that the old primary cannot start`
   const goal = { factor: 1, plusSeconds: 2 }
-  bench.add(buildComparisonRow({ name: 'failover time, all phases except approval', against, limit }, machine, bare, goal))
+  bench.add(buildComparisonRow({ name: 'failover time, all phases except approval', against, limit }, totalTimes, manualTimes, goal))
   bench.add(
     buildComparisonRow(
       {
@@ -53,7 +53,7 @@ export async function benchFailover(bench: Bench, stack: Stack): Promise<void> {
         limit: 'as above, without the readiness checks, during which the old primary still accepts writes',
       },
       outage,
-      bare,
+      manualTimes,
       goal,
     ),
   )
@@ -101,8 +101,8 @@ async function rejoinAsStandby(site: PairSite, primary: PairSite, slot: string):
     program: 'chown',
     args: ['--reference', join(site.config.dataDir, 'PG_VERSION'), join(site.config.dataDir, 'standby.signal')],
   })
-  const answer = await site.supervise('start')
-  if (answer.exitCode !== 0) throw new Error(`Cannot start ${site.name}: ${answer.message}`)
+  const reply = await site.supervise('start')
+  if (reply.exitCode !== 0) throw new Error(`Cannot start ${site.name}: ${reply.message}`)
   await until(() => site.query('select 1').catch(() => false as const), { timeoutMs: 60_000, what: `${site.name} to answer` })
   await site.query(`alter system set primary_conninfo = 'host=${address} port=${port} user=repl application_name=${site.name}'`)
   await site.query(`alter system set primary_slot_name = '${slot}'`)
@@ -117,13 +117,13 @@ async function rejoinAsStandby(site: PairSite, primary: PairSite, slot: string):
  * the next failover would consider the standby to be on the old timeline.
  */
 async function awaitTimeline(site: PairSite, primary: PairSite): Promise<void> {
-  const timelineOf = async (one: PairSite) => Number((await one.query('select timeline_id as id from pg_control_checkpoint()'))[0]?.['id'])
+  const readTimeline = async (server: PairSite) => Number((await server.query('select timeline_id as id from pg_control_checkpoint()'))[0]?.['id'])
   await primary.query('checkpoint')
-  const timeline = await timelineOf(primary)
+  const timeline = await readTimeline(primary)
   await until(
     async () => {
       await site.query('checkpoint')
-      return (await timelineOf(site)) === timeline
+      return (await readTimeline(site)) === timeline
     },
     { timeoutMs: 60_000, everyMs: 250, what: `${site.name} to record timeline ${timeline}` },
   )

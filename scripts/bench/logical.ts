@@ -2,7 +2,7 @@
 import { createArtifactSink } from '../../src/repository/stream/artifact-sink.ts'
 import type { Manifest } from '../../src/core/records.ts'
 import { POSTGRES_BIN } from '../toolbox/postgres.ts'
-import { type BarePipe, openPipe } from './bare.ts'
+import { type BaselinePipe, openBaselinePipe } from './bare.ts'
 import type { Bench } from './bench.ts'
 import { BUCKET, DATABASE } from './names.ts'
 import { measureInRounds, formatCpuComparison } from './rounds.ts'
@@ -16,14 +16,14 @@ export async function benchLogical(bench: Bench, source: BenchSource): Promise<v
   const { dir, signal, cores } = bench
   const { s3, store, recipient } = source
   const dump = { program: `${POSTGRES_BIN}/pg_dump`, args: ['-Fc', '-Z0', ...connectionArgs(source)] }
-  let pipe: BarePipe | undefined
+  let pipe: BaselinePipe | undefined
   let manifest: Manifest | undefined
   const samples = await measureInRounds(
     [
       {
         name: 'bare pipe',
         before: async () => {
-          pipe = await openPipe('put', { dir, s3, bucket: BUCKET, key: KEY, signal })
+          pipe = await openBaselinePipe('put', { dir, s3, bucket: BUCKET, key: KEY, signal })
         },
         run: async () => pipe?.run(baselineDumpScript(source), { RECIPIENT: recipient }),
         cpuBefore: () => pipe?.loadCpu ?? 0,

@@ -7,7 +7,7 @@ import { messageOf } from '../../src/core/errors.ts'
 import { formatErrorChain } from '../causes.ts'
 import { createCleanup } from '../quickstart/stack.ts'
 import { ensureToolbox } from '../toolbox/ensure.ts'
-import { PAIR } from '../toolbox/programs.ts'
+import { QUICKSTART_PROGRAMS } from '../toolbox/programs.ts'
 import type { Bench } from './bench.ts'
 import { GROUPS, PARTS } from './parts.ts'
 import { type BenchRow, formatResults } from './rows.ts'
@@ -60,7 +60,7 @@ type BenchSettings = Pick<Bench, 'size' | 'stream' | 'rounds' | 'signal'>
 async function runGroups(settings: BenchSettings, only: readonly string[], rows: BenchRow[]): Promise<boolean> {
   let failed = false
   try {
-    await ensureToolbox({ only: PAIR, progress: say, signal: settings.signal })
+    await ensureToolbox({ only: QUICKSTART_PROGRAMS, progress: say, signal: settings.signal })
   } catch (error) {
     say(messageOf(error))
     return true

@@ -28,14 +28,14 @@ const artifact = await sink.store({
   stages: [{ program: 'head', args: ['-c', bytes, '/dev/urandom'] }],
 })
 const seconds = (performance.now() - from) / 1000
-const most = readResidentMb('VmHWM')
+const peak = readResidentMb('VmHWM')
 if (artifact.storedBytes < Number(bytes)) throw new Error('the stored artifact is smaller than the incompressible input')
 await store.delete(artifact.key)
 store.close()
 await worker.stop()
-process.stdout.write(`${JSON.stringify({ ready, most, seconds: round(seconds, 1) })}\n`)
+process.stdout.write(`${JSON.stringify({ ready, peak, seconds: round(seconds, 1) })}\n`)
 
 function readResidentMb(field: 'VmRSS' | 'VmHWM'): number {
-  const found = new RegExp(`^${field}:\\s+(\\d+) kB`, 'm').exec(readFileSync('/proc/self/status', 'utf8'))
-  return Math.round((Number(found?.[1]) * 1024) / 1e6)
+  const match = new RegExp(`^${field}:\\s+(\\d+) kB`, 'm').exec(readFileSync('/proc/self/status', 'utf8'))
+  return Math.round((Number(match?.[1]) * 1024) / 1e6)
 }

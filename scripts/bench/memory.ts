@@ -5,7 +5,7 @@ import { fileURLToPath } from 'node:url'
 import { stringify } from 'yaml'
 import { generateSigningKey } from '../../src/repository/catalog/signing.ts'
 import { run } from '../../src/process/run.ts'
-import { flagsOf } from '../node-flags.mjs'
+import { readNodeFlags } from '../node-flags.mjs'
 import { startS3 } from '../toolbox/s3.ts'
 import { startTemporal } from '../toolbox/temporal.ts'
 import type { Bench } from './bench.ts'
@@ -21,7 +21,7 @@ const SHORT_STREAM_BYTES = 100e6
 
 interface MemoryUsage {
   ready: number
-  most: number
+  peak: number
   seconds: number
 }
 
@@ -30,21 +30,21 @@ export async function benchMemory(bench: Bench): Promise<void> {
   const measure = async (roles: string, bytes: number): Promise<MemoryUsage> => {
     bench.signal.throwIfAborted()
     const { stdout } = await run(
-      { program: process.execPath, args: [...flagsOf(ENTRY), WORKER, configFile, roles, String(bytes)] },
+      { program: process.execPath, args: [...readNodeFlags(ENTRY), WORKER, configFile, roles, String(bytes)] },
       { signal: bench.signal },
     )
     const usage = JSON.parse(stdout.trim().split('\n').at(-1) ?? '') as MemoryUsage
-    bench.say(`${roles}, ${formatSize(bytes)}: ${usage.most} MB peak, ${usage.ready} MB after start-up, in ${usage.seconds} s`)
+    bench.say(`${roles}, ${formatSize(bytes)}: ${usage.peak} MB peak, ${usage.ready} MB after start-up, in ${usage.seconds} s`)
     return usage
   }
   const short = await measure('data', SHORT_STREAM_BYTES)
   const long = await measure('data', bench.stream)
   const all = await measure('control,data', bench.stream)
-  const row = (what: string, usage: MemoryUsage, limit: string) =>
+  const row = (label: string, usage: MemoryUsage, limit: string) =>
     bench.add({
-      name: `peak resident memory of a worker in MB, ${what}`,
+      name: `peak resident memory of a worker in MB, ${label}`,
       against: 'no baseline; peak RSS of the worker process while it compresses, encrypts and uploads random data',
-      value: usage.most,
+      value: usage.peak,
       goal: MAX_RESIDENT_MB,
       goalText: `${MAX_RESIDENT_MB} MB`,
       limit,
@@ -54,7 +54,7 @@ export async function benchMemory(bench: Bench): Promise<void> {
   row(
     `role data, ${formatSize(bench.stream)}`,
     long,
-    `${base(long)}; ${formatSigned(long.most - short.most)} MB compared with ${formatSize(SHORT_STREAM_BYTES)}; ${long.seconds} s`,
+    `${base(long)}; ${formatSigned(long.peak - short.peak)} MB compared with ${formatSize(SHORT_STREAM_BYTES)}; ${long.seconds} s`,
   )
   row(`roles control and data, ${formatSize(bench.stream)}`, all, `${base(all)}; plus the V8 isolate that runs workflows`)
 }

@@ -15,14 +15,14 @@ import { benchTables } from './tables.ts'
 
 export interface BenchGroup {
   parts: readonly string[]
-  run(bench: Bench, wanted: readonly string[]): Promise<void>
+  run(bench: Bench, selected: readonly string[]): Promise<void>
 }
 
 export const GROUPS: readonly BenchGroup[] = [
   {
     parts: ['logical', 'readers', 'physical', 'verify'],
-    async run(bench, wanted) {
-      const [logical, readers, physical, verify] = ['logical', 'readers', 'physical', 'verify'].map((part) => wanted.includes(part))
+    async run(bench, selected) {
+      const [logical, readers, physical, verify] = ['logical', 'readers', 'physical', 'verify'].map((part) => selected.includes(part))
       const source = await startSource(bench)
       if (logical) await benchLogical(bench, source)
       if (readers) await benchReaders(bench, source)
@@ -41,10 +41,10 @@ export const GROUPS: readonly BenchGroup[] = [
   { parts: ['rocksdb'], run: benchRocksdb },
   {
     parts: ['events', 'failover'],
-    async run(bench, wanted) {
+    async run(bench, selected) {
       const stack = await startBenchStack(bench)
-      if (wanted.includes('events')) await benchEvents(bench, stack)
-      if (wanted.includes('failover')) await benchFailover(bench, stack)
+      if (selected.includes('events')) await benchEvents(bench, stack)
+      if (selected.includes('failover')) await benchFailover(bench, stack)
     },
   },
 ]

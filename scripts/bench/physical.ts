@@ -18,13 +18,13 @@ export async function benchPhysicalBackup(bench: Bench, source: BenchSource): Pr
     { ...bench, servers: source.servers },
   )
   const { seconds } = samples
-  const row = (name: string, label: string, why: string) =>
+  const row = (name: string, label: string, bottleneck: string) =>
     bench.add(
       buildComparisonRow(
         {
           name: label,
           against: 'pgbackrest --type=full backup, of the same stanza into the same encrypted S3 repository',
-          limit: `${formatCpuComparison(samples, name, 'pgbackrest backup', bench.cores)}; ${why}`,
+          limit: `${formatCpuComparison(samples, name, 'pgbackrest backup', bench.cores)}; ${bottleneck}`,
         },
         seconds[name] ?? [],
         seconds['pgbackrest backup'] ?? [],

@@ -15,7 +15,7 @@ import {
   createPostgresDir,
   formatPostgresSettings,
 } from '../toolbox/postgres.ts'
-import { openPipe } from './bare.ts'
+import { openBaselinePipe } from './bare.ts'
 import type { Bench } from './bench.ts'
 import { baselineDumpScript } from './logical.ts'
 import { BUCKET, DATABASE } from './names.ts'
@@ -31,7 +31,7 @@ export interface RestoreBenchSelection {
   verify: boolean
 }
 
-export async function benchPhysicalRestore(bench: Bench, source: BenchSource, wanted: RestoreBenchSelection): Promise<void> {
+export async function benchPhysicalRestore(bench: Bench, source: BenchSource, selection: RestoreBenchSelection): Promise<void> {
   bench.say('taking a physical backup to restore')
   const manifest = await source.take(source.physicalBarrier)
   const bare = 'pgbackrest restore, then starting a server that replays WAL to the same restore point'
@@ -39,9 +39,9 @@ export async function benchPhysicalRestore(bench: Bench, source: BenchSource, wa
     driver: source.physicalBarrier,
     manifest,
     bare: physicalBaseline(bench, source, manifest),
-    wanted,
+    selection,
   })
-  if (wanted.restore) {
+  if (selection.restore) {
     bench.add(
       buildComparisonRow(
         {
@@ -55,15 +55,15 @@ export async function benchPhysicalRestore(bench: Bench, source: BenchSource, wa
       ),
     )
   }
-  if (!wanted.verify) return
+  if (!selection.verify) return
   const full = 'amcheck of all tables and indexes and the checksum of every page'
   addVerificationRows(bench, samples, 'physical', bare, `digests of all rows, ${full}`)
-  const about = {
+  const labels = {
     name: 'verifyRestore of a physical backup without barrier, depth full',
     against: bare,
     limit: `${full} read all data a second time`,
   }
-  bench.add(buildComparisonRow(about, samples.seconds[NO_BARRIER] ?? [], samples.seconds['bare'] ?? [], { factor: 1.5 }))
+  bench.add(buildComparisonRow(labels, samples.seconds[NO_BARRIER] ?? [], samples.seconds['bare'] ?? [], { factor: 1.5 }))
 }
 
 /** Benchmarks a logical restore. `shape` is a label for the report, such as "one large table". */
@@ -74,11 +74,11 @@ export async function benchLogicalRestore(
 ): Promise<void> {
   bench.say('taking a logical backup to restore')
   const manifest = await source.take(source.logical)
-  const pipe = await openPipe('put', { ...bench, s3: source.s3, bucket: BUCKET, key: BARE_DUMP })
+  const pipe = await openBaselinePipe('put', { ...bench, s3: source.s3, bucket: BUCKET, key: BARE_DUMP })
   await pipe.run(baselineDumpScript(source), { RECIPIENT: source.recipient }).finally(() => pipe.end())
   const local = 'initdb, a server, pg_restore -j2 from a local file'
-  const wanted = { restore: true, verify }
-  const samples = await measureRestores(bench, source, { driver: source.logical, manifest, bare: logicalBaseline(bench, source), wanted })
+  const selection = { restore: true, verify }
+  const samples = await measureRestores(bench, source, { driver: source.logical, manifest, bare: logicalBaseline(bench, source), selection })
   const { restore = [], bare = [], download = [] } = samples.seconds
   const limit = `${formatBusyCores(samples, 'restore', bench.cores)}; Holdfast also downloads, checks digests, restores roles and analyzes; downloading the baseline's file takes ${round(median(download), 1)} s more`
   const fromFile = bare.map((seconds, at) => seconds - (download[at] ?? 0))
@@ -90,20 +90,20 @@ export async function benchLogicalRestore(
 const NO_BARRIER = 'depth full, no barrier'
 const BARE_DUMP = 'bare/restore.zst.age'
 
-function addVerificationRows(bench: Bench, samples: Samples, what: string, against: string, full: string): void {
+function addVerificationRows(bench: Bench, samples: Samples, backupType: string, against: string, full: string): void {
   for (const depth of ['full', 'restore'] as const) {
     const reads =
       depth === 'full' ? `${full} read all data a second time` : 'the restore itself, and the queries of the checks at this depth'
     bench.add(
       buildComparisonRow(
         {
-          name: `verifyRestore of a ${what} backup, depth ${depth}`,
+          name: `verifyRestore of a ${backupType} backup, depth ${depth}`,
           against,
           limit: `${formatBusyCores(samples, `depth ${depth}`, bench.cores)}; ${reads}`,
         },
         samples.seconds[`depth ${depth}`] ?? [],
         samples.seconds['bare'] ?? [],
-        { factor: what === 'logical' ? 1.15 : 1.5 },
+        { factor: backupType === 'logical' ? 1.15 : 1.5 },
       ),
     )
   }
@@ -113,13 +113,13 @@ interface RestoreMeasurement {
   driver: Source
   manifest: Manifest
   bare: Variant
-  wanted: RestoreBenchSelection
+  selection: RestoreBenchSelection
 }
 
 async function measureRestores(
   bench: Bench,
   source: BenchSource,
-  { driver, manifest, bare, wanted }: RestoreMeasurement,
+  { driver, manifest, bare, selection }: RestoreMeasurement,
 ): Promise<Samples> {
   const { context, artifacts } = source
   const dir = join(bench.dir, 'scratch', 'hf')
@@ -136,11 +136,11 @@ async function measureRestores(
     after: destroy,
   })
   const restore: Variant = { name: 'restore', run: () => driver.restore(context, manifest, artifacts, { dir }), after: destroy }
-  const verifications = wanted.verify ? [verification('restore'), verification('full')] : []
+  const verifications = selection.verify ? [verification('restore'), verification('full')] : []
   // By default, the recovery points of a physical source have no row digests.
   const { content: _, ...withoutDigests } = manifest
-  if (wanted.verify && manifest.reference) verifications.push({ ...verification('full', withoutDigests), name: NO_BARRIER })
-  return measureInRounds([bare, ...(wanted.restore ? [restore] : []), ...verifications], bench)
+  if (selection.verify && manifest.reference) verifications.push({ ...verification('full', withoutDigests), name: NO_BARRIER })
+  return measureInRounds([bare, ...(selection.restore ? [restore] : []), ...verifications], bench)
 }
 
 /**
@@ -149,9 +149,9 @@ async function measureRestores(
 function physicalBaseline(bench: Bench, source: BenchSource, manifest: Manifest): Variant {
   const dir = join(bench.dir, 'scratch', 'bare')
   const { reference, consistency } = manifest
-  let copy: Cluster | undefined
+  let instance: Cluster | undefined
   const end = async () => {
-    await copy?.destroy()
+    await instance?.destroy()
     await rm(dir, { recursive: true, force: true })
   }
   bench.cleanup.add(end)
@@ -165,14 +165,14 @@ function physicalBaseline(bench: Bench, source: BenchSource, manifest: Manifest)
     run: async (lap) => {
       const dataDir = join(dir, 'data')
       const to = ['--type=name', `--target=${consistency.restorePoint}`, '--target-action=pause', '--archive-mode=off']
-      const own = [`--pg1-path=${dataDir}`, `--lock-path=${dir}/lock`]
-      await runPgbackrest(source, [`--set=${reference?.label}`, ...to, ...own, 'restore'], bench.signal)
+      const paths = [`--pg1-path=${dataDir}`, `--lock-path=${dir}/lock`]
+      await runPgbackrest(source, [`--set=${reference?.label}`, ...to, ...paths, 'restore'], bench.signal)
       lap('bare files')
       const port = await freePort()
       const settings = { port: String(port), unix_socket_directories: join(dir, 'socket'), fsync: 'off' }
       await appendFile(join(dataDir, 'postgresql.conf'), formatPostgresSettings(settings))
       const started = openCluster({ dir, address: source.cluster.address, port })
-      copy = started
+      instance = started
       await started.start()
       await until(async () => (await started.query('select pg_get_wal_replay_pause_state() as state'))[0]?.['state'] === 'paused', {
         timeoutMs: 600_000,
@@ -188,11 +188,11 @@ function logicalBaseline(bench: Bench, source: BenchSource): Variant {
   const { dir, signal } = bench
   const { s3, identityFile } = source
   const folder = join(dir, 'scratch', 'bare')
-  let pipe: Awaited<ReturnType<typeof openPipe>> | undefined
-  let copy: Cluster | undefined
+  let pipe: Awaited<ReturnType<typeof openBaselinePipe>> | undefined
+  let instance: Cluster | undefined
   const end = async () => {
     await pipe?.end()
-    await copy?.destroy()
+    await instance?.destroy()
     await rm(folder, { recursive: true, force: true })
   }
   bench.cleanup.add(end)
@@ -200,14 +200,14 @@ function logicalBaseline(bench: Bench, source: BenchSource): Variant {
     name: 'bare',
     before: async () => {
       await createPostgresDir(folder, 0o755)
-      pipe = await openPipe('get', { dir, s3, bucket: BUCKET, key: BARE_DUMP, signal })
+      pipe = await openBaselinePipe('get', { dir, s3, bucket: BUCKET, key: BARE_DUMP, signal })
     },
     run: async (lap) => {
       const file = join(folder, 'dump')
       await pipe?.run('age -d -i "$IDENTITY" | zstd -q -d -c > "$FILE"', { IDENTITY: identityFile, FILE: file })
       lap('download')
-      copy = await createCluster({ dir: folder, settings: LOAD_SETTINGS, dbname: DATABASE })
-      const target = ['-h', copy.address, '-p', String(copy.port), '-U', copy.user, '-d', DATABASE]
+      instance = await createCluster({ dir: folder, settings: LOAD_SETTINGS, dbname: DATABASE })
+      const target = ['-h', instance.address, '-p', String(instance.port), '-U', instance.user, '-d', DATABASE]
       await run(postgresCommand('pg_restore', ['-j2', '--exit-on-error', ...target, file]), { signal })
     },
     after: end,

@@ -112,15 +112,15 @@ async function benchRestore(bench: Bench, { driver, store, identityFile, shell }
     ],
     { ...bench, warm: bench.size < SKIP_WARM_UP_BYTES },
   )
-  for (const [what, reads] of [
+  for (const [operation, reads] of [
     ['restore', 'the digest of each file is checked during the download'],
     ['verification', 'the restore, a second digest of each file, and reading every key'],
   ] as const) {
     const names = {
-      name: `${what} of a RocksDB store of ${formatMegabytes(size)}`,
-      limit: `${formatBusyCores(samples, what, cores)}; ${reads}`,
+      name: `${operation} of a RocksDB store of ${formatMegabytes(size)}`,
+      limit: `${formatBusyCores(samples, operation, cores)}; ${reads}`,
     }
-    const { [what]: ours = [], bare = [] } = samples.seconds
-    bench.add(buildComparisonRow({ ...names, against: 'age -d | zstd -d | tar -x' }, ours, bare, { factor: 1.05, plusSeconds: 2 }))
+    const { [operation]: measured = [], bare = [] } = samples.seconds
+    bench.add(buildComparisonRow({ ...names, against: 'age -d | zstd -d | tar -x' }, measured, bare, { factor: 1.05, plusSeconds: 2 }))
   }
 }

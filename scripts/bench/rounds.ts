@@ -78,9 +78,9 @@ async function measureOnce(
 }
 
 /** Formats the CPU comparison for a CPU-bound benchmark, like "CPU 12.3 s against 11.8 s (1.04×)", followed by the number of busy cores. */
-export function formatCpuComparison({ cpu, busy }: Samples, ours: string, bare: string, cores: number): string {
-  const [a, b] = [median(cpu[ours] ?? []), median(cpu[bare] ?? [])]
-  return `CPU ${round(a, 1)} s against ${round(b, 1)} s (${round(a / b, 2)}×), ${formatBusyCores({ busy }, ours, cores)}`
+export function formatCpuComparison({ cpu, busy }: Samples, variant: string, baseline: string, cores: number): string {
+  const [a, b] = [median(cpu[variant] ?? []), median(cpu[baseline] ?? [])]
+  return `CPU ${round(a, 1)} s against ${round(b, 1)} s (${round(a / b, 2)}×), ${formatBusyCores({ busy }, variant, cores)}`
 }
 
 export function formatBusyCores({ busy }: Pick<Samples, 'busy'>, name: string, cores: number): string {
@@ -95,13 +95,13 @@ const TICKS_PER_SECOND = 100
 
 /** Returns the total CPU seconds of the given PIDs and their exited children. A PostgreSQL session is counted only after it has closed. */
 export function cpuSeconds(processes: readonly string[]): number {
-  const ticks = processes.map((one) => {
-    const fields = readFileSync(`/proc/${one}/stat`, 'utf8')
+  const ticks = processes.map((value) => {
+    const fields = readFileSync(`/proc/${value}/stat`, 'utf8')
       .replace(/^.*\) /s, '')
       .split(' ')
     return [11, 12, 13, 14].reduce((sum, at) => sum + Number(fields[at]), 0)
   })
-  return ticks.reduce((sum, one) => sum + one, 0) / TICKS_PER_SECOND
+  return ticks.reduce((sum, value) => sum + value, 0) / TICKS_PER_SECOND
 }
 
 function readMachineCpuSeconds(): number {

@@ -30,12 +30,12 @@ export interface BenchGoal {
 /** Builds a result row that compares Holdfast's times with the baseline's. Both arrays have one entry per round, in seconds. */
 export function buildComparisonRow(
   names: { name: string; against: string; limit: string },
-  ours: readonly number[],
-  bare: readonly number[],
+  measured: readonly number[],
+  baseline: readonly number[],
   { factor, plusSeconds = 0 }: BenchGoal,
 ): BenchRow {
-  const [seconds, againstSeconds] = [median(ours), median(bare)]
-  const ratios = ours.map((value, round) => value / (bare[round] as number))
+  const [seconds, againstSeconds] = [median(measured), median(baseline)]
+  const ratios = measured.map((value, round) => value / (baseline[round] as number))
   return {
     ...names,
     ratio: round(seconds / againstSeconds, 3),

@@ -165,9 +165,9 @@ export async function takeBackup(
   })
   const request = { id, kind, attempt: 1, ...(base && { base }) }
   const snapshot = await driver.snapshots?.create(context, request)
-  const captured = await driver.backup(context, { ...request, ...(snapshot && { snapshot }) }, sink)
+  const result = await driver.backup(context, { ...request, ...(snapshot && { snapshot }) }, sink)
   await driver.snapshots?.remove(context, id)
-  const { artifacts, storedBytes = artifacts.reduce((sum, artifact) => sum + artifact.storedBytes, 0), ...rest } = captured
+  const { artifacts, storedBytes = artifacts.reduce((sum, artifact) => sum + artifact.storedBytes, 0), ...rest } = result
   return {
     ...{ format: 'holdfast/v1', type: 'manifest', source: 'bench', id, driver: driver.kind, kind },
     ...{ createdAt: startedAt, completedAt: new Date().toISOString(), holdfastVersion: VERSION, workflowId: 'bench', runId: 'bench' },

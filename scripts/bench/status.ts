@@ -5,7 +5,7 @@ import { EXIT } from '../../src/core/errors.ts'
 import { run } from '../../src/process/run.ts'
 import { type ListingCaches, listRecoveryPoints } from '../../src/status/list-points.ts'
 import { openServices } from '../../workers/services.ts'
-import { flagsOf } from '../node-flags.mjs'
+import { readNodeFlags } from '../node-flags.mjs'
 import type { Bench } from './bench.ts'
 import { createLargeRepository } from './many-points.ts'
 import { measureInRounds } from './rounds.ts'
@@ -22,7 +22,7 @@ export async function benchStatus(bench: Bench): Promise<void> {
   const services = openServices(config)
   cleanup.add(() => services.close())
   const seen: ListingCaches = new Map()
-  const status = [...flagsOf(ENTRY), ENTRY, '--config', configFile, 'status', '--repo-only']
+  const status = [...readNodeFlags(ENTRY), ENTRY, '--config', configFile, 'status', '--repo-only']
   const list = ['-c', `find ${JSON.stringify(`${dir}/repository`)} -type f -printf '%p %s %T@\\n' > /dev/null`]
   const { cpu } = await measureInRounds(
     [

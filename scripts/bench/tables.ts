@@ -37,16 +37,16 @@ export async function benchTables(bench: Bench): Promise<void> {
   const dir = join(bench.dir, 'scratch', 'hf')
   const after = () => logical.destroy({ dir })
   bench.cleanup.add(after)
-  const restore = (name: string, choice: DriverRestoreOptions): Variant => ({
+  const restore = (name: string, options: DriverRestoreOptions): Variant => ({
     name,
     after,
-    run: () => logical.restore(context, next, artifacts, { dir, options: choice }),
+    run: () => logical.restore(context, next, artifacts, { dir, options }),
   })
   const restores = await measureInRounds([restore('all', {}), restore('one', { tables: ['orders_7'] })], bench)
-  const about = {
+  const labels = {
     name: `restore of 1 of ${TABLES} tables`,
     against: 'a restore of all tables',
     limit: `${formatBusyCores(restores, 'one', bench.cores)}; initdb, the start of a server, and the definitions of all tables`,
   }
-  bench.add(buildComparisonRow(about, restores.seconds['one'] ?? [], restores.seconds['all'] ?? [], { factor: 0.1 }))
+  bench.add(buildComparisonRow(labels, restores.seconds['one'] ?? [], restores.seconds['all'] ?? [], { factor: 0.1 }))
 }

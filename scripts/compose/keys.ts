@@ -14,8 +14,8 @@ import { sampleConfig } from './sample-config.ts'
 
 /** Atomically creates `<folder>/made` with the secrets and holdfast.yaml, unless it exists. Returns its path. */
 export async function generateSampleKeys(folder: string, names = ['DNS:s3', 'DNS:localhost', 'IP:127.0.0.1']): Promise<string> {
-  const made = join(folder, 'made')
-  if (existsSync(made)) return made
+  const keysDir = join(folder, 'made')
+  if (existsSync(keysDir)) return keysDir
   const staging = join(folder, 'making')
   await rm(staging, { recursive: true, force: true })
   await mkdir(join(staging, 'tls'), { recursive: true })
@@ -33,7 +33,7 @@ export async function generateSampleKeys(folder: string, names = ['DNS:s3', 'DNS
   await secret('pg-password', password)
   await secret('pgbackrest-passphrase', randomBytes(24).toString('hex'))
   await secret('connection', `host=east port=5432 user=postgres dbname=shop password=${password}`)
-  await writeFile(join(staging, 'holdfast.yaml'), sampleConfig({ keys: made, recipient, publicKey: signing.publicKey }))
+  await writeFile(join(staging, 'holdfast.yaml'), sampleConfig({ keys: keysDir, recipient, publicKey: signing.publicKey }))
   // The PostgreSQL OS user may traverse the directories to read the CA certificate, but cannot read the secrets.
   for (const [path, mode] of [
     [staging, 0o711],
@@ -42,8 +42,8 @@ export async function generateSampleKeys(folder: string, names = ['DNS:s3', 'DNS
     [join(staging, 'tls', 'ca.key'), 0o600],
   ] as const)
     await chmod(path, mode)
-  await rename(staging, made)
-  return made
+  await rename(staging, keysDir)
+  return keysDir
 }
 
 if (import.meta.main) {

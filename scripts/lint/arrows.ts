@@ -7,11 +7,11 @@ interface ImportRule {
   /** The folder whose files this rule applies to. If several rules match a file, the rule with the longest folder wins. */
   from: string
   /** Folders that files in `from` may import. */
-  may: readonly string[]
+  allowed: readonly string[]
   /** Folders from which files in `from` may import only types. */
   types?: readonly string[]
   /** Matches the packages that files in `from` must not import. */
-  never?: RegExp
+  forbidden?: RegExp
 }
 
 const NODE = `node:|(?:${builtinModules.join('|')})$`
@@ -21,20 +21,20 @@ const NO_TEMPORAL = /^@temporalio\//
 const TEMPORAL_FREE_FOLDERS = ['drivers', 'postgres', 'repository', 'process', 'failover', 'table-restore', 'config', 'notify']
 
 export const RULES: readonly ImportRule[] = [
-  { from: 'src/core', may: ['src/core'], never: new RegExp(`^(?:${NODE}|@temporalio/(?!common$))`) },
-  { from: 'src/contract', may: ['src/contract', 'src/core'], never: new RegExp(`^(?:${NODE}|@temporalio/(?!common$|workflow$))`) },
+  { from: 'src/core', allowed: ['src/core'], forbidden: new RegExp(`^(?:${NODE}|@temporalio/(?!common$))`) },
+  { from: 'src/contract', allowed: ['src/contract', 'src/core'], forbidden: new RegExp(`^(?:${NODE}|@temporalio/(?!common$|workflow$))`) },
   {
     from: 'workflows',
-    may: ['workflows', 'src/contract', 'src/core'],
+    allowed: ['workflows', 'src/contract', 'src/core'],
     types: ['activities'],
-    never: new RegExp(`^(?:${NODE}|@temporalio/(?!common$|workflow$))`),
+    forbidden: new RegExp(`^(?:${NODE}|@temporalio/(?!common$|workflow$))`),
   },
-  ...TEMPORAL_FREE_FOLDERS.map((name) => ({ from: `src/${name}`, may: ['src'], never: NO_TEMPORAL })),
-  { from: 'src', may: ['src'] },
-  { from: 'activities', may: ['activities', 'src'] },
-  { from: 'workers', may: ['workers', 'activities', 'workflows', 'src'] },
+  ...TEMPORAL_FREE_FOLDERS.map((name) => ({ from: `src/${name}`, allowed: ['src'], forbidden: NO_TEMPORAL })),
+  { from: 'src', allowed: ['src'] },
+  { from: 'activities', allowed: ['activities', 'src'] },
+  { from: 'workers', allowed: ['workers', 'activities', 'workflows', 'src'] },
   // Scripts are Temporal clients, so they need the result types of workflows and activities.
-  { from: 'scripts', may: ['scripts', 'src', 'workers'], types: ['workflows', 'activities'] },
+  { from: 'scripts', allowed: ['scripts', 'src', 'workers'], types: ['workflows', 'activities'] },
 ]
 
 /** Returns a message if the import violates a rule, otherwise undefined. */
@@ -42,9 +42,9 @@ export function checkImport(file: string, { specifier, typeOnly }: SourceImport)
   const rule = RULES.filter(({ from }) => isWithin(file, from)).sort((a, b) => b.from.length - a.from.length)[0]
   if (!rule) return undefined
   const target = resolveImport(file, specifier)
-  if (target === undefined) return rule.never?.test(specifier) ? `${rule.from} must not import ${specifier}` : undefined
-  if (rule.may.some((folder) => isWithin(target, folder))) return undefined
-  if (!rule.types?.some((folder) => isWithin(target, folder))) return `${rule.from} may not import ${target}: only ${rule.may.join(', ')}`
+  if (target === undefined) return rule.forbidden?.test(specifier) ? `${rule.from} must not import ${specifier}` : undefined
+  if (rule.allowed.some((folder) => isWithin(target, folder))) return undefined
+  if (!rule.types?.some((folder) => isWithin(target, folder))) return `${rule.from} may not import ${target}: only ${rule.allowed.join(', ')}`
   return typeOnly ? undefined : `${rule.from} may import only types of ${target}: write "import type"`
 }
 

@@ -4,7 +4,7 @@ import { parseArgs } from 'node:util'
 import { messageOf } from '../../src/core/errors.ts'
 import { formatErrorChain } from '../causes.ts'
 import { ensureToolbox } from '../toolbox/ensure.ts'
-import { PAIR } from '../toolbox/programs.ts'
+import { QUICKSTART_PROGRAMS } from '../toolbox/programs.ts'
 import { logTail, type PostgresVersion, createAccessibleTempDir } from '../toolbox/postgres.ts'
 import { findLeftovers, readPostmasterPids } from './leftovers.ts'
 import { createSignInToken, startPage } from './page.ts'
@@ -97,11 +97,11 @@ async function main(): Promise<number> {
     },
   })
   allSteps.catch(() => {})
-  let wasKept = false
+  let wasKeptRunning = false
   try {
     await Promise.race([allSteps, interrupted])
     if (values.keep && !abort.signal.aborted) {
-      wasKept = true
+      wasKeptRunning = true
       await announcePage?.()
       await interrupted.catch(() => {})
     }
@@ -114,15 +114,15 @@ async function main(): Promise<number> {
   await Promise.allSettled([starting])
   const servers = await readPostmasterPids(dir)
   await cleanup.end()
-  const left = await findLeftovers(dir, servers)
-  report.steps.push({ name: 'clean', ok: left.length === 0, seconds: 0, detail: left.length === 0 ? 'no leftovers' : left.join('; ') })
+  const leftovers = await findLeftovers(dir, servers)
+  report.steps.push({ name: 'clean', ok: leftovers.length === 0, seconds: 0, detail: leftovers.length === 0 ? 'no leftovers' : leftovers.join('; ') })
   const failures = findUnmetExpectations(report)
   report.ok = failures.length === 0
   process.stdout.write(
     `\n${formatSteps(report.steps)}\n\n${report.ok ? `Everything passed.${values.keep ? '' : ' To keep the servers running afterwards: npm run quickstart -- --keep'}` : `Failed:\n- ${failures.join('\n- ')}`}\n`,
   )
   if (values.json) await writeFile(values.json, `${JSON.stringify(report, null, 2)}\n`)
-  return abort.signal.aborted && !wasKept ? 130 : report.ok ? 0 : 1
+  return abort.signal.aborted && !wasKeptRunning ? 130 : report.ok ? 0 : 1
 }
 
 interface QuickstartRun {
@@ -172,7 +172,7 @@ async function runSteps({
   }
   let session: QuickstartSession | undefined
   const start = timed('start', async () => {
-    await ensureToolbox({ ...(!all && { only: PAIR }), progress: say, signal })
+    await ensureToolbox({ ...(!all && { only: QUICKSTART_PROGRAMS }), progress: say, signal })
     const stack = await startStack(say, cleanup, signal, { dir, version, samples: all ? Object.entries(SAMPLES) : [] })
     session = {
       stack,
@@ -197,11 +197,11 @@ async function runSteps({
   ]
   for (const [index, step] of steps.entries()) {
     if (!session || index + 2 > last) return
-    const now = session
-    const workerFailure = now.stack.workerEnded.then(async (code) => {
-      throw new Error(`the worker exited with ${code}: ${await logTail(`${now.stack.dir}/worker.log`)}`)
+    const activeSession = session
+    const workerFailure = activeSession.stack.workerEnded.then(async (code) => {
+      throw new Error(`the worker exited with ${code}: ${await logTail(`${activeSession.stack.dir}/worker.log`)}`)
     })
     workerFailure.catch(() => {})
-    await timed(step.name, () => Promise.race([step.act(now), workerFailure]))
+    await timed(step.name, () => Promise.race([step.act(activeSession), workerFailure]))
   }
 }

@@ -13,7 +13,7 @@ export async function startPage({ dir, configFile, onStop }: Pick<Stack, 'dir' |
     what: `the page at ${url}`,
     command: holdfastCommand(['serve', '--config', configFile, '--port', String(port)]),
     logFile: join(dir, 'page.log'),
-    answers: async () => (await fetch(`${url}/healthz`).catch(() => undefined))?.ok ?? false,
+    isReady: async () => (await fetch(`${url}/healthz`).catch(() => undefined))?.ok ?? false,
     cleanUp: async () => {},
   })
   onStop(page.stop)

@@ -41,7 +41,7 @@ export function findUnmetExpectations({
   sources = [],
 }: QuickstartReport): string[] {
   const failures: string[] = []
-  const expect = (ok: boolean, sentence: string) => void (ok || failures.push(sentence))
+  const expect = (ok: boolean, failureMessage: string) => void (ok || failures.push(failureMessage))
   for (const step of steps) expect(step.ok, `${step.name}: ${step.detail}`)
   if (verifications.length > 0)
     expect(verifications.every((p) => p.ok) && backups.length >= 2, 'expected two backups, and every verification to pass')

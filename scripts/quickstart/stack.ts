@@ -39,7 +39,7 @@ export interface Stack {
    */
   workerEnded: Promise<number | null>
   /** Registers a cleanup action for a resource that a quickstart step started. The action runs before the servers stop. */
-  onStop(what: () => Promise<void>): void
+  onStop(resource: () => Promise<void>): void
 }
 
 export type LogLine = (line: string) => void
@@ -52,7 +52,7 @@ export function createCleanup() {
   const actions: (() => Promise<void>)[] = []
   let ending: Promise<void> | undefined
   return {
-    add: (what: () => Promise<void>) => void actions.push(what),
+    add: (resource: () => Promise<void>) => void actions.push(resource),
     end: () => {
       ending ??= (async () => {
         while (actions.length > 0)
@@ -87,11 +87,11 @@ export async function startStack(say: LogLine, cleanup: Cleanup, signal: AbortSi
   await mkdir(process.env['TMPDIR'])
   await chmod(process.env['TMPDIR'], 0o1777)
   const begin = async <T extends { stop(): Promise<void> } | { destroy(): Promise<void> }>(
-    what: string,
+    resource: string,
     start: () => Promise<T>,
   ): Promise<T> => {
     signal.throwIfAborted()
-    say(`starting ${what}`)
+    say(`starting ${resource}`)
     const started = await start()
     cleanup.add(() => ('stop' in started ? started.stop() : started.destroy()))
     return started
@@ -140,11 +140,11 @@ export async function startStack(say: LogLine, cleanup: Cleanup, signal: AbortSi
   await createStanza(join(pair.primary.dir, 'backrest', 'pgbackrest.conf'), STANZA)
   const samples: Record<string, SampleSource> = {}
   for (const [name, open] of options.samples ?? []) {
-    const own = join(dir, 'sources', name)
-    await mkdir(own, { recursive: true, mode: 0o755 })
+    const sampleDir = join(dir, 'sources', name)
+    await mkdir(sampleDir, { recursive: true, mode: 0o755 })
     const sample = await begin(`the ${name} sample source`, async () => {
-      const made = await (await open())(own)
-      return { ...made, stop: () => made.close() }
+      const opened = await (await open())(sampleDir)
+      return { ...opened, stop: () => opened.close() }
     })
     samples[name] = sample
   }

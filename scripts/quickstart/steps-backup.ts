@@ -42,15 +42,15 @@ export async function applySchedules(session: QuickstartSession): Promise<string
 }
 
 export async function backupSources(session: QuickstartSession): Promise<string> {
-  const taken: string[] = []
+  const summaryLines: string[] = []
   for (const source of ['shop', 'shop-logical']) {
     session.say(`backing up ${source}`)
     const result = await runWorkflow(session, 'backup', { source, description: 'quickstart' })
     session.report.backups.push({ source, id: result.id, driver: result.driver, storedBytes: result.storedBytes, seconds: result.seconds })
     if (result.warnings.length > 0) session.say(`warnings: ${result.warnings.join('; ')}`)
-    taken.push(`${result.driver} ${(result.storedBytes / 1e6).toFixed(0)} MB in ${result.seconds.toFixed(1)} s`)
+    summaryLines.push(`${result.driver} ${(result.storedBytes / 1e6).toFixed(0)} MB in ${result.seconds.toFixed(1)} s`)
   }
-  return taken.join(', ')
+  return summaryLines.join(', ')
 }
 
 export async function verifyBackups(session: QuickstartSession): Promise<string> {
@@ -101,8 +101,8 @@ export async function recoverFromMistake(session: QuickstartSession): Promise<st
   const tables = report.tables.map(({ name }) => name)
   session.say(formatCopyBackCommand('shop', report.instance, tables))
   await runWorkflow(session, 'copyBack', { source: 'shop', instance: report.instance, tables, requestedBy: 'quickstart' })
-  const back = await countRows()
-  if (back !== expected) throw new Error(`the live database has ${back} of ${expected} rows after the copy-back`)
+  const restoredRows = await countRows()
+  if (restoredRows !== expected) throw new Error(`the live database has ${restoredRows} of ${expected} rows after the copy-back`)
   await runWorkflow(session, 'discardInstance', { source: 'shop', instance: report.instance })
   return `${found} of ${expected} rows recovered, WAL replay stopped at ${session.report.pitr.stoppedAt}`
 }

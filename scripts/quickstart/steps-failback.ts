@@ -14,8 +14,8 @@ const WRITES_BEFORE_APPROVAL = 10_000
 export async function failBack(session: QuickstartSession): Promise<string> {
   const { stack, report } = session
   const oldPrimary = session.standby
-  const { walDir, away } = lostWalPaths(oldPrimary)
-  await rename(away, walDir)
+  const { walDir, movedWalDir } = lostWalPaths(oldPrimary)
+  await rename(movedWalDir, walDir)
   const started = Date.now()
   const handle = await stack.client.workflow.start('failback', {
     taskQueue: 'holdfast',

@@ -11,7 +11,7 @@ import { readWrittenIds, awaitUnattendedResult, type QuickstartSession } from '.
 import { awaitWrites, findMissingIds, readWriterLog } from './writer-log.ts'
 
 /** Returns the site's WAL directory, and the path to which it is moved to simulate a lost disk. */
-export const lostWalPaths = (site: { dir: string }) => ({ walDir: join(site.dir, 'data', 'pg_wal'), away: join(site.dir, 'pg_wal.away') })
+export const lostWalPaths = (site: { dir: string }) => ({ walDir: join(site.dir, 'data', 'pg_wal'), movedWalDir: join(site.dir, 'pg_wal.away') })
 
 export async function crashAndFailOver(session: QuickstartSession): Promise<string> {
   const { primary, standby, stack } = session
@@ -67,8 +67,8 @@ export async function crashAndFailOver(session: QuickstartSession): Promise<stri
 
 /** Moves the WAL directory away and kills the server. Returns the time of the crash in milliseconds since the epoch. */
 export async function crashWithWalLoss(site: PairSite): Promise<number> {
-  const { walDir, away } = lostWalPaths(site)
-  await rename(walDir, away)
+  const { walDir, movedWalDir } = lostWalPaths(site)
+  await rename(walDir, movedWalDir)
   return killServer(site)
 }
 

@@ -14,8 +14,8 @@ export async function exerciseSampleSources(session: QuickstartSession): Promise
     session.signal.throwIfAborted()
     session.say(`backing up, destroying and restoring ${source}`)
     rows.push(await runRestoreScenario((type, input) => runWorkflow(session, type, input, `${type}-${source}-${++runs}`), source, sample))
-    const left = await sample.leftovers()
-    if (left.length > 0) throw new Error(`leftovers on ${source}: ${left.join(', ')}`)
+    const leftovers = await sample.leftovers()
+    if (leftovers.length > 0) throw new Error(`leftovers on ${source}: ${leftovers.join(', ')}`)
   }
   return rows
     .map(({ source, restoredEqual, seconds }) => `${source} ${restoredEqual ? 'equal' : 'DIFFERS'} in ${seconds.toFixed(0)} s`)

@@ -9,7 +9,7 @@ import type { QuickstartSession } from '../quickstart/session.ts'
 import { createCleanup, startStack } from '../quickstart/stack.ts'
 import { fillDatabase } from '../quickstart/steps-backup.ts'
 import { ensureToolbox } from '../toolbox/ensure.ts'
-import { PAIR } from '../toolbox/programs.ts'
+import { QUICKSTART_PROGRAMS } from '../toolbox/programs.ts'
 import { createRandom } from './random.ts'
 import type { RoundReport } from './promises.ts'
 import { runRound } from './round.ts'
@@ -81,7 +81,7 @@ interface RoundsRun {
 }
 
 async function runRounds({ rounds, seed, scale, pauseMs, cleanup, signal, reports }: RoundsRun): Promise<void> {
-  await ensureToolbox({ only: PAIR, progress: say, signal })
+  await ensureToolbox({ only: QUICKSTART_PROGRAMS, progress: say, signal })
   const stack = await startStack(say, cleanup, signal, { adjust: addSlowSources })
   const { primary, standby } = stack.pair
   const session: QuickstartSession = { stack, report: emptyReport(), say, signal, scale, writerLog: '', primary, standby }
@@ -99,7 +99,7 @@ async function runRounds({ rounds, seed, scale, pauseMs, cleanup, signal, report
 }
 
 function formatRound(report: RoundReport): string {
-  const { round, way, rtoSeconds, acknowledged, lost, reportedLost, failbackBy, failbackSeconds, backup } = report
-  const over = `round ${round}: ${way}, RTO ${rtoSeconds.toFixed(1)} s, lost ${lost} of ${acknowledged} acknowledged writes (reported ${reportedLost})`
-  return `${over}; failback by ${failbackBy} in ${failbackSeconds.toFixed(0)} s; ${backup} verified`
+  const { round, failureMode, rtoSeconds, acknowledged, lost, reportedLost, failbackMethod, failbackSeconds, backup } = report
+  const failoverSummary = `round ${round}: ${failureMode}, RTO ${rtoSeconds.toFixed(1)} s, lost ${lost} of ${acknowledged} acknowledged writes (reported ${reportedLost})`
+  return `${failoverSummary}; failback by ${failbackMethod} in ${failbackSeconds.toFixed(0)} s; ${backup} verified`
 }

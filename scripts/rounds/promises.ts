@@ -8,7 +8,7 @@ import { awaitArchived } from './traffic.ts'
 export interface RoundReport {
   round: number
   /** How the primary was taken down. */
-  way: 'planned' | 'killed' | 'killed with WAL loss'
+  failureMode: 'planned' | 'killed' | 'killed with WAL loss'
   rtoSeconds: number
   acknowledged: number
   /**
@@ -16,7 +16,7 @@ export interface RoundReport {
    */
   lost: number
   reportedLost: number
-  failbackBy: string
+  failbackMethod: string
   failbackSeconds: number
   backup: string
 }

@@ -32,9 +32,9 @@ export async function runRound(session: QuickstartSession, { round, random, paus
   const load = await startLoad(session)
   await awaitWrites(session.writerLog, 0, 200)
 
-  const way = round % 2 === 1 ? 'planned' : random(2) === 0 ? 'killed' : 'killed with WAL loss'
-  if (way !== 'planned') await home.supervise('mask')
-  const failedAt = way === 'planned' ? undefined : await (way === 'killed' ? killServer(home) : crashWithWalLoss(home))
+  const failureMode = round % 2 === 1 ? 'planned' : random(2) === 0 ? 'killed' : 'killed with WAL loss'
+  if (failureMode !== 'planned') await home.supervise('mask')
+  const failedAt = failureMode === 'planned' ? undefined : await (failureMode === 'killed' ? killServer(home) : crashWithWalLoss(home))
   const failover = await failOver(session, round, failedAt)
   await load.stop()
   session.primary = other
@@ -45,8 +45,8 @@ export async function runRound(session: QuickstartSession, { round, random, paus
 
   await awaitArchived(other)
   await generateWalTraffic(other, random)
-  const { walDir, away } = lostWalPaths(home)
-  if (way === 'killed with WAL loss') await rename(away, walDir)
+  const { walDir, movedWalDir } = lostWalPaths(home)
+  if (failureMode === 'killed with WAL loss') await rename(movedWalDir, walDir)
   const failback = await failBack(session, round)
   session.primary = home
   session.standby = other
@@ -56,10 +56,10 @@ export async function runRound(session: QuickstartSession, { round, random, paus
   await session.writer?.stop()
   return {
     round,
-    way,
+    failureMode,
     rtoSeconds: failover.rtoSeconds,
     lost: lost.length,
-    failbackBy: failback.method,
+    failbackMethod: failback.method,
     failbackSeconds: failback.seconds,
     ...after,
   }

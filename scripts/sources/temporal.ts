@@ -27,7 +27,7 @@ export interface TemporalSample extends SampleSource {
   server: TemporalServer
   client: Client
   /** Runs `work` while a Temporal worker executes the sample's workflows. */
-  working<T>(work: () => Promise<T>): Promise<T>
+  runWithWorker<T>(work: () => Promise<T>): Promise<T>
 }
 
 export const openTemporal: OpenSample = (dir) => openTemporalSample(dir)
@@ -39,7 +39,7 @@ export async function openTemporalSample(_dir: string): Promise<TemporalSample> 
     const client = new Client({ connection, namespace: NAMESPACE })
     await createNamespace(client)
     const sample = createSample(server, client)
-    await sample.working(() => createRuns(client))
+    await sample.runWithWorker(() => createRuns(client))
     await createSchedules(client)
     return sample
   } catch (error) {
@@ -52,7 +52,7 @@ function createSample(server: TemporalServer, client: Client): TemporalSample {
   return {
     server,
     client,
-    working: (work) => withWorker(server, work),
+    runWithWorker: (work) => withWorker(server, work),
     driver: 'temporal',
     config: {
       address: server.address,

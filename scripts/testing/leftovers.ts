@@ -12,17 +12,17 @@ export function runMarkerEnv(run: string): Record<string, string> {
 
 /** Waits up to `graceMs` for the run's processes to exit, then stops the rest. Returns one message per process that had to be stopped. */
 export async function stopLeftovers(run: string, graceMs: number): Promise<string[]> {
-  const gone = await until(() => listMarkedProcesses(run).length === 0, {
+  const haveExited = await until(() => listMarkedProcesses(run).length === 0, {
     timeoutMs: graceMs,
     what: 'the processes of the tests to end',
   }).catch(() => false)
-  if (gone) return []
-  const left = listMarkedProcesses(run)
-  for (const { pid } of left) sendSignal(pid, 'SIGTERM')
+  if (haveExited) return []
+  const remaining = listMarkedProcesses(run)
+  for (const { pid } of remaining) sendSignal(pid, 'SIGTERM')
   await until(() => listMarkedProcesses(run).length === 0, { timeoutMs: KILL_AFTER_MS, what: 'leftovers to end' }).catch(() => {
     for (const { pid } of listMarkedProcesses(run)) sendSignal(pid, 'SIGKILL')
   })
-  return left.map(({ pid, command }) => `process ${pid} was left behind: ${command}`)
+  return remaining.map(({ pid, command }) => `process ${pid} was left behind: ${command}`)
 }
 
 function listMarkedProcesses(run: string): { pid: number; command: string }[] {

@@ -41,7 +41,7 @@ export function formatSlowestFiles(files: readonly FileTime[], count = DEFAULT_F
   ]
 }
 
-const sortSlowestFirst = (times: readonly FileTime[]) => times.toSorted((one, other) => other.seconds - one.seconds)
+const sortSlowestFirst = (times: readonly FileTime[]) => times.toSorted((a, b) => b.seconds - a.seconds)
 const formatLine = ({ file, seconds, cpuSeconds }: FileTime) => `${formatSeconds(seconds)} ${formatSeconds(cpuSeconds)}  ${file}`
 const formatSeconds = (seconds: number) => `${seconds.toFixed(1)} s`.padStart(8)
 const sum = (values: readonly number[]) => values.reduce((total, value) => total + value, 0)

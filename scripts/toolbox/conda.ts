@@ -21,7 +21,7 @@ export async function unpackConda(
 /** Installs a package and its dependencies into `folder`. The installation cannot be moved afterwards. */
 export async function installConda(name: string, folder: string, signal?: AbortSignal): Promise<void> {
   // Remove the leftovers of a killed attempt.
-  for (const left of [folder, `${folder}.fetched`]) await rm(left, { recursive: true, force: true })
+  for (const leftover of [folder, `${folder}.fetched`]) await rm(leftover, { recursive: true, force: true })
   await createEnvironment(folder, `${folder}.fetched`, [name], signal)
   await rm(`${folder}.fetched`, { recursive: true, force: true })
 }

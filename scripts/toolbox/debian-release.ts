@@ -13,7 +13,7 @@ const EXPERIMENTAL_PIN = 'Package: src:postgresql-19\nPin: release a=experimenta
 
 export interface DebianRelease {
   /** Returns the names of the packages and their runtime dependencies, including the C library. */
-  needs(...names: string[]): Promise<string[]>
+  resolveDependencies(...names: string[]): Promise<string[]>
   unpack(packages: readonly string[], folder: string): Promise<void>
   /** Removes apt's state directory. */
   close(): Promise<void>
@@ -55,16 +55,16 @@ export async function openRelease(name: string, state: string, signal?: AbortSig
     'Acquire::Check-Valid-Until=false',
   ]
   const apt = (...args: string[]) =>
-    run({ program: 'apt-get', args: ['-q', ...settings.flatMap((one) => ['-o', one]), ...args], cwd: packages }, { signal })
+    run({ program: 'apt-get', args: ['-q', ...settings.flatMap((setting) => ['-o', setting]), ...args], cwd: packages }, { signal })
   await apt('-o', 'APT::Update::Error-Mode=any', 'update')
   return {
-    async needs(...names) {
+    async resolveDependencies(...names) {
       const { stdout } = await apt('install', '--simulate', ...names)
       const all = [...stdout.matchAll(/^Inst (\S+)/gm)].map(([, name = '']) => name)
       return all.filter((name) => names.includes(name) || RUNTIME_DEPENDENCY.test(name))
     },
-    async unpack(wanted, folder) {
-      await apt('download', ...wanted)
+    async unpack(names, folder) {
+      await apt('download', ...names)
       for (const file of await readdir(packages)) {
         await run({ program: 'dpkg-deb', args: ['-x', join(packages, file), folder] }, { signal })
         await rm(join(packages, file))

@@ -64,7 +64,7 @@ export async function startDns(options: DnsOptions): Promise<DnsServer> {
     // `-g` runs in the foreground and logs to stderr instead of syslog. One thread is enough, and stops faster.
     command: { program: findProgram('named'), args: ['-g', '-n', '1', '-c', configFile], cwd: dir },
     logFile: join(dir, 'named.log'),
-    answers: () => isServingZone(server, options.zone),
+    isReady: () => isServingZone(server, options.zone),
     cleanUp: remove,
   })
   return { server, address, port, zone: options.zone, key, ...started }
@@ -103,7 +103,7 @@ options {
   recursion no;
   dnssec-validation no;
   notify ${notify.length > 0 ? 'explicit' : 'no'};
-  also-notify { ${notify.map((one) => `${withPort(one)};`).join(' ')} };
+  also-notify { ${notify.map((secondary) => `${withPort(secondary)};`).join(' ')} };
   transfer-source ${address};
   notify-source ${address};
   notify-delay 0;
@@ -161,9 +161,9 @@ export async function resolveCurrentAddress(record: string, server: string, { ti
 }
 
 /** Waits for a DNS query's records. Returns an empty list if the name or type does not exist, or if the server does not serve the zone. */
-async function awaitAnswer(question: Promise<string[]>, name: string, server: string): Promise<string[]> {
+async function awaitAnswer(query: Promise<string[]>, name: string, server: string): Promise<string[]> {
   try {
-    return await question
+    return await query
   } catch (error) {
     const code = (error as NodeJS.ErrnoException).code ?? ''
     if (['ENODATA', 'ENOTFOUND', 'EREFUSED'].includes(code)) return []

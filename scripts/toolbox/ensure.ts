@@ -4,7 +4,7 @@ import { withLock } from '../lock.mjs'
 import { debianPackages, installDebian, canInstallDebian } from './debian.ts'
 import { installFalkorDB, canInstallFalkorDB } from './falkordb-install.ts'
 import { lookUpProgram } from './find.ts'
-import { cacheDir, ENGINES, FAST_SUITE, OPTIONAL, PAIR, type ToolboxProgram } from './programs.ts'
+import { cacheDir, ENGINES, FAST_SUITE, OPTIONAL, QUICKSTART_PROGRAMS, type ToolboxProgram } from './programs.ts'
 import { installPinned } from './ready.ts'
 import { installFromReleases, canUnpackDebian } from './releases.ts'
 import type { InstallProgress } from './progress.ts'
@@ -54,8 +54,8 @@ export async function ensureForSlowTests(options: Omit<EnsureOptions, 'only'> = 
   const uninstallable = findUninstallable(findMissingPrograms(ENGINES))
   for (const { message, next } of uninstallable.map(toToolMissingError))
     progress(`${message}; tests that need it are skipped. To install it: ${next}`)
-  const programs = uninstallable.flatMap((way) => way.programs)
-  await ensureToolbox({ ...options, only: [...PAIR, ...ENGINES].filter((program) => !programs.includes(program)) })
+  const programs = uninstallable.flatMap((group) => group.programs)
+  await ensureToolbox({ ...options, only: [...QUICKSTART_PROGRAMS, ...ENGINES].filter((program) => !programs.includes(program)) })
   const optional = Map.groupBy(OPTIONAL, ({ name, from }) => ('release' in from ? from.release : name))
   for (const only of optional.values())
     await ensureToolbox({ ...options, only }).catch((error: unknown) => {
@@ -64,7 +64,7 @@ export async function ensureForSlowTests(options: Omit<EnsureOptions, 'only'> = 
     })
 }
 
-function findMissingPrograms(only: readonly ToolboxProgram[] = [...PAIR, ...ENGINES]): ToolboxProgram[] {
+function findMissingPrograms(only: readonly ToolboxProgram[] = [...QUICKSTART_PROGRAMS, ...ENGINES]): ToolboxProgram[] {
   return only.filter(({ name }) => !lookUpProgram(name))
 }
 
@@ -77,7 +77,7 @@ async function install(programs: readonly ToolboxProgram[], progress: InstallPro
   if (uninstallable) throw toToolMissingError(uninstallable)
   const packages = debianPackages(programs)
   if (packages.length > 0) await installDebian(packages, progress, signal)
-  for (const { name, from } of programs) if ('ready' in from) await installPinned(name, from.ready, progress, signal)
+  for (const { name, from } of programs) if ('pinned' in from) await installPinned(name, from.pinned, progress, signal)
   if (programs.some(({ from }) => 'wheel' in from)) await installFalkorDB(progress, signal)
   await installFromReleases(programs, progress, signal)
   const stillMissing = programs.filter((program) => !lookUpProgram(program.name))
@@ -90,7 +90,7 @@ async function install(programs: readonly ToolboxProgram[], progress: InstallPro
 interface UninstallableGroup {
   programs: readonly ToolboxProgram[]
   /** The prerequisite that this machine lacks. */
-  takes: string
+  prerequisite: string
   next: string
 }
 
@@ -101,13 +101,13 @@ function findUninstallable(programs: readonly ToolboxProgram[]): UninstallableGr
   const release = canUnpackDebian() ? [] : programs.filter(({ from }) => 'release' in from)
   const command = `sudo apt-get install --no-install-recommends ${debianPackages(debian).join(' ')}`
   return [
-    { programs: debian, takes: 'root and apt-get', next: command },
-    { programs: wheel, takes: 'Debian on an x86-64 processor', next: 'run on a machine that meets this requirement' },
-    { programs: release, takes: 'Debian', next: 'run on a machine that meets this requirement' },
-  ].filter((way) => way.programs.length > 0)
+    { programs: debian, prerequisite: 'root and apt-get', next: command },
+    { programs: wheel, prerequisite: 'Debian on an x86-64 processor', next: 'run on a machine that meets this requirement' },
+    { programs: release, prerequisite: 'Debian', next: 'run on a machine that meets this requirement' },
+  ].filter((group) => group.programs.length > 0)
 }
 
-function toToolMissingError({ programs, takes, next }: UninstallableGroup): HoldfastError {
+function toToolMissingError({ programs, prerequisite, next }: UninstallableGroup): HoldfastError {
   const names = programs.map(({ name }) => name).join(', ')
-  return new HoldfastError('TOOL_MISSING', `Cannot install ${names}: installation requires ${takes}`, { object: names, next })
+  return new HoldfastError('TOOL_MISSING', `Cannot install ${names}: installation requires ${prerequisite}`, { object: names, next })
 }

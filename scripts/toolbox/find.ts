@@ -12,7 +12,7 @@ import { cacheBin, pinnedBin, POSTGRES_BIN, POSTGRES_PACKAGE, PROGRAMS } from '.
 export function findProgram(name: string): string {
   const found = lookUpProgram(name)
   if (found) return found
-  const program = PROGRAMS.find((known) => known.name === name)
+  const program = PROGRAMS.find((candidate) => candidate.name === name)
   throw new HoldfastError('TOOL_MISSING', `the program ${name} is neither on PATH nor in ${cacheBin()}`, {
     object: name,
     next: program ? [...new Set([`npm run toolbox -- ${name}`, program.install])].join(', or: ') : `install ${name} and put it on PATH`,
@@ -24,7 +24,7 @@ export function lookUpProgram(name: string): string | undefined {
   if (name.endsWith('.so')) return [join(POSTGRES_BIN, '../lib', name)].find(existsSync)
   const onPath = (process.env.PATH ?? '').split(delimiter).filter((folder) => folder.startsWith('/'))
   const from = PROGRAMS.find((program) => program.name === name)?.from
-  const folders = [...onPath, from && 'ready' in from ? pinnedBin(from.ready) : cacheBin(), '/usr/sbin', '/sbin']
+  const folders = [...onPath, from && 'pinned' in from ? pinnedBin(from.pinned) : cacheBin(), '/usr/sbin', '/sbin']
   // Take all PostgreSQL programs from one version, regardless of PATH.
   if (from && 'debian' in from && from.debian === POSTGRES_PACKAGE) folders.unshift(POSTGRES_BIN)
   return folders.map((folder) => join(folder, name)).find(isExecutable)

@@ -40,7 +40,7 @@ export async function startGarage(): Promise<GarageServer> {
     what: `Garage on ${endpoint}`,
     command: { program, args: ['-c', configFile, 'server'] },
     logFile: join(dir, 'garage.log'),
-    answers: () => Promise.all([garage('status'), fetch(endpoint)]).then(Boolean, () => false),
+    isReady: () => Promise.all([garage('status'), fetch(endpoint)]).then(Boolean, () => false),
     cleanUp: remove,
   })
   const credentials = { accessKeyId: `GK${randomBytes(12).toString('hex')}`, secretAccessKey: randomBytes(32).toString('hex') }

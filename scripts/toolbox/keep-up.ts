@@ -27,7 +27,7 @@ const pause = (ms: number) => new Promise((resolve) => setTimeout(resolve, ms))
 class PostmasterSupervisor {
   private readonly dir: string
   private readonly site: SiteFile
-  private wanted = false
+  private shouldRun = false
   private masked = false
   private child: Daemon | undefined
   private lastExit: number | null | undefined
@@ -74,14 +74,14 @@ class PostmasterSupervisor {
       : `down${this.lastExit === undefined ? '' : `, last exit ${this.lastExit}`}`
     return {
       exitCode: this.child ? 0 : 3,
-      message: `${state}${this.masked ? ', masked' : ''}${this.wanted ? '' : ', automatic restart off'}`,
+      message: `${state}${this.masked ? ', masked' : ''}${this.shouldRun ? '' : ', automatic restart off'}`,
     }
   }
 
   /** Starts the postmaster and waits until it accepts connections. If it exits instead, the reply contains the end of its log. */
   private async start(): Promise<SupervisorReply> {
     if (this.masked) return { exitCode: 4, message: 'masked: cannot start until unmasked' }
-    this.wanted = true
+    this.shouldRun = true
     clearTimeout(this.retry)
     const child = this.child ?? (await this.spawn())
     const deadline = Date.now() + READY_MS
@@ -90,11 +90,11 @@ class PostmasterSupervisor {
       await pause(50)
     }
     if (this.child === child) return { exitCode: 1, message: `postmaster ${child.pid} is not ready after ${READY_MS / 1000} s` }
-    return { exitCode: 1, message: `postgres exited ${this.lastExit}: ${await this.said()}` }
+    return { exitCode: 1, message: `postgres exited ${this.lastExit}: ${await this.readRecentLog()}` }
   }
 
   /** Returns the last five lines that PostgreSQL has logged since its most recent start. */
-  private async said(): Promise<string> {
+  private async readRecentLog(): Promise<string> {
     const text = await readFile(this.logFile).catch(() => Buffer.alloc(0))
     return text.subarray(this.logFrom).toString('utf8').trim().split('\n').slice(-5).join('\n')
   }
@@ -107,20 +107,20 @@ class PostmasterSupervisor {
     const child = await startDaemon(postmasterCommand(this.site.dataDir, this.site.binDir), { logFile: this.logFile })
     this.child = child
     this.log(`started postmaster ${child.pid}`)
-    void child.exited.then((code) => this.ended(child, code))
+    void child.exited.then((code) => this.handleExit(child, code))
     return child
   }
 
-  private ended(child: Daemon, code: number | null): void {
+  private handleExit(child: Daemon, code: number | null): void {
     if (this.child !== child) return
     this.child = undefined
     this.lastExit = code
     this.log(`postmaster ${child.pid} ended with ${code ?? 'a signal'}`)
-    if (this.wanted && !this.masked) this.retry = setTimeout(() => void this.again(), this.site.restartSeconds * 1000)
+    if (this.shouldRun && !this.masked) this.retry = setTimeout(() => void this.restart(), this.site.restartSeconds * 1000)
   }
 
-  private async again(): Promise<void> {
-    if (this.wanted && !this.masked && !this.child) await this.spawn().catch((error: Error) => this.log(`restart failed: ${error.message}`))
+  private async restart(): Promise<void> {
+    if (this.shouldRun && !this.masked && !this.child) await this.spawn().catch((error: Error) => this.log(`restart failed: ${error.message}`))
   }
 
   /** Returns true if the server accepts connections, according to the status line of postmaster.pid. `pg_ctl -w` uses the same test. */
@@ -130,7 +130,7 @@ class PostmasterSupervisor {
   }
 
   async stop(): Promise<SupervisorReply> {
-    this.wanted = false
+    this.shouldRun = false
     clearTimeout(this.retry)
     const child = this.child
     if (!child) return { exitCode: 0, message: 'down' }
@@ -143,7 +143,7 @@ class PostmasterSupervisor {
   /** Stops PostgreSQL, escalating from SIGINT to SIGQUIT and SIGKILL. */
   async end(): Promise<void> {
     const child = this.child
-    this.wanted = false
+    this.shouldRun = false
     clearTimeout(this.retry)
     if (!child) return
     for (const [signal, ms] of [
@@ -160,7 +160,7 @@ class PostmasterSupervisor {
 }
 
 /** Serves commands on the control socket in `dir` until SIGTERM, SIGINT or SIGHUP. Then stops PostgreSQL and returns the exit code. */
-export async function keepUp(dir: string): Promise<number> {
+export async function runSupervisor(dir: string): Promise<number> {
   const site = JSON.parse(await readFile(join(dir, 'site.json'), 'utf8')) as SiteFile
   const supervisor = new PostmasterSupervisor(dir, site)
   const server = createServer((socket) => {

@@ -30,7 +30,7 @@ export async function startMoto(): Promise<MotoServer> {
       cwd: dir,
     },
     logFile: join(dir, 'moto.log'),
-    answers: () =>
+    isReady: () =>
       fetch(`${endpoint}/moto-api/data.json`).then(
         (reply) => reply.ok,
         () => false,

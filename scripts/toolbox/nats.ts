@@ -44,7 +44,7 @@ export async function startNats(options: NatsOptions = {}): Promise<NatsServer> 
     what: `NATS on 127.0.0.1:${port}`,
     command: { program, args: ['-c', configFile], cwd: dir },
     logFile: join(dir, 'nats.log'),
-    answers: () => isHealthy(`${monitorUrl}/healthz`),
+    isReady: () => isHealthy(`${monitorUrl}/healthz`),
     cleanUp: remove,
   })
   return { url: `nats://127.0.0.1:${port}`, monitorUrl, port, dir, storeDir, ...server }

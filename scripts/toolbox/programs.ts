@@ -3,7 +3,7 @@ import { createHash } from 'node:crypto'
 import { existsSync, readFileSync } from 'node:fs'
 import { homedir } from 'node:os'
 import { join } from 'node:path'
-import { OPTIONAL_PINNED, PAIR_PINNED, type PinnedOrigins } from './ready-programs.ts'
+import { OPTIONAL_PINNED, QUICKSTART_PINNED, type PinnedOrigins } from './ready-programs.ts'
 
 /** The PostgreSQL major version of each Debian release. */
 const POSTGRES_BY_RELEASE: Readonly<Record<string, number>> = { bookworm: 15, trixie: 17, forky: 18 }
@@ -15,7 +15,7 @@ export const POSTGRES_BIN = `/usr/lib/postgresql/${POSTGRES_MAJOR}/bin`
 export const POSTGRES_PACKAGE = `postgresql-${POSTGRES_MAJOR}`
 
 /** Maps Debian packages to the programs used from them, for the quickstart's PostgreSQL servers, backups and DNS server. */
-const PAIR_DEBIAN = {
+const QUICKSTART_DEBIAN = {
   [POSTGRES_PACKAGE]: [
     'initdb',
     'postgres',
@@ -108,13 +108,13 @@ export interface ReleasePackage {
 export interface ToolboxProgram {
   name: string
   /** The program's origin: a Debian package, a pinned download, a PyPI wheel, or another Debian release. */
-  from: { debian: string } | { ready: PinnedOrigins } | { wheel: string } | ReleasePackage
+  from: { debian: string } | { pinned: PinnedOrigins } | { wheel: string } | ReleasePackage
   /** The command that installs the program, for error messages. */
   install: string
 }
 
 /** The programs that the quickstart and the benchmarks need. */
-export const PAIR: readonly ToolboxProgram[] = [...debianPrograms(PAIR_DEBIAN), ...pinnedPrograms(PAIR_PINNED)]
+export const QUICKSTART_PROGRAMS: readonly ToolboxProgram[] = [...debianPrograms(QUICKSTART_DEBIAN), ...pinnedPrograms(QUICKSTART_PINNED)]
 
 const FALKORDB: readonly ToolboxProgram[] = ['falkordb-redis-server', 'falkordb-check-rdb'].map((name) => ({
   name,
@@ -128,7 +128,7 @@ export const ENGINES: readonly ToolboxProgram[] = [...debianPrograms(ENGINES_DEB
 const SLOW_SUITE_PACKAGES = [`${POSTGRES_PACKAGE}-cron`, 'gnupg', 'prometheus', 'prometheus-alertmanager']
 
 /** The programs that `npm test` needs, apart from a Vault server. All are available prebuilt. */
-export const FAST_SUITE: readonly ToolboxProgram[] = [...PAIR, ...ENGINES].filter(
+export const FAST_SUITE: readonly ToolboxProgram[] = [...QUICKSTART_PROGRAMS, ...ENGINES].filter(
   ({ from }) => !('debian' in from && SLOW_SUITE_PACKAGES.includes(from.debian)),
 )
 
@@ -136,7 +136,7 @@ export const FAST_SUITE: readonly ToolboxProgram[] = [...PAIR, ...ENGINES].filte
 export const OPTIONAL: readonly ToolboxProgram[] = [...pinnedPrograms(OPTIONAL_PINNED), ...releasePrograms(OPTIONAL_RELEASES)]
 
 /** Every external program that `npm run toolbox` can install. */
-export const PROGRAMS: readonly ToolboxProgram[] = [...PAIR, ...ENGINES, ...OPTIONAL, ...releasePrograms(MATRIX_RELEASES)]
+export const PROGRAMS: readonly ToolboxProgram[] = [...QUICKSTART_PROGRAMS, ...ENGINES, ...OPTIONAL, ...releasePrograms(MATRIX_RELEASES)]
 
 function debianPrograms(packages: Readonly<Record<string, readonly string[]>>): ToolboxProgram[] {
   return Object.entries(packages).flatMap(([pkg, names]) =>
@@ -145,7 +145,7 @@ function debianPrograms(packages: Readonly<Record<string, readonly string[]>>): 
 }
 
 function pinnedPrograms(programs: Readonly<Record<string, PinnedOrigins>>): ToolboxProgram[] {
-  return Object.entries(programs).map(([name, from]) => ({ name, from: { ready: from }, install: `npm run toolbox -- ${name}` }))
+  return Object.entries(programs).map(([name, from]) => ({ name, from: { pinned: from }, install: `npm run toolbox -- ${name}` }))
 }
 
 function releasePrograms(programs: Readonly<Record<string, readonly [release: string, pkg: string, path: string]>>): ToolboxProgram[] {

@@ -13,7 +13,7 @@ export interface PinnedOrigins {
 }
 
 /** The programs that the quickstart needs. */
-export const PAIR_PINNED = {
+export const QUICKSTART_PINNED = {
   temporal: {
     release: {
       url: 'https://github.com/temporalio/cli/releases/download/v1.9.1/temporal_cli_1.9.1_linux_amd64.tar.gz',

@@ -50,7 +50,7 @@ export async function startRedisCompatible({ name, program, before, settings }: 
     what: `${name} on 127.0.0.1:${port}`,
     command: { program, args: [...before, configFile, ...(options.args ?? [])], cwd: dir },
     logFile: join(dir, 'redis.log'),
-    answers: (pid) => isReady(pid, port, options.password),
+    isReady: (pid) => isReady(pid, port, options.password),
     cleanUp: remove,
   })
   const url = `redis://${options.password ? `:${encodeURIComponent(options.password)}@` : ''}127.0.0.1:${port}`

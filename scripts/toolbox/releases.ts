@@ -41,9 +41,9 @@ export async function installFromReleases(
   const all = programs.filter((program): program is ReleaseProgram => 'release' in program.from)
   await mkdir(cacheBin(), { recursive: true })
   for (const name of new Set(all.map(({ from }) => from.release))) {
-    const wanted = all.filter(({ from }) => from.release === name)
-    const what = `fetching ${wanted.map(({ from }) => from.package).join(', ')} from ${name}`
-    await withProgressMessages(progress, what, () => (name === CONDA ? installFromConda : installFromRelease)(name, wanted, signal))
+    const releasePrograms = all.filter(({ from }) => from.release === name)
+    const label = `fetching ${releasePrograms.map(({ from }) => from.package).join(', ')} from ${name}`
+    await withProgressMessages(progress, label, () => (name === CONDA ? installFromConda : installFromRelease)(name, releasePrograms, signal))
   }
 }
 
@@ -86,7 +86,7 @@ async function unpackAtomically(
   await rm(staging, { recursive: true, force: true })
   try {
     await mkdir(staging, { recursive: true })
-    await release.unpack(await release.needs(from.package, 'patchelf'), staging)
+    await release.unpack(await release.resolveDependencies(from.package, 'patchelf'), staging)
     await chmod(staging, 0o755)
     // LLVM is omitted because it takes 150 MB. PostgreSQL skips JIT compilation only if the JIT module is missing too.
     for (const module of await globPaths(staging, 'usr/lib/postgresql/*/lib/llvmjit.so')) await rm(join(staging, module))

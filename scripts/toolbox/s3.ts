@@ -66,7 +66,7 @@ export async function startS3(options: S3Options = {}): Promise<S3Server> {
     what: `the S3 server on ${endpoint}`,
     command: name === 'weed' ? await seaweedCommand(program, gateway) : versityCommand(program, gateway),
     logFile: join(dir, 's3.log'),
-    answers: () => isHealthy(`${endpoint}${HEALTH_PATH}`, certificate?.caFile),
+    isReady: () => isHealthy(`${endpoint}${HEALTH_PATH}`, certificate?.caFile),
     code: 'STORE_UNREACHABLE',
     cleanUp: remove,
   })
@@ -90,8 +90,8 @@ async function createDirectories(dir: string): Promise<void> {
 
 /** Creates the certificate on the first start and reuses it afterwards, so that clients still trust a restarted server. */
 async function ensureCertificate(dir: string): Promise<Certificate> {
-  const made = { caFile: join(dir, 'ca.pem'), certFile: join(dir, 'server.pem'), keyFile: join(dir, 'server.key') }
-  return Object.values(made).every((file) => existsSync(file)) ? made : createCertificate(dir)
+  const files = { caFile: join(dir, 'ca.pem'), certFile: join(dir, 'server.pem'), keyFile: join(dir, 'server.key') }
+  return Object.values(files).every((file) => existsSync(file)) ? files : createCertificate(dir)
 }
 
 function versityCommand(program: string, { dir, port, certificate, accessKeyId, secretAccessKey }: GatewayOptions): Command {

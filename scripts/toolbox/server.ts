@@ -13,7 +13,7 @@ export interface ServerOptions {
   command: Command
   logFile: string
   /** Readiness probe, polled until it returns true. `pid` lets it distinguish the server from another process on the same port. */
-  answers(pid: number): Promise<boolean>
+  isReady(pid: number): Promise<boolean>
   /** Error code to use if the server exits during start-up. Defaults to PROCESS_FAILED. */
   code?: ErrorCode
   /** Cleanup callback. It runs after the server has exited, even if the server failed to start. */
@@ -27,10 +27,10 @@ export interface Server {
 }
 
 /** Creates a server's directory: `named` if it is set, otherwise a temporary directory. `remove` deletes only a temporary directory. */
-export async function createServerDir(named: string | undefined, prefix: string): Promise<{ dir: string; remove(): Promise<void> }> {
-  const dir = named ? resolve(named) : await mkdtemp(join(tmpdir(), prefix))
+export async function createServerDir(requestedDir: string | undefined, prefix: string): Promise<{ dir: string; remove(): Promise<void> }> {
+  const dir = requestedDir ? resolve(requestedDir) : await mkdtemp(join(tmpdir(), prefix))
   await mkdir(dir, { recursive: true })
-  return { dir, remove: async () => (named ? undefined : rm(dir, { recursive: true, force: true })) }
+  return { dir, remove: async () => (requestedDir ? undefined : rm(dir, { recursive: true, force: true })) }
 }
 
 /**
@@ -38,7 +38,7 @@ export async function createServerDir(named: string | undefined, prefix: string)
  *
  * @throws PROCESS_FAILED (or `code`), with the end of the log, if the server exits before it is ready.
  */
-export async function startServer({ what, command, logFile, answers, code = 'PROCESS_FAILED', cleanUp }: ServerOptions): Promise<Server> {
+export async function startServer({ what, command, logFile, isReady, code = 'PROCESS_FAILED', cleanUp }: ServerOptions): Promise<Server> {
   const daemon = await startDaemon(command, { logFile }).catch(async (error: unknown) => {
     await cleanUp()
     throw error
@@ -52,7 +52,7 @@ export async function startServer({ what, command, logFile, answers, code = 'PRO
     ended = true
   })
   try {
-    await until(async () => ended || (await answers(daemon.pid)), { timeoutMs: 90_000, what })
+    await until(async () => ended || (await isReady(daemon.pid)), { timeoutMs: 90_000, what })
     if (ended) throw new HoldfastError(code, `${what} exited during start-up: ${await readLogTail(logFile)}`, { object: what })
   } catch (error) {
     await stop()

@@ -47,7 +47,7 @@ export async function startSsh(options: SshOptions = {}): Promise<SshServer> {
     // Run in the foreground and log to stderr.
     command: { program, args: ['-D', '-e', '-f', configFile], cwd: dir },
     logFile: join(dir, 'sshd.log'),
-    answers: () => hasSshBanner(port),
+    isReady: () => hasSshBanner(port),
     cleanUp: remove,
   })
   const stop = async () => {

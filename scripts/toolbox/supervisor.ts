@@ -11,11 +11,11 @@ async function main([verb, dir]: string[]): Promise<number> {
     process.stderr.write(`usage: supervisor.ts <run|${SUPERVISOR_VERBS.join('|')}> <dir>\n`)
     return 2
   }
-  if (verb === 'run') return (await import('./keep-up.ts')).keepUp(dir)
-  const answer = await sendSupervisorCommand(dir, verb as SupervisorVerb).catch((error: Error) => ({ exitCode: 3, message: error.message }))
-  const stream = answer.exitCode === 0 ? process.stdout : process.stderr
-  stream.write(`${answer.message}\n`)
-  return answer.exitCode
+  if (verb === 'run') return (await import('./keep-up.ts')).runSupervisor(dir)
+  const reply = await sendSupervisorCommand(dir, verb as SupervisorVerb).catch((error: Error) => ({ exitCode: 3, message: error.message }))
+  const stream = reply.exitCode === 0 ? process.stdout : process.stderr
+  stream.write(`${reply.message}\n`)
+  return reply.exitCode
 }
 
 if (import.meta.main)

@@ -54,7 +54,7 @@ export async function startTemporal(options: TemporalOptions = {}): Promise<Temp
     // Collect garbage less often, because the server accounts for a quarter of the CPU time of the tests.
     command: { program, args: await buildServerArgs(options, ip, port, uiPort), env: { GOGC: '300' } },
     logFile: join(dir, 'temporal.log'),
-    answers: () => isReady(address, Object.keys(options.searchAttributes ?? {})),
+    isReady: () => isReady(address, Object.keys(options.searchAttributes ?? {})),
     code: 'TEMPORAL_UNREACHABLE',
     cleanUp: remove,
   })

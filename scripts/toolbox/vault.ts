@@ -33,7 +33,7 @@ export interface VaultServer extends Server, VaultKeys {
    * Calls the HTTP API and returns the response body, or undefined for status 404. Throws with the response text for any other error
    * status.
    */
-  ask(method: string, path: string, body?: object): Promise<Record<string, unknown> | undefined>
+  request(method: string, path: string, body?: object): Promise<Record<string, unknown> | undefined>
 }
 
 /** Starts the server; resolves once it is active. */
@@ -53,12 +53,12 @@ export async function startVault(options: VaultOptions = {}): Promise<VaultServe
     command: { program, args: ['server', `-config=${configFile}`], cwd: dir },
     logFile,
     // The log distinguishes this server from another process on the same port.
-    answers: async () => (await readFile(logFile, 'utf8')).includes('server started!') && (await fetchHealthStatus(url)) !== undefined,
+    isReady: async () => (await readFile(logFile, 'utf8')).includes('server started!') && (await fetchHealthStatus(url)) !== undefined,
     cleanUp: remove,
   })
   try {
     const keys = await initAndUnseal(url, join(dir, 'keys.json'))
-    return { url, port, dir, ...keys, ask: (method, path, body) => callApi(url, keys.token, method, path, body), ...server }
+    return { url, port, dir, ...keys, request: (method, path, body) => callApi(url, keys.token, method, path, body), ...server }
   } catch (error) {
     await server.stop()
     throw error
@@ -96,11 +96,11 @@ async function initAndUnseal(url: string, keysFile: string): Promise<VaultKeys> 
   return keys
 }
 
-async function callApi(url: string, token: string, method: string, path: string, body?: object): ReturnType<VaultServer['ask']> {
+async function callApi(url: string, token: string, method: string, path: string, body?: object): ReturnType<VaultServer['request']> {
   const headers = { 'x-vault-token': token, connection: 'close' }
-  const answer = await fetch(`${url}/v1/${path}`, { method, headers, ...(body && { body: JSON.stringify(body) }) })
-  const text = await answer.text()
-  if (answer.status === 404) return undefined
-  if (!answer.ok) throw new Error(`Vault request ${method} ${path} failed with status ${answer.status}: ${text.trim()}`)
+  const response = await fetch(`${url}/v1/${path}`, { method, headers, ...(body && { body: JSON.stringify(body) }) })
+  const text = await response.text()
+  if (response.status === 404) return undefined
+  if (!response.ok) throw new Error(`Vault request ${method} ${path} failed with status ${response.status}: ${text.trim()}`)
   return text ? (JSON.parse(text) as Record<string, unknown>) : {}
 }

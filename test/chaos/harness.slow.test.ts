@@ -9,7 +9,7 @@ import { run } from '../../src/process/run.ts'
 import { findProgram } from '../../scripts/toolbox/find.ts'
 import { startTemporal, type TemporalServer } from '../../scripts/toolbox/temporal.ts'
 import { type CrashResult, runWithCrash, type SecondKill } from '../support/crash/harness.ts'
-import { activitiesOf } from '../support/crash/history.ts'
+import { listActivities } from '../support/crash/history.ts'
 import type { CrashTime } from '../support/crash/plan.ts'
 
 const DEMO = fileURLToPath(new URL('../support/crash/demo/', import.meta.url))
@@ -111,19 +111,19 @@ describe('the crash harness', () => {
   })
 })
 
-describe('activitiesOf', () => {
+describe('listActivities', () => {
   it('returns the same activities for a history from the server and from the Temporal CLI', async () => {
     const handle = killedRun ?? (await crash('append#2', 'before')).handle
     const expected = [
       { type: 'create', id: '1', local: false, name: 'create' },
       { type: 'append', id: '2', local: false, name: 'append' },
     ]
-    expect(activitiesOf(await handle.fetchHistory())).toEqual(expected)
+    expect(listActivities(await handle.fetchHistory())).toEqual(expected)
     const shown = await run({
       program: findProgram('temporal'),
       args: ['workflow', 'show', '--address', server.address, '-w', handle.workflowId, '-o', 'json'],
     })
-    expect(activitiesOf(JSON.parse(shown.stdout))).toEqual(expected)
+    expect(listActivities(JSON.parse(shown.stdout))).toEqual(expected)
   })
 
   it('appends the ID to activities of the same type and includes local activities', () => {
@@ -131,7 +131,7 @@ describe('activitiesOf', () => {
     const data = Buffer.from(JSON.stringify({ activity_type: 'read', activity_id: '3' })).toString('base64')
     const local = { markerRecordedEventAttributes: { markerName: 'core_local_activity', details: { data: { payloads: [{ data }] } } } }
     expect(
-      activitiesOf({ events: [scheduled('1'), {}, scheduled('2'), local] }).map(({ name, local: isLocal }) => [name, isLocal]),
+      listActivities({ events: [scheduled('1'), {}, scheduled('2'), local] }).map(({ name, local: isLocal }) => [name, isLocal]),
     ).toEqual([
       ['dump#1', false],
       ['dump#2', false],

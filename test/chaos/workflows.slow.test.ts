@@ -5,20 +5,20 @@
 import { afterAll, beforeAll, describe, expect, it } from 'vitest'
 import type { SecondKill } from '../support/crash/harness.ts'
 import type { CrashTime } from '../support/crash/plan.ts'
-import { play, type Scenario } from '../support/crash/scenario.ts'
-import { type Books, openBooks } from '../support/crash/scenarios/books.ts'
-import { openPair, type PairLane } from '../support/crash/scenarios/pair.ts'
+import { runScenario, type Scenario } from '../support/crash/scenario.ts'
+import { type LogicalLane, openLogicalLane } from '../support/crash/scenarios/books.ts'
+import { openFailoverLane, type FailoverLane } from '../support/crash/scenarios/pair.ts'
 import { type CrashStage, openCrashStage } from '../support/crash/stage.ts'
 
 const MINUTES = 60_000
 
 let stage: CrashStage
-let books: Books
-let pair: PairLane
+let logical: LogicalLane
+let failover: FailoverLane
 beforeAll(async () => {
   stage = await openCrashStage()
-  books = await openBooks(stage)
-  pair = await openPair(stage)
+  logical = await openLogicalLane(stage)
+  failover = await openFailoverLane(stage)
 }, 4 * MINUTES)
 afterAll(async () => stage?.close(), MINUTES)
 
@@ -26,25 +26,25 @@ afterAll(async () => stage?.close(), MINUTES)
 const lanes = new Map<string, Promise<unknown>>()
 function round(scenario: Scenario, activity: string, when: CrashTime, secondKill?: SecondKill): Promise<string[]> {
   const before = lanes.get(scenario.lane.name) ?? Promise.resolve()
-  const now = before.catch(() => {}).then(() => play(scenario, activity, when, secondKill))
+  const now = before.catch(() => {}).then(() => runScenario(scenario, activity, when, secondKill))
   lanes.set(scenario.lane.name, now)
   return now
 }
 
 describe.concurrent('killing a worker', { timeout: 10 * MINUTES }, () => {
   it('after the fence and the promotion leaves one primary, a streaming standby and no lost rows', async () => {
-    expect(await round(pair.failoverPlanned, 'fenceOldPrimary', 'after', { activity: 'promoteReplica', when: 'after' })).toEqual([])
+    expect(await round(failover.failoverPlanned, 'fenceOldPrimary', 'after', { activity: 'promoteReplica', when: 'after' })).toEqual([])
   })
 
   it('after the dump and the publication leaves one recovery point, one audit record and no stale objects', async () => {
-    expect(await round(books.backup, 'dump', 'after', { activity: 'publish', when: 'after' })).toEqual([])
+    expect(await round(logical.backup, 'dump', 'after', { activity: 'publish', when: 'after' })).toEqual([])
   })
 
   it('before a verification leaves one verification record and no instance', async () => {
-    expect(await round(books.verifyRestore, 'verifyPoint', 'before')).toEqual([])
+    expect(await round(logical.verifyRestore, 'verifyPoint', 'before')).toEqual([])
   })
 
   it('after pruning deletes exactly the recovery points that the report listed', async () => {
-    expect(await round(books.retention, 'deletePoints', 'after')).toEqual([])
+    expect(await round(logical.retention, 'deletePoints', 'after')).toEqual([])
   })
 })

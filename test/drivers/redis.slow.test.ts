@@ -113,7 +113,7 @@ async function startSentinel(dir: string, master: number): Promise<Server & { ur
     what: `Sentinel on ${url}`,
     command: { program: findProgram('redis-server'), args: [join(dir, 'sentinel.conf'), '--sentinel'], cwd: dir },
     logFile: join(dir, 'sentinel.log'),
-    answers: () =>
+    isReady: () =>
       ask(url, 'PING').then(
         () => true,
         () => false,

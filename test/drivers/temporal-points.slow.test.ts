@@ -33,7 +33,7 @@ const restoreAndVerify = async (manifest: Manifest) => {
 }
 const order = async (workflowId: string): Promise<void> => {
   const { client } = bench.sample
-  await bench.sample.working(() => client.workflow.execute('order', { workflowId, taskQueue: 'shop', args: [1] }))
+  await bench.sample.runWithWorker(() => client.workflow.execute('order', { workflowId, taskQueue: 'shop', args: [1] }))
   const closed = async () => {
     const query = `WorkflowId = "${workflowId}" AND ExecutionStatus = "Completed"`
     return String((await client.workflowService.countWorkflowExecutions({ namespace: NAMESPACE, query })).count) === '1'

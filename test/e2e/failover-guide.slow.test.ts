@@ -4,7 +4,7 @@ import { appendFile, readFile, rm, writeFile } from 'node:fs/promises'
 import { join } from 'node:path'
 import { fileURLToPath } from 'node:url'
 import { afterAll, beforeAll, expect, test } from 'vitest'
-import { flagsOf } from '../../scripts/node-flags.mjs'
+import { readNodeFlags } from '../../scripts/node-flags.mjs'
 import { findProgram } from '../../scripts/toolbox/find.ts'
 import { type Cluster, createCluster, OS_USER, createPostgresDir, createAccessibleTempDir } from '../../scripts/toolbox/postgres.ts'
 import { backupGrants, fenceGrants, replicationGrants, verifyGrants } from '../../src/cli/doctor/grants.ts'
@@ -71,7 +71,7 @@ test('the wrapper script runs with an empty environment, reads its environment f
   expect((await command('point', 'list')).stderr).toContain(join(dir, 'holdfast.yaml'))
   await writeFile(join(dir, 'environment'), 'HOLDFAST_CONFIG=/nowhere.yaml\n')
   expect((await command('point', 'list')).stderr).toContain('/nowhere.yaml')
-  expect(text).toContain(` ${flagsOf(join(root, 'workers/holdfast.ts')).join(' ')} ${root}/workers/holdfast.ts "$@"`)
+  expect(text).toContain(` ${readNodeFlags(join(root, 'workers/holdfast.ts')).join(' ')} ${root}/workers/holdfast.ts "$@"`)
   expect(block('ini', 'ExecStart')).toContain('ExecStart=/usr/local/bin/holdfast worker --roles host:east\n')
 })
 

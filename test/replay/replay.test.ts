@@ -5,7 +5,7 @@ import { bundleWorkflowCode, DefaultLogger, type ReplayResult, Runtime, Worker }
 import { DeterminismViolationError } from '@temporalio/workflow'
 import { beforeAll, describe, expect, test } from 'vitest'
 import * as workflows from '../../workflows/index.ts'
-import { activitiesOf, type History, readHistory } from '../support/crash/history.ts'
+import { listActivities, type History, readHistory } from '../support/crash/history.ts'
 import { workflowCode } from '../support/workflows/bundle.ts'
 
 Runtime.install({ logger: new DefaultLogger('ERROR'), telemetryOptions: { logging: { filter: 'ERROR', forward: {} } } })
@@ -55,7 +55,7 @@ test('replay detects a nondeterministic workflow change', async () => {
 describe('a backup of 200 tables', () => {
   test('has a history of at most 150 events and the expected activities', () => {
     expect(read('backup').events?.length).toBeLessThanOrEqual(150)
-    expect(activitiesOf(read('backup')).map(({ type }) => type)).toEqual([
+    expect(listActivities(read('backup')).map(({ type }) => type)).toEqual([
       'acquireLock',
       'resolveSource',
       'reserveId',

@@ -3,54 +3,54 @@
  * each starting from the state that the previous scenario left.
  */
 import type { Scenario } from './scenario.ts'
-import { openBooks } from './scenarios/books.ts'
-import { openLifecycleLane } from './scenarios/keeping.ts'
-import { openPair } from './scenarios/pair.ts'
+import { openLogicalLane } from './scenarios/books.ts'
+import { openCatalogLane } from './scenarios/keeping.ts'
+import { openFailoverLane } from './scenarios/pair.ts'
 import { openSampleLane } from './scenarios/samples.ts'
-import { openSite } from './scenarios/site.ts'
+import { openSetsLane } from './scenarios/site.ts'
 import { stanzaScenarios } from './scenarios/stanza.ts'
 import type { CrashStage } from './stage.ts'
 import { ALL_SAMPLES } from '../sources/index.ts'
 
 const POSTGRES = [
-  ['books', 'backup'],
-  ['books', 'verifyRestore'],
-  ['books', 'restore'],
-  ['books', 'restore in-place'],
-  ['books', 'copyBack'],
-  ['books', 'discardInstance'],
-  ['books', 'retention'],
-  ['pair', 'backup physical'],
-  ['pair', 'verifyRestore physical'],
-  ['pair', 'pointInTimeRecovery'],
-  ['pair', 'walSwitch'],
-  ['pair', 'retention physical'],
-  ['pair', 'evaluateReadiness'],
-  ['pair', 'failover planned'],
-  ['pair', 'rebuildStandby'],
-  ['pair', 'restore in-place physical'],
-  ['pair', 'failover'],
-  ['pair', 'failback'],
+  ['postgres-logical', 'backup'],
+  ['postgres-logical', 'verifyRestore'],
+  ['postgres-logical', 'restore'],
+  ['postgres-logical', 'restore in-place'],
+  ['postgres-logical', 'copyBack'],
+  ['postgres-logical', 'discardInstance'],
+  ['postgres-logical', 'retention'],
+  ['failover', 'backup physical'],
+  ['failover', 'verifyRestore physical'],
+  ['failover', 'pointInTimeRecovery'],
+  ['failover', 'walSwitch'],
+  ['failover', 'retention physical'],
+  ['failover', 'evaluateReadiness'],
+  ['failover', 'failover planned'],
+  ['failover', 'rebuildStandby'],
+  ['failover', 'restore in-place physical'],
+  ['failover', 'failover'],
+  ['failover', 'failback'],
 ] as const
 /** Scenarios that manage existing recovery points. */
-const POINTS = [
-  ['keeping', 'replicate'],
-  ['keeping', 'rotateKeys'],
-  ['keeping', 'checkKeys'],
-  ['keeping', 'holdRecoveryPoint'],
-  ['keeping', 'holdRecoveryPoint release'],
-  ['keeping', 'deleteRecoveryPoint'],
-  ['keeping', 'importBackups'],
+const CATALOG = [
+  ['catalog', 'replicate'],
+  ['catalog', 'rotateKeys'],
+  ['catalog', 'checkKeys'],
+  ['catalog', 'holdRecoveryPoint'],
+  ['catalog', 'holdRecoveryPoint release'],
+  ['catalog', 'deleteRecoveryPoint'],
+  ['catalog', 'importBackups'],
 ] as const
 /** Scenarios for sets of sources, migrations and projection rebuilds. */
-const SITES = [
-  ['site', 'backupSet'],
-  ['site', 'recoverSite'],
-  ['site', 'migrate'],
-  ['site', 'rebuildProjection'],
+const SETS = [
+  ['sets', 'backupSet'],
+  ['sets', 'recoverSite'],
+  ['sets', 'migrate'],
+  ['sets', 'rebuildProjection'],
 ] as const
 /** Maps each workflow that has no crash scenario to the reason why it needs none. */
-export const WITHOUT: Readonly<Record<string, string>> = {
+export const EXEMPT_WORKFLOWS: Readonly<Record<string, string>> = {
   backupWhenDue: 'only decides whether to start the backup workflow',
   notify: 'changes no data; test/workflows/notify.test.ts stops its worker during a delivery',
   resourceLock: 'runs no activity; every other scenario acquires and releases locks during its crashes',
@@ -59,21 +59,21 @@ export const WITHOUT: Readonly<Record<string, string>> = {
 const OTHERS = Object.keys(ALL_SAMPLES).flatMap((name) =>
   ['backup', 'verifyRestore', 'restore in-place'].map((workflow) => [name, `${workflow} ${name}`] as const),
 )
-export const SCENARIOS: readonly (readonly [lane: string, name: string])[] = [...POSTGRES, ...POINTS, ...SITES, ...OTHERS]
+export const SCENARIOS: readonly (readonly [lane: string, name: string])[] = [...POSTGRES, ...CATALOG, ...SETS, ...OTHERS]
 
 /** Starts the servers of a lane (an isolated test environment) and returns the scenarios that run in it. */
 export async function openScenarios(stage: CrashStage, lane: string): Promise<Scenario[]> {
-  if (lane === 'books') {
-    const { backup, verifyRestore, restore, restoreInPlace, copyBack, discard, retention } = await openBooks(stage)
+  if (lane === 'postgres-logical') {
+    const { backup, verifyRestore, restore, restoreInPlace, copyBack, discard, retention } = await openLogicalLane(stage)
     return [backup, verifyRestore, restore, restoreInPlace, copyBack, discard, retention]
   }
-  if (lane === 'keeping') return openLifecycleLane(stage)
-  if (lane === 'site') return openSite(stage)
+  if (lane === 'catalog') return openCatalogLane(stage)
+  if (lane === 'sets') return openSetsLane(stage)
   if (lane in ALL_SAMPLES) {
     const { backup, verifyRestore, restoreInPlace } = await openSampleLane(stage, lane)
     return [backup, verifyRestore, restoreInPlace]
   }
-  const { lane: opened, readiness, failoverPlanned, failover, failback, rebuildStandby, restoreInPlace } = await openPair(stage)
+  const { lane: opened, readiness, failoverPlanned, failover, failback, rebuildStandby, restoreInPlace } = await openFailoverLane(stage)
   const { backup, verifyRestore, pointInTimeRecovery, walSwitch, retention } = stanzaScenarios(stage, opened)
   return [
     backup,

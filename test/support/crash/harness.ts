@@ -10,7 +10,7 @@ import { fileURLToPath } from 'node:url'
 import type { WorkflowHandle } from '@temporalio/client'
 import { type Daemon, startDaemon } from '../../../src/process/run.ts'
 import { until } from '../../../src/process/wait.ts'
-import { CRASH_ENV, type CrashPlan, type CrashTime, encodePlan, filesOf } from './plan.ts'
+import { CRASH_ENV, type CrashPlan, type CrashTime, encodePlan, markerFiles } from './plan.ts'
 
 /** A second crash in the same workflow run, which kills the worker that replaced the first. */
 export interface SecondKill {
@@ -46,7 +46,7 @@ export interface CrashResult {
   /** The workflow's result or error. */
   outcome: { value: unknown } | { error: unknown }
   /** The attempt that crashed. Undefined if `when` is `never`. */
-  crashed?: Hit
+  crashed?: CrashedAttempt
   /**
    * A unique string in the `HOLDFAST_CRASH` environment variable. All children of the workers inherit it, so it can be used to find them.
    */
@@ -55,7 +55,7 @@ export interface CrashResult {
   late?: 'resolved' | 'rejected'
 }
 
-interface Hit {
+interface CrashedAttempt {
   pid: number
   activityType: string
   activityId: string
@@ -67,7 +67,7 @@ export async function runWithCrash(options: CrashOptions): Promise<CrashResult> 
   const folder = await mkdtemp(join(tmpdir(), 'holdfast-crash-'))
   const run = new CrashRun(options, folder)
   try {
-    return await run.go()
+    return await run.execute()
   } catch (error) {
     throw new Error(
       `crash "${options.when}" at ${options.activity}: ${error instanceof Error ? error.message : String(error)}\n${await run.logs()}`,
@@ -82,34 +82,34 @@ export async function runWithCrash(options: CrashOptions): Promise<CrashResult> 
 class CrashRun {
   readonly #options: CrashOptions
   readonly #folder: string
-  readonly #files: ReturnType<typeof filesOf>
+  readonly #files: ReturnType<typeof markerFiles>
   readonly #deadline: number
   readonly #workers: { name: string; daemon: Daemon }[] = []
 
   constructor(options: CrashOptions, folder: string) {
     this.#options = options
     this.#folder = folder
-    this.#files = filesOf(join(folder, 'crash'))
+    this.#files = markerFiles(join(folder, 'crash'))
     this.#deadline = Date.now() + (options.timeoutMs ?? 120_000)
   }
 
-  async go(): Promise<CrashResult> {
+  async execute(): Promise<CrashResult> {
     const first = await this.#startWorker('first', this.#plan)
     const handle = await this.#options.startWorkflow()
-    const beside = this.#options.alongside?.(handle)
-    beside?.catch(() => {})
+    const concurrentTask = this.#options.alongside?.(handle)
+    concurrentTask?.catch(() => {})
     const ended = settle(handle.result())
-    let over = false
+    let hasEnded = false
     void ended.then(() => {
-      over = true
+      hasEnded = true
     })
-    if (this.#options.when !== 'never') await this.#crash(first, () => over)
+    if (this.#options.when !== 'never') await this.#crash(first, () => hasEnded)
     const outcome = await this.#wait('the run to end', async () => {
       const worker = this.#workers.at(-1)?.daemon
-      if (worker && !over && !stateOf(worker.pid)) throw endedByItself(worker)
-      return over ? ended : undefined
+      if (worker && !hasEnded && !readProcessState(worker.pid)) throw unexpectedExitError(worker)
+      return hasEnded ? ended : undefined
     })
-    await beside
+    await concurrentTask
     await this.#options.beforeStop?.()
     const hit = this.#options.when === 'never' ? {} : { crashed: this.#record(this.#files.crashed) }
     const late = this.#frozen ? { late: this.#record(this.#files.late).outcome } : {}
@@ -125,28 +125,28 @@ class CrashRun {
     return { activity, when, marker: this.#files.crashed }
   }
 
-  async #waitForCrash(worker: Daemon, { marker }: CrashPlan, over: () => boolean): Promise<void> {
+  async #waitForCrash(worker: Daemon, { marker }: CrashPlan, hasEnded: () => boolean): Promise<void> {
     await this.#wait('the worker to crash', () => {
-      const alive = stateOf(worker.pid) !== undefined
-      const crashed = existsSync(marker) || over()
-      if (!crashed && !alive) throw endedByItself(worker)
+      const alive = readProcessState(worker.pid) !== undefined
+      const crashed = existsSync(marker) || hasEnded()
+      if (!crashed && !alive) throw unexpectedExitError(worker)
       return crashed
     })
     if (!existsSync(marker)) throw new Error('the workflow ended without running this activity')
-    await this.#wait('the worker to exit or freeze', () => (this.#frozen ? stateOf(worker.pid) === 'T' : !stateOf(worker.pid)))
+    await this.#wait('the worker to exit or freeze', () => (this.#frozen ? readProcessState(worker.pid) === 'T' : !readProcessState(worker.pid)))
   }
 
-  async #crash(first: Daemon, over: () => boolean): Promise<void> {
-    await this.#waitForCrash(first, this.#plan, over)
+  async #crash(first: Daemon, hasEnded: () => boolean): Promise<void> {
+    await this.#waitForCrash(first, this.#plan, hasEnded)
     const { secondKill } = this.#options
     if (secondKill) {
       const plan = { ...secondKill, marker: `${this.#files.crashed}-second` }
-      await this.#waitForCrash(await this.#startWorker('second', plan), plan, over)
+      await this.#waitForCrash(await this.#startWorker('second', plan), plan, hasEnded)
     }
     await this.#startWorker(secondKill ? 'third' : 'second', this.#plan)
     if (!this.#frozen) return
-    const again = () => this.#options.when !== 'freeze-late' && existsSync(this.#files.again)
-    await this.#wait('the activity to be retried', async () => over() || again() || (await this.#options.resumeWhen?.()))
+    const retried = () => this.#options.when !== 'freeze-late' && existsSync(this.#files.retried)
+    await this.#wait('the activity to be retried', async () => hasEnded() || retried() || (await this.#options.resumeWhen?.()))
     process.kill(first.pid, 'SIGCONT')
     await this.#wait('the resumed activity to end', () => existsSync(this.#files.late))
   }
@@ -163,7 +163,7 @@ class CrashRun {
   async stop(): Promise<void> {
     for (const { daemon } of this.#workers) {
       // A stopped process reacts only to SIGCONT and SIGKILL.
-      if (stateOf(daemon.pid) === 'T') process.kill(daemon.pid, 'SIGCONT')
+      if (readProcessState(daemon.pid) === 'T') process.kill(daemon.pid, 'SIGCONT')
       await daemon.stop({ graceMs: 15_000 })
     }
   }
@@ -185,13 +185,13 @@ class CrashRun {
     return until(check, { timeoutMs: Math.max(1, this.#deadline - Date.now()), everyMs: 200, what, signal: this.#options.signal })
   }
 
-  #record(file: string): Hit & { outcome?: 'resolved' | 'rejected' } {
-    return JSON.parse(readFileSync(file, 'utf8')) as Hit & { outcome?: 'resolved' | 'rejected' }
+  #record(file: string): CrashedAttempt & { outcome?: 'resolved' | 'rejected' } {
+    return JSON.parse(readFileSync(file, 'utf8')) as CrashedAttempt & { outcome?: 'resolved' | 'rejected' }
   }
 }
 
 /** Creates the error for a worker that exited before or after its planned crash, so that the test fails without waiting for its timeout. */
-const endedByItself = ({ pid }: Daemon) => new Error(`the worker ${pid} exited unexpectedly`)
+const unexpectedExitError = ({ pid }: Daemon) => new Error(`the worker ${pid} exited unexpectedly`)
 
 function settle(promise: Promise<unknown>): Promise<{ value: unknown } | { error: unknown }> {
   return promise.then(
@@ -201,7 +201,7 @@ function settle(promise: Promise<unknown>): Promise<{ value: unknown } | { error
 }
 
 /** Returns the process state from /proc (`T` means stopped), or undefined if the process has exited or is a zombie. */
-function stateOf(pid: number): string | undefined {
+function readProcessState(pid: number): string | undefined {
   try {
     const stat = readFileSync(`/proc/${pid}/stat`, 'utf8')
     const state = stat.slice(stat.lastIndexOf(')') + 2)[0]

@@ -24,7 +24,7 @@ export interface ScheduledActivity {
 }
 
 /** Returns the activities in scheduling order. Local activities are ordered by completion. */
-export function activitiesOf(history: History): ScheduledActivity[] {
+export function listActivities(history: History): ScheduledActivity[] {
   const found = (history.events ?? []).flatMap((event) => {
     const scheduled = event.activityTaskScheduledEventAttributes
     if (scheduled) return [{ type: scheduled.activityType?.name ?? '', id: scheduled.activityId ?? '', local: false }]
@@ -33,8 +33,8 @@ export function activitiesOf(history: History): ScheduledActivity[] {
     const { activity_type: type, activity_id: id } = decode(marker.details?.data?.payloads?.[0]?.data)
     return [{ type: type ?? '', id: id ?? '', local: true }]
   })
-  const alone = (type: string) => found.filter((other) => other.type === type).length === 1
-  return found.map((activity) => ({ ...activity, name: alone(activity.type) ? activity.type : `${activity.type}#${activity.id}` }))
+  const isUnique = (type: string) => found.filter((other) => other.type === type).length === 1
+  return found.map((activity) => ({ ...activity, name: isUnique(activity.type) ? activity.type : `${activity.type}#${activity.id}` }))
 }
 
 /** Reads a history from a JSON file. */

@@ -2,7 +2,7 @@
 import { existsSync, writeFileSync } from 'node:fs'
 import type { Info } from '@temporalio/activity'
 import type { ActivityExecuteInput, ActivityInboundCallsInterceptor, ActivityInterceptorsFactory } from '@temporalio/worker'
-import { type CrashPlan, decodePlan, filesOf } from './plan.ts'
+import { type CrashPlan, decodePlan, markerFiles } from './plan.ts'
 
 type Next = (input: ActivityExecuteInput) => Promise<unknown>
 
@@ -17,11 +17,11 @@ function matches({ activity }: CrashPlan, info: Info): boolean {
 }
 
 function inbound(plan: CrashPlan, info: Info): ActivityInboundCallsInterceptor {
-  const files = filesOf(plan.marker)
+  const files = markerFiles(plan.marker)
   return {
     async execute(input: ActivityExecuteInput, next: Next): Promise<unknown> {
       if (existsSync(files.crashed)) {
-        write(files.again, info)
+        write(files.retried, info)
         return next(input)
       }
       const early = ['before', 'freeze', 'freeze-late'].includes(plan.when)

@@ -5,11 +5,11 @@
 import { parseArgs } from 'node:util'
 import { messageOf } from '../../../src/core/errors.ts'
 import { openScenarios, SCENARIOS } from './catalogue.ts'
-import { activitiesOf } from './history.ts'
+import { listActivities } from './history.ts'
 import { CRASH_TIMES, type CrashTime } from './plan.ts'
-import { playCalm, play, type Scenario } from './scenario.ts'
+import { runScenarioWithoutCrash, runScenario, type Scenario } from './scenario.ts'
 import { type CrashStage, openCrashStage } from './stage.ts'
-import { type Row, table } from './table.ts'
+import { type ResultRow, formatResultTable } from './table.ts'
 
 const USAGE = `npm run crash [-- --only backup,"restore in-place"] [--lane failover,redis] [--when before,after,freeze] [--activity dump,publish]
 lanes: ${[...new Set(SCENARIOS.map(([lane]) => lane))].join(', ')}
@@ -20,28 +20,28 @@ const started = performance.now()
 const say = (line: string): void =>
   void process.stdout.write(`${((performance.now() - started) / 1000).toFixed(0).padStart(5)} s  ${line}\n`)
 
-interface Choice {
+interface Selection {
   only: string[]
   lane: string[]
   when: CrashTime[]
   activity: string[]
 }
-type Play = Choice & { signal: AbortSignal }
+type LaneRunOptions = Selection & { signal: AbortSignal }
 
 async function main(): Promise<number> {
-  const choice = chosen()
-  if (!choice) {
+  const selection = parseSelection()
+  if (!selection) {
     process.stdout.write(USAGE)
     return 2
   }
   const stop = new AbortController()
   for (const signal of ['SIGINT', 'SIGTERM', 'SIGHUP'] as const) process.on(signal, () => stop.abort(new Error(`stopped by ${signal}`)))
   const stage = await openCrashStage(say, stop.signal)
-  const rows: Row[] = []
+  const rows: ResultRow[] = []
   try {
-    const lanes = [...new Set(SCENARIOS.filter((one) => wanted(choice, one)).map(([lane]) => lane))]
+    const lanes = [...new Set(SCENARIOS.filter((entry) => isSelected(selection, entry)).map(([lane]) => lane))]
     // Wait for all lanes even if some fail, so that the servers are not stopped during a round.
-    const ended = await Promise.allSettled(lanes.map((lane) => playLane(stage, lane, { ...choice, signal: stop.signal }, rows)))
+    const ended = await Promise.allSettled(lanes.map((lane) => runLane(stage, lane, { ...selection, signal: stop.signal }, rows)))
     for (const lane of ended) if (lane.status === 'rejected') say(messageOf(lane.reason))
     if (ended.some(({ status }) => status === 'rejected'))
       rows.push({ scenario: 'crash', activity: 'lanes', when: 'no crash', seconds: 0, problems: ['ended early'] })
@@ -49,11 +49,11 @@ async function main(): Promise<number> {
     await stage.close()
   }
   const failed = rows.filter(({ problems }) => problems.length > 0).length
-  process.stdout.write(`\n${table(rows)}\n\n${rows.length - failed} passed, ${failed} failed\n`)
+  process.stdout.write(`\n${formatResultTable(rows)}\n\n${rows.length - failed} passed, ${failed} failed\n`)
   return failed === 0 && rows.length > 0 ? 0 : 1
 }
 
-function chosen(): Choice | undefined {
+function parseSelection(): Selection | undefined {
   const list = { type: 'string', default: '' } as const
   const { values } = parseArgs({
     options: {
@@ -69,34 +69,34 @@ function chosen(): Choice | undefined {
       .split(',')
       .map((word) => word.trim())
       .filter(Boolean)
-  const choice = {
+  const selection = {
     only: words(values.only),
     lane: words(values.lane),
     when: words(values.when) as CrashTime[],
     activity: words(values.activity),
   }
-  const known = [
-    ...choice.when.map((time) => CRASH_TIMES.includes(time)),
-    ...choice.only.map((word) => SCENARIOS.some(([, name]) => fits(word, name))),
-    ...choice.lane.map((word) => SCENARIOS.some(([lane]) => lane === word)),
+  const validity = [
+    ...selection.when.map((time) => CRASH_TIMES.includes(time)),
+    ...selection.only.map((word) => SCENARIOS.some(([, name]) => matchesScenario(word, name))),
+    ...selection.lane.map((word) => SCENARIOS.some(([lane]) => lane === word)),
   ]
-  return known.every(Boolean) && !values.help ? choice : undefined
+  return validity.every(Boolean) && !values.help ? selection : undefined
 }
 
 /** Returns true if an `--only` value selects the scenario `name`. Matches leading words: `backup` also selects `backup physical`. */
-const fits = (word: string, name: string): boolean => name === word || name.startsWith(`${word} `)
-const wanted = ({ only, lane: lanes }: Pick<Choice, 'only' | 'lane'>, [lane, name]: readonly [lane: string, name: string]): boolean =>
-  (only.length === 0 || only.some((word) => fits(word, name))) && (lanes.length === 0 || lanes.includes(lane))
+const matchesScenario = (word: string, name: string): boolean => name === word || name.startsWith(`${word} `)
+const isSelected = ({ only, lane: lanes }: Pick<Selection, 'only' | 'lane'>, [lane, name]: readonly [lane: string, name: string]): boolean =>
+  (only.length === 0 || only.some((word) => matchesScenario(word, name))) && (lanes.length === 0 || lanes.includes(lane))
 
-async function playLane(stage: CrashStage, lane: string, choice: Play, rows: Row[]): Promise<void> {
+async function runLane(stage: CrashStage, lane: string, selection: LaneRunOptions, rows: ResultRow[]): Promise<void> {
   const queues: Round[][] = []
   for (const scenario of await openScenarios(stage, lane)) {
-    choice.signal.throwIfAborted()
-    if (wanted(choice, [lane, scenario.name])) queues.push(await roundsOf(scenario, choice, rows))
+    selection.signal.throwIfAborted()
+    if (isSelected(selection, [lane, scenario.name])) queues.push(await planRounds(scenario, selection, rows))
   }
-  for (const { scenario, activity, when } of inTurn(queues)) {
-    choice.signal.throwIfAborted()
-    await timed(rows, { scenario: scenario.name, activity, when }, () => play(scenario, activity, when))
+  for (const { scenario, activity, when } of orderRounds(queues)) {
+    selection.signal.throwIfAborted()
+    await timed(rows, { scenario: scenario.name, activity, when }, () => runScenario(scenario, activity, when))
   }
 }
 
@@ -109,31 +109,31 @@ interface Round {
 /**
  * Runs the scenario once without a crash and records the result. Returns one crash run per selected activity of that run and crash time.
  */
-async function roundsOf(scenario: Scenario, { when, activity }: Choice, rows: Row[]): Promise<Round[]> {
+async function planRounds(scenario: Scenario, { when, activity }: Selection, rows: ResultRow[]): Promise<Round[]> {
   let names: string[] = []
   await timed(rows, { scenario: scenario.name, activity: '', when: 'no crash' }, async () => {
-    const { handle, problems } = await playCalm(scenario)
-    names = activitiesOf(await handle.fetchHistory()).map(({ name }) => name)
+    const { handle, problems } = await runScenarioWithoutCrash(scenario)
+    names = listActivities(await handle.fetchHistory()).map(({ name }) => name)
     return problems
   })
-  const hit = names.filter((name) => activity.length === 0 || activity.some((word) => name === word || name.startsWith(`${word}#`)))
-  return when.flatMap((time) => hit.map((name) => ({ scenario, activity: name, when: time })))
+  const selectedNames = names.filter((name) => activity.length === 0 || activity.some((word) => name === word || name.startsWith(`${word}#`)))
+  return when.flatMap((time) => selectedNames.map((name) => ({ scenario, activity: name, when: time })))
 }
 
 /**
  * Puts the crash runs in execution order. Failovers and failbacks come last and alternate, because a failback needs a preceding failover.
  */
-function inTurn(queues: Round[][]): Round[] {
+function orderRounds(queues: Round[][]): Round[] {
   const names = queues.map(([first]) => first?.scenario.name)
-  const [there, back] = [names.indexOf('failover'), names.indexOf('failback')]
-  if (there < 0 || back < 0) return queues.flat()
-  const [a = [], b = []] = [queues[there], queues[back]]
+  const [failoverIndex, failbackIndex] = [names.indexOf('failover'), names.indexOf('failback')]
+  if (failoverIndex < 0 || failbackIndex < 0) return queues.flat()
+  const [a = [], b = []] = [queues[failoverIndex], queues[failbackIndex]]
   const zipped = Array.from({ length: Math.max(a.length, b.length) }, (_, at) => [a[at], b[at]]).flat()
-  const others = queues.filter((_, at) => at !== there && at !== back).flat()
+  const others = queues.filter((_, at) => at !== failoverIndex && at !== failbackIndex).flat()
   return [...others, ...zipped.filter((round) => round !== undefined)]
 }
 
-async function timed(rows: Row[], round: Pick<Row, 'scenario' | 'activity' | 'when'>, act: () => Promise<string[]>): Promise<void> {
+async function timed(rows: ResultRow[], round: Pick<ResultRow, 'scenario' | 'activity' | 'when'>, act: () => Promise<string[]>): Promise<void> {
   const from = performance.now()
   const problems = await act().catch((error: unknown) => [messageOf(error)])
   const seconds = (performance.now() - from) / 1000

@@ -9,23 +9,23 @@ import { SEARCH_ATTRIBUTES } from '../../../src/contract/search-attributes.ts'
 const EVERY_MS = 500
 
 /** Answers the workflow's requests for an operator decision until the run ends. Appends each distinct request to `operatorWaits`. */
-export async function attend(handle: WorkflowHandle, parked: string[]): Promise<void> {
+export async function simulateOperator(handle: WorkflowHandle, operatorWaits: string[]): Promise<void> {
   while (true) {
     const { status, typedSearchAttributes } = await handle.describe()
     if (status.name !== 'RUNNING') return
     // Read the search attribute instead of querying, because a frozen worker does not answer queries.
-    if (typedSearchAttributes.get(SEARCH_ATTRIBUTES.outcome) === 'awaiting-operator') await decide(handle, parked).catch(() => {})
+    if (typedSearchAttributes.get(SEARCH_ATTRIBUTES.outcome) === 'awaiting-operator') await decide(handle, operatorWaits).catch(() => {})
     await new Promise((done) => setTimeout(done, EVERY_MS))
   }
 }
 
-async function decide(handle: WorkflowHandle, parked: string[]): Promise<void> {
+async function decide(handle: WorkflowHandle, operatorWaits: string[]): Promise<void> {
   const { awaiting, isIrreversible } = (await handle.query(viewQuery)) as RunView
   if (!awaiting) return
   const line = `${awaiting.subject}: ${awaiting.reason}`
-  const again = !parked.includes(line) && awaiting.actions.includes('retryStep')
-  if (!parked.includes(line)) parked.push(line)
+  const shouldRetry = !operatorWaits.includes(line) && awaiting.actions.includes('retryStep')
+  if (!operatorWaits.includes(line)) operatorWaits.push(line)
   const by = { actor: 'operator', reason: 'a worker crashed' }
-  if (again || isIrreversible) await handle.executeUpdate(retryStep, { args: [{ ...by, step: awaiting.subject }] })
+  if (shouldRetry || isIrreversible) await handle.executeUpdate(retryStep, { args: [{ ...by, step: awaiting.subject }] })
   else await handle.executeUpdate(abort, { args: [by] })
 }

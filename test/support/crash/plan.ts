@@ -36,11 +36,11 @@ export function decodePlan(text: string): CrashPlan {
 }
 
 /** Returns the paths of the marker files through which workers report their progress to the crash harness. Each is written once. */
-export const filesOf = (marker: string) => ({
+export const markerFiles = (marker: string) => ({
   /** Written just before the worker crashes. */
   crashed: marker,
   /** Written when any worker retries the activity. */
-  again: `${marker}.again`,
+  retried: `${marker}.again`,
   /** Written when a frozen worker has been resumed and has finished its outdated activity attempt. */
   late: `${marker}.late`,
 })

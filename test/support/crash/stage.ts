@@ -17,7 +17,7 @@ import { registerSearchAttributes } from '../../../src/temporal/search-attribute
 import { openServices } from '../../../workers/services.ts'
 import { workflowCode } from '../workflows/bundle.ts'
 import { type CrashResult, runWithCrash, type SecondKill } from './harness.ts'
-import { attend } from './operator.ts'
+import { simulateOperator } from './operator.ts'
 import type { CrashTime } from './plan.ts'
 import { markedProcesses } from './world/processes.ts'
 import { initRepositories } from '../../../scripts/toolbox/repositories.ts'
@@ -29,7 +29,7 @@ export interface CrashStage {
    */
   openLane(name: string, change: (settings: Settings) => void, env?: Record<string, string>): Promise<Lane>
   /** Registers a cleanup function that runs before the servers stop. */
-  onClose(what: () => Promise<void>): void
+  onClose(action: () => Promise<void>): void
   close(): Promise<void>
 }
 
@@ -45,27 +45,27 @@ export interface Lane {
   scratchDir: string
   /** Rewrites holdfast.yaml for workers that start later. The `config` property is not updated. */
   reconfigure(change: (settings: Settings) => void): Promise<void>
-  crash(round: Round): Promise<Crashed>
+  crash(round: Round): Promise<RoundResult>
   /** Runs a workflow without a crash, to prepare a scenario or to record which activities the workflow executes. */
-  calm(start: Start): Promise<Crashed>
+  runWithoutCrash(start: StartWorkflow): Promise<RoundResult>
 }
 
-export type Start = () => Promise<WorkflowHandle>
+export type StartWorkflow = () => Promise<WorkflowHandle>
 export interface Round {
   activity: string
   when: CrashTime
   secondKill?: SecondKill | undefined
-  start: Start
+  start: StartWorkflow
 }
 
-export interface Crashed {
+export interface RoundResult {
   handle: WorkflowHandle
   outcome: CrashResult['outcome']
   late?: CrashResult['late']
   /** The reasons that the run waited for an operator, who then retried the step or aborted. */
-  parked: string[]
+  operatorWaits: string[]
   /** Processes, temporary files and open runs that remain after all workers have exited. */
-  left: string[]
+  leftovers: string[]
 }
 
 const WORKER = fileURLToPath(new URL('../../../workers/holdfast.ts', import.meta.url))
@@ -107,8 +107,9 @@ interface LaneOptions {
 }
 
 async function openLane({ stack, scratch, bundle, cleanup, signal, name, change, env }: LaneOptions): Promise<Lane> {
-  const dir = join(stack.dir, `lane-${name}`)
-  const [tmp, scratchDir] = [join(dir, 'tmp'), join(scratch, name)]
+  // Directory names are abbreviated, because the paths of the Unix sockets inside them are limited to 107 bytes.
+  const dir = join(stack.dir, `lane-${name.slice(0, 4)}`)
+  const [tmp, scratchDir] = [join(dir, 'tmp'), join(scratch, name.slice(0, 4))]
   for (const folder of [dir, tmp, scratchDir]) {
     await mkdir(folder)
     await chmod(folder, folder === tmp ? 0o1777 : 0o755)
@@ -120,8 +121,8 @@ async function openLane({ stack, scratch, bundle, cleanup, signal, name, change,
   change(settings)
   for (const source of Object.values(settings['sources'] as Record<string, Settings>)) source['scratchDir'] = scratchDir
   const configFile = join(dir, 'holdfast.yaml')
-  const reconfigure = async (by: (settings: Settings) => void) => {
-    by(settings)
+  const reconfigure = async (modify: (settings: Settings) => void) => {
+    modify(settings)
     await writeFile(configFile, stringify(settings))
   }
   await reconfigure(() => {})
@@ -133,8 +134,8 @@ async function openLane({ stack, scratch, bundle, cleanup, signal, name, change,
     workerArgs: ['worker', '--config', configFile, '--roles', ROLES],
     env: { ...env, HOLDFAST_WORKFLOW_BUNDLE: bundle, TMPDIR: tmp },
   }
-  const crash = async ({ activity, when, secondKill, start }: Round): Promise<Crashed> => {
-    const parked: string[] = []
+  const crash = async ({ activity, when, secondKill, start }: Round): Promise<RoundResult> => {
+    const operatorWaits: string[] = []
     const ran = await runWithCrash({
       ...worker,
       activity,
@@ -143,15 +144,15 @@ async function openLane({ stack, scratch, bundle, cleanup, signal, name, change,
       signal,
       timeoutMs: 420_000,
       startWorkflow: start,
-      alongside: (run) => attend(run, parked),
-      beforeStop: () => awaitQuiet(client),
+      alongside: (run) => simulateOperator(run, operatorWaits),
+      beforeStop: () => awaitNoOpenRuns(client),
     }).catch(async (error: unknown) => {
-      await endAll(client)
+      await terminateAllRuns(client)
       throw error
     })
     const { mark, outcome, handle, late } = ran
     const files = (await readdir(tmp)).map((entry) => `file ${entry} in the temporary folder`)
-    return { handle, outcome, late, parked, left: [...(await openRuns(client)), ...files, ...(await markedProcesses(mark, scratchDir))] }
+    return { handle, outcome, late, operatorWaits, leftovers: [...(await openRuns(client)), ...files, ...(await markedProcesses(mark, scratchDir))] }
   }
   return {
     name,
@@ -161,7 +162,7 @@ async function openLane({ stack, scratch, bundle, cleanup, signal, name, change,
     scratchDir,
     reconfigure,
     crash,
-    calm: (start) => crash({ activity: 'none', when: 'never', start }),
+    runWithoutCrash: (start) => crash({ activity: 'none', when: 'never', start }),
   }
 }
 
@@ -182,14 +183,14 @@ async function openNamespace({ temporal }: Stack, namespace: string): Promise<Cl
 /**
  * Waits up to a minute for all workflows to end. Call it while a worker is running, because released lock workflows need one to complete.
  */
-async function awaitQuiet(client: Client): Promise<void> {
+async function awaitNoOpenRuns(client: Client): Promise<void> {
   await until(async () => (await openRuns(client)).length === 0, { timeoutMs: 60_000, everyMs: 300, what: 'all runs to end' }).catch(
     () => {},
   )
 }
 
 /** Terminates all workflows after a failed round, so that no run or lock affects the next round. */
-async function endAll(client: Client): Promise<void> {
+async function terminateAllRuns(client: Client): Promise<void> {
   for await (const { workflowId } of client.workflow.list({ query: 'ExecutionStatus = "Running"' })) {
     await client.workflow
       .getHandle(workflowId)

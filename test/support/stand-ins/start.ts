@@ -39,7 +39,7 @@ export async function startStandIn({ name, main, ready, env = {} }: StandInProgr
     what: `the stand-in for ${name} on ${url}`,
     command: { program: process.execPath, args, env },
     logFile: join(dir, 'stand-in.log'),
-    answers: () =>
+    isReady: () =>
       fetch(`${url}${ready}`).then(
         ({ ok }) => ok,
         () => false,

@@ -52,11 +52,11 @@ for (const program of ['vault', 'bao'] as const)
     name: `a Vault server (${program})`,
     needs: [program],
     start: (options) => startVault({ ...options, program }),
-    write: async ({ ask }) => {
-      await ask('POST', 'sys/mounts/shop', { type: 'kv' })
-      await ask('POST', 'shop/order', { total: 42 })
+    write: async ({ request }) => {
+      await request('POST', 'sys/mounts/shop', { type: 'kv' })
+      await request('POST', 'shop/order', { total: 42 })
     },
-    read: async ({ ask }) => (await ask('GET', 'shop/order'))?.data,
+    read: async ({ request }) => (await request('GET', 'shop/order'))?.data,
   })
 
 serverPromises<S3Server>({

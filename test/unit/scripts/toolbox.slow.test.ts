@@ -11,7 +11,7 @@ import { openRelease } from '../../../scripts/toolbox/debian-release.ts'
 import { ensureForFastTests, ensureForSlowTests } from '../../../scripts/toolbox/ensure.ts'
 import { findProgram, lookUpProgram } from '../../../scripts/toolbox/find.ts'
 import { freePort, freePortOn, reservePort } from '../../../scripts/toolbox/ports.ts'
-import { ENGINES, PAIR, pinnedBin, PROGRAMS } from '../../../scripts/toolbox/programs.ts'
+import { ENGINES, QUICKSTART_PROGRAMS, pinnedBin, PROGRAMS } from '../../../scripts/toolbox/programs.ts'
 import { createCluster, postgresCommand } from '../../../scripts/toolbox/postgres.ts'
 import { installPinned } from '../../../scripts/toolbox/ready.ts'
 import type { PinnedOrigins } from '../../../scripts/toolbox/ready-programs.ts'
@@ -89,7 +89,7 @@ describe('finding a program', () => {
 describe('a user who cannot install packages', () => {
   const lines: string[] = []
   const progress = (line: string) => void lines.push(line)
-  const have = (programs: typeof PAIR) => programs.forEach(({ name }) => void program(name))
+  const have = (programs: typeof QUICKSTART_PROGRAMS) => programs.forEach(({ name }) => void program(name))
   beforeEach(() => {
     lines.length = 0
     // With apt-get missing from PATH, even root cannot install packages.
@@ -119,7 +119,7 @@ describe('a user who cannot install packages', () => {
   })
 
   it('cannot run the slow suite if a core program such as zstd is missing', async () => {
-    have([...PAIR, ...ENGINES].filter(({ name }) => name !== 'zstd'))
+    have([...QUICKSTART_PROGRAMS, ...ENGINES].filter(({ name }) => name !== 'zstd'))
     await expect(ensureForSlowTests({ progress })).rejects.toMatchObject({ code: 'TOOL_MISSING', next: expect.stringContaining('zstd') })
   })
 })

@@ -7,14 +7,14 @@ import type { CrashStage, Lane } from '../stage.ts'
 import { instanceProblems } from '../world/instances.ts'
 import { serverProblems } from '../world/source.ts'
 import { expiry } from './expiry.ts'
-import { backup, type Subject, verifyRestore } from './points.ts'
+import { backup, type SourceUnderTest, verifyRestore } from './points.ts'
 import { copyBack, discard, restoreToNewInstance, restoreInPlace } from './restores.ts'
 
 const CONTENT = `create table book (id int primary key, title text not null);
   insert into book select n, 'title ' || n from generate_series(1, 2000) n;
   create sequence reading; select nextval('reading')`
 
-export interface Books {
+export interface LogicalLane {
   lane: Lane
   backup: Scenario
   verifyRestore: Scenario
@@ -25,13 +25,13 @@ export interface Books {
   discard: Scenario
 }
 
-export async function openBooks(stage: CrashStage): Promise<Books> {
+export async function openLogicalLane(stage: CrashStage): Promise<LogicalLane> {
   const cluster = await createCluster({ dir: join(stage.stack.dir, 'books'), dbname: 'books' })
   stage.onClose(() => cluster.destroy())
   await cluster.query(CONTENT, 'books')
   const lane = await openLane(stage, cluster)
   const problems = async () => [...(await instanceProblems(lane.scratchDir)), ...(await serverProblems(cluster))]
-  const books: Subject = { lane, source: 'books', problems }
+  const books: SourceUnderTest = { lane, source: 'books', problems }
   return {
     lane,
     backup: backup(books),
@@ -47,7 +47,7 @@ export async function openBooks(stage: CrashStage): Promise<Books> {
 async function openLane(stage: CrashStage, cluster: Cluster): Promise<Lane> {
   const connectionFile = join(stage.stack.dir, 'keys', 'books')
   await writeFile(connectionFile, cluster.connection('books'), { mode: 0o600 })
-  return stage.openLane('books', (settings) => {
+  return stage.openLane('postgres-logical', (settings) => {
     const { osUser, repository } = settings['sources'].shop
     const source = { driver: 'postgres-logical', connection: `\${file:${connectionFile}}`, repository, ...(osUser && { osUser }) }
     settings['sources'] = {

@@ -1,23 +1,23 @@
 /** Crash scenario for replication: each missing recovery point must be replicated once, completely, and verified. */
 import type { ReplicationReport } from '../../../../src/contract/results.ts'
 import type { Scenario } from '../scenario.ts'
-import { pointsOf, repositoryProblems } from '../world/repository.ts'
-import { commonProblems, idsOf, nameOf, starting, type Subject, takePoint } from './points.ts'
-import { reportOf } from './restores.ts'
+import { listPoints, repositoryProblems } from '../world/repository.ts'
+import { commonProblems, listPointIds, scenarioName, workflowStarter, type SourceUnderTest, takeBackup } from './points.ts'
+import { workflowResult } from './restores.ts'
 
-export const replicas = (subject: Subject, to: string): Scenario => ({
-  name: nameOf('replicate', subject),
+export const replicas = (subject: SourceUnderTest, to: string): Scenario => ({
+  name: scenarioName('replicate', subject),
   lane: subject.lane,
   async prepare() {
     const { lane, source } = subject
-    const id = await takePoint(subject)
+    const id = await takeBackup(subject)
     return {
-      start: starting(lane, 'replicate', { source }),
+      start: workflowStarter(lane, 'replicate', { source }),
       async compare(crashed) {
-        const [here, there] = [await idsOf(subject), (await pointsOf(lane, source, to)).map((point) => point.id)]
-        const copied = reportOf<ReplicationReport>(crashed)?.replicas.flatMap((made) => made.replicated) ?? []
+        const [primaryIds, replicaIds] = [await listPointIds(subject), (await listPoints(lane, source, to)).map((point) => point.id)]
+        const copied = workflowResult<ReplicationReport>(crashed)?.replicas.flatMap((replica) => replica.replicated) ?? []
         return [
-          ...(there.join() === here.join() ? [] : [`${to} has ${there.join(', ') || 'no recovery points'} instead of ${here.join(', ')}`]),
+          ...(replicaIds.join() === primaryIds.join() ? [] : [`${to} has ${replicaIds.join(', ') || 'no recovery points'} instead of ${primaryIds.join(', ')}`]),
           ...(copied.join() === id ? [] : [`the run reports replicating ${copied.join(', ') || 'nothing'} instead of ${id}`]),
           ...(await replicaProblems(subject, to, id)),
           ...(await repositoryProblems(lane, source, [id], to)).map((problem) => `${to}: ${problem}`),
@@ -29,7 +29,7 @@ export const replicas = (subject: Subject, to: string): Scenario => ({
 })
 
 /** Checks that the replica has all annotations (holds, key rotations and so on) and exactly one successful `read` verification. */
-async function replicaProblems({ lane: { services }, source }: Subject, to: string, id: string): Promise<string[]> {
+async function replicaProblems({ lane: { services }, source }: SourceUnderTest, to: string, id: string): Promise<string[]> {
   const states = await (await services.catalog('hot')).compareReplicas(await services.store(to), source)
   const verifications = (await (await services.catalog(to)).listVerifications(source, id)).filter(({ depth, ok }) => depth === 'read' && ok)
   return [

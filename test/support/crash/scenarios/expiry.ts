@@ -1,12 +1,12 @@
 /** Crash scenario for retention: of three synthetic recovery points, only the newest must remain. */
 import { addPoint } from '../../catalog.ts'
 import type { Scenario } from '../scenario.ts'
-import { commonProblems, idsOf, nameOf, starting, type Subject } from './points.ts'
+import { commonProblems, listPointIds, scenarioName, workflowStarter, type SourceUnderTest } from './points.ts'
 
 const HOUR_MS = 3_600_000
 
-export const expiry = (subject: Subject): Scenario => ({
-  name: nameOf('retention', subject),
+export const expiry = (subject: SourceUnderTest): Scenario => ({
+  name: scenarioName('retention', subject),
   lane: subject.lane,
   async prepare() {
     const { lane, source } = subject
@@ -14,12 +14,12 @@ export const expiry = (subject: Subject): Scenario => ({
     const ids: string[] = []
     for (const hours of [3, 2, 1]) ids.push((await addPoint(store, idBefore(hours), { source }, catalog)).id)
     return {
-      start: starting(lane, 'retention', { source }),
+      start: workflowStarter(lane, 'retention', { source }),
       async compare(crashed) {
-        const left = await idsOf(subject)
-        const right = left.length === 1 && left[0] === ids.at(-1)
-        const wrong = right ? [] : [`remaining: ${left.join(', ') || 'none'} instead of ${ids.at(-1)}`]
-        return [...wrong, ...(await commonProblems(subject, crashed, { audit: false }))]
+        const remaining = await listPointIds(subject)
+        const isExpected = remaining.length === 1 && remaining[0] === ids.at(-1)
+        const problems = isExpected ? [] : [`remaining: ${remaining.join(', ') || 'none'} instead of ${ids.at(-1)}`]
+        return [...problems, ...(await commonProblems(subject, crashed, { audit: false }))]
       },
     }
   },

@@ -10,40 +10,40 @@ import { importScenario } from './import.ts'
 import { replicas } from './copies.ts'
 import { keyCheck, rotation } from './keys.ts'
 import { instanceProblems } from '../world/instances.ts'
-import type { Subject } from './points.ts'
+import type { SourceUnderTest } from './points.ts'
 import { deletion, hold, release } from './single-points.ts'
 
 /** The name of the replica repository. */
-export const COPIES = 'dr'
+export const REPLICA_REPOSITORY = 'dr'
 const BUCKET = 'backups-dr'
 
-export async function openLifecycleLane(stage: CrashStage): Promise<Scenario[]> {
-  const dir = join(stage.stack.dir, 'keeping')
+export async function openCatalogLane(stage: CrashStage): Promise<Scenario[]> {
+  const dir = join(stage.stack.dir, 'catalog')
   await mkdir(dir)
   const path = join(dir, 'store')
   await fillStore(path, 2_000)
   await stage.stack.s3.createBucket(BUCKET)
   const identityFile = join(dir, 'identity.txt')
   await copyFile(stage.stack.config.encryption.identityFile ?? '', identityFile)
-  const lane = await stage.openLane('keeping', (settings) => {
+  const lane = await stage.openLane('catalog', (settings) => {
     const source = { driver: 'rocksdb', host: 'here', repository: 'hot', path, programs: { ldb: findProgram('ldb') } }
     const retention = { keepLast: 1_000 }
-    settings['repositories'][COPIES] = { ...(settings['repositories'] as Settings)['hot'], bucket: BUCKET, id: randomUUID() }
+    settings['repositories'][REPLICA_REPOSITORY] = { ...(settings['repositories'] as Settings)['hot'], bucket: BUCKET, id: randomUUID() }
     settings['encryption'].identityFile = identityFile
     settings['sources'] = {
       // With a calendar schedule a backup does not replicate by itself, which leaves work for the run under test.
-      copied: { ...source, retention, replicas: [{ to: COPIES, schedule: { calendar: 'Sun 04:00' } }] },
+      copied: { ...source, retention, replicas: [{ to: REPLICA_REPOSITORY, schedule: { calendar: 'Sun 04:00' } }] },
       sealed: { ...source, retention },
       marked: { ...source, retention },
       importing: { ...source, retention },
     }
     settings['failoverGroups'] = {}
   })
-  const subject = (source: string): Subject => ({ lane, source, problems: () => instanceProblems(lane.scratchDir) })
-  const know = (identity: string) => appendFile(identityFile, identity)
+  const subject = (source: string): SourceUnderTest => ({ lane, source, problems: () => instanceProblems(lane.scratchDir) })
+  const addIdentity = (identity: string) => appendFile(identityFile, identity)
   return [
-    replicas(subject('copied'), COPIES),
-    rotation(subject('sealed'), { dir, know }),
+    replicas(subject('copied'), REPLICA_REPOSITORY),
+    rotation(subject('sealed'), { dir, addIdentity }),
     keyCheck(subject('sealed')),
     hold(subject('marked')),
     release(subject('marked')),

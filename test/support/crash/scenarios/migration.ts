@@ -2,8 +2,8 @@
 import { findProgram } from '../../../../scripts/toolbox/find.ts'
 import { run } from '../../../../src/process/run.ts'
 import { formatErrorChain } from '../../../../scripts/causes.ts'
-import { freshId, type Scenario } from '../scenario.ts'
-import { commonProblems, idsOf, starting, type Member } from './points.ts'
+import { uniqueId, type Scenario } from '../scenario.ts'
+import { commonProblems, listPointIds, workflowStarter, type SetMember } from './points.ts'
 
 const NAME = 'renumber'
 const KEY = 'version'
@@ -11,11 +11,11 @@ const KEY = 'version'
 const ldb = (path: unknown, ...args: string[]) => [findProgram('ldb'), `--db=${String(path)}`, ...args]
 
 /** Configures a migration that writes `{schemaVersion}` to the store. */
-export const migrationOf = ({ path }: Record<string, unknown>) => ({
+export const migrationSettings = ({ path }: Record<string, unknown>) => ({
   [NAME]: { run: ldb(path, 'put', KEY, '{schemaVersion}'), check: ldb(path, 'get', KEY) },
 })
 
-export const migration = (member: Member): Scenario => ({
+export const migration = (member: SetMember): Scenario => ({
   name: 'migrate',
   lane: member.lane,
   // The effects of a killed migration are unknown, so the run rolls it back and reports a failure.
@@ -23,17 +23,17 @@ export const migration = (member: Member): Scenario => ({
   async prepare() {
     const { lane, source, sample } = member
     const { path } = sample.config
-    const [old, next] = [freshId('old'), freshId('next')]
+    const [old, next] = [uniqueId('old'), uniqueId('next')]
     await call(ldb(path, 'put', KEY, old))
-    const before = new Set(await idsOf(member))
+    const before = new Set(await listPointIds(member))
     return {
-      start: starting(lane, 'migrate', { source, schemaVersion: next, run: NAME, requestedBy: 'crash' }),
+      start: workflowStarter(lane, 'migrate', { source, schemaVersion: next, run: NAME, requestedBy: 'crash' }),
       async compare(crashed) {
         const now = await call(ldb(path, 'get', KEY))
-        const wanted = 'value' in crashed.outcome ? next : old
-        const fresh = (await idsOf(member)).filter((id) => !before.has(id))
+        const expected = 'value' in crashed.outcome ? next : old
+        const fresh = (await listPointIds(member)).filter((id) => !before.has(id))
         return [
-          ...(now === wanted ? [] : [`the store is at ${now} instead of ${wanted}; ${ending(crashed.outcome)}`]),
+          ...(now === expected ? [] : [`the store is at ${now} instead of ${expected}; ${describeOutcome(crashed.outcome)}`]),
           ...(fresh.length === 1 && fresh[0]?.endsWith('_pre_migration') ? [] : [`new points: ${fresh.join(', ') || 'none'}`]),
           ...(await commonProblems(member, crashed, { fresh })),
         ]
@@ -42,7 +42,7 @@ export const migration = (member: Member): Scenario => ({
   },
 })
 
-const ending = (outcome: { value: unknown } | { error: unknown }): string =>
+const describeOutcome = (outcome: { value: unknown } | { error: unknown }): string =>
   'error' in outcome ? `the run failed: ${formatErrorChain(outcome.error)}` : 'the run succeeded'
 
 async function call([program = '', ...args]: string[]): Promise<string> {

@@ -6,13 +6,13 @@ import type { Config } from '../../../../src/config/schema.ts'
 import { formatErrorChain } from '../../../../scripts/causes.ts'
 import type { RestoreReport } from '../../../../src/contract/results.ts'
 import { readEpoch } from '../../../../src/failover/epoch.ts'
-import { freshId, type Prepared, type Scenario } from '../scenario.ts'
-import type { Crashed, CrashStage, Lane, Start } from '../stage.ts'
-import { ensurePoint, starting } from './points.ts'
-import { KEPT, SHORT } from './stanza.ts'
-import { foldersOf, highestEpoch, type Other, pairProblems, primariesOf, sitesOf } from '../world/pair.ts'
+import { uniqueId, type PreparedScenario, type Scenario } from '../scenario.ts'
+import type { RoundResult, CrashStage, Lane, StartWorkflow } from '../stage.ts'
+import { ensurePoint, workflowStarter } from './points.ts'
+import { KEEP_ALL_SOURCE, KEEP_LAST_SOURCE } from './stanza.ts'
+import { listSiteFolders, highestEpoch, type OtherSiteState, failoverGroupProblems, findPrimaries, listSites } from '../world/pair.ts'
 
-export interface PairLane {
+export interface FailoverLane {
   lane: Lane
   readiness: Scenario
   /** A planned failover from the current primary site. */
@@ -28,28 +28,28 @@ export interface PairLane {
 
 const HOME = 'east'
 const GROUP = 'shop'
-const why = { reason: 'a crash round', requestedBy: 'crash' }
+const REQUEST = { reason: 'a crash round', requestedBy: 'crash' }
 
-export async function openPair(stage: CrashStage): Promise<PairLane> {
+export async function openFailoverLane(stage: CrashStage): Promise<FailoverLane> {
   const { stack } = stage
   // Created up front, because the failover group's check needs a row in every scenario.
   await stack.pair.primary.query("create table kept (id bigserial primary key, note text unique); insert into kept (note) values ('first')")
-  const lane = await stage.openLane('pair', (settings) => {
+  const lane = await stage.openLane('failover', (settings) => {
     const group = settings['failoverGroups'][GROUP] as Config['failoverGroups'][string]
     group.approvals = { count: 0, within: '30m' }
     group.checks = [{ sql: 'select count(*) > 0 from kept' }]
     const shop = { ...settings['sources'].shop, schedules: {}, verify: {} }
-    settings['sources'] = { [KEPT]: { ...shop, retention: { keepLast: 1_000 } }, [SHORT]: { ...shop, retention: { keepLast: 1 } } }
+    settings['sources'] = { [KEEP_ALL_SOURCE]: { ...shop, retention: { keepLast: 1_000 } }, [KEEP_LAST_SOURCE]: { ...shop, retention: { keepLast: 1 } } }
   })
-  const place: ScenarioContext = { stage, lane, folders: await foldersOf(stack) }
+  const context: ScenarioContext = { stage, lane, folders: await listSiteFolders(stack) }
   return {
     lane,
-    readiness: readiness(place),
-    failoverPlanned: failoverPlanned(place),
-    failover: failover(place),
-    failback: failback(place),
-    rebuildStandby: rebuildStandby(place),
-    restoreInPlace: restoreInPlace(place),
+    readiness: readiness(context),
+    failoverPlanned: failoverPlanned(context),
+    failover: failover(context),
+    failback: failback(context),
+    rebuildStandby: rebuildStandby(context),
+    restoreInPlace: restoreInPlace(context),
   }
 }
 
@@ -59,116 +59,116 @@ interface ScenarioContext {
   folders: Record<string, string[]>
 }
 
-const switchOver = (lane: Lane, type: string, input: object): Start => starting(lane, type, { group: GROUP, ...why, ...input })
+const switchOver = (lane: Lane, type: string, input: object): StartWorkflow => workflowStarter(lane, type, { group: GROUP, ...REQUEST, ...input })
 
 /** Crash scenario for the readiness check, which must not change the failover group. */
-const readiness = (place: ScenarioContext): Scenario => ({
+const readiness = (context: ScenarioContext): Scenario => ({
   name: 'evaluateReadiness',
-  lane: place.lane,
+  lane: context.lane,
   async prepare() {
-    const { stack } = place.stage
-    const now = await ensureStreaming(place)
+    const { stack } = context.stage
+    const currentPrimary = await ensureStreaming(context)
     const epoch = await highestEpoch(stack)
     return {
-      start: starting(place.lane, 'evaluateReadiness', { group: GROUP }),
+      start: workflowStarter(context.lane, 'evaluateReadiness', { group: GROUP }),
       async compare({ outcome }) {
         const ready = 'value' in outcome && (outcome.value as { ready: boolean }).ready
-        const [primaries, after] = [(await primariesOf(stack)).join(' and '), await highestEpoch(stack)]
+        const [primaries, after] = [(await findPrimaries(stack)).join(' and '), await highestEpoch(stack)]
         return [
           ...(ready ? [] : ['the failover group was reported as not ready']),
-          ...(primaries === now && after === epoch ? [] : [`the primary is ${primaries} at epoch ${after}; expected ${now} at ${epoch}`]),
+          ...(primaries === currentPrimary && after === epoch ? [] : [`the primary is ${primaries} at epoch ${after}; expected ${currentPrimary} at ${epoch}`]),
         ]
       },
     }
   },
 })
 
-const failoverPlanned = (place: ScenarioContext): Scenario => ({
+const failoverPlanned = (context: ScenarioContext): Scenario => ({
   name: 'failover planned',
-  lane: place.lane,
+  lane: context.lane,
   async prepare() {
-    const from = await ensureStreaming(place)
-    return switching(place, switchOver(place.lane, 'failover', { mode: 'planned' }), { from, other: 'streaming' })
+    const from = await ensureStreaming(context)
+    return prepareRoleSwitch(context, switchOver(context.lane, 'failover', { mode: 'planned' }), { from, other: 'streaming' })
   },
 })
 
-const failover = (place: ScenarioContext): Scenario => ({
+const failover = (context: ScenarioContext): Scenario => ({
   name: 'failover',
-  lane: place.lane,
+  lane: context.lane,
   async prepare() {
-    if ((await ensureStreaming(place)) !== HOME) await runWithoutCrash(place, 'failover', { mode: 'planned' })
-    return switching(place, switchOver(place.lane, 'failover', { mode: 'unplanned', acceptLoss: true }), { from: HOME, other: 'fenced' })
+    if ((await ensureStreaming(context)) !== HOME) await runWithoutCrash(context, 'failover', { mode: 'planned' })
+    return prepareRoleSwitch(context, switchOver(context.lane, 'failover', { mode: 'unplanned', acceptLoss: true }), { from: HOME, other: 'fenced' })
   },
 })
 
-const failback = (place: ScenarioContext): Scenario => ({
+const failback = (context: ScenarioContext): Scenario => ({
   name: 'failback',
-  lane: place.lane,
+  lane: context.lane,
   async prepare() {
-    const from = await primary(place)
-    if (from === HOME) await runWithoutCrash(place, 'failover', { mode: 'unplanned', acceptLoss: true })
-    return switching(place, switchOver(place.lane, 'failback', {}), { from: other(place, HOME), other: 'streaming' })
+    const from = await primary(context)
+    if (from === HOME) await runWithoutCrash(context, 'failover', { mode: 'unplanned', acceptLoss: true })
+    return prepareRoleSwitch(context, switchOver(context.lane, 'failback', {}), { from: other(context, HOME), other: 'streaming' })
   },
 })
 
-const rebuildStandby = (place: ScenarioContext): Scenario => ({
+const rebuildStandby = (context: ScenarioContext): Scenario => ({
   name: 'rebuildStandby',
-  lane: place.lane,
+  lane: context.lane,
   async prepare() {
-    const { stage, lane, folders } = place
-    await ensureStreaming(place)
-    await runWithoutCrash(place, 'failover', { mode: 'unplanned', acceptLoss: true })
-    const [now, before] = [await primary(place), await highestEpoch(stage.stack)]
-    const own = await readEpoch(site(stage, now).config)
-    const row = freshId('row')
-    await site(stage, now).query(`insert into kept (note) values ('${row}')`)
+    const { stage, lane, folders } = context
+    await ensureStreaming(context)
+    await runWithoutCrash(context, 'failover', { mode: 'unplanned', acceptLoss: true })
+    const [currentPrimary, before] = [await primary(context), await highestEpoch(stage.stack)]
+    const primaryEpoch = await readEpoch(site(stage, currentPrimary).config)
+    const row = uniqueId('row')
+    await site(stage, currentPrimary).query(`insert into kept (note) values ('${row}')`)
     return {
-      start: starting(lane, 'rebuildStandby', { group: GROUP, requestedBy: why.requestedBy }),
+      start: workflowStarter(lane, 'rebuildStandby', { group: GROUP, requestedBy: REQUEST.requestedBy }),
       async compare({ outcome }) {
         if ('error' in outcome) return []
         const { outcome: end } = outcome.value as StandbyReport & RunCompletion
-        const epoch = { [now]: own, [other(place, now)]: before + 1 }
-        const told = end === 'success' ? [] : [`the outcome is ${end}`]
-        return [...told, ...(await pairProblems(stage.stack, { primary: now, other: 'streaming', epoch, folders, row }))]
+        const epoch = { [currentPrimary]: primaryEpoch, [other(context, currentPrimary)]: before + 1 }
+        const reportProblems = end === 'success' ? [] : [`the outcome is ${end}`]
+        return [...reportProblems, ...(await failoverGroupProblems(stage.stack, { primary: currentPrimary, other: 'streaming', epoch, folders, row }))]
       },
     }
   },
 })
 
-const restoreInPlace = (place: ScenarioContext): Scenario => ({
+const restoreInPlace = (context: ScenarioContext): Scenario => ({
   name: 'restore in-place physical',
-  lane: place.lane,
+  lane: context.lane,
   async prepare() {
-    const { stage, lane, folders } = place
-    const now = await ensureStreaming(place)
-    const id = await ensurePoint({ lane, source: KEPT, problems: async () => [] })
-    const [before, own] = [await highestEpoch(stage.stack), await readEpoch(site(stage, now).config)]
-    const row = freshId('row')
-    await site(stage, now).query(`insert into kept (note) values ('${row}')`)
-    await runWithoutCrash(place, 'walSwitch', { source: KEPT })
-    const [control] = await site(stage, now).query('select system_identifier::text as id from pg_control_system()')
-    const { host, dataDir } = site(stage, now).config
+    const { stage, lane, folders } = context
+    const currentPrimary = await ensureStreaming(context)
+    const id = await ensurePoint({ lane, source: KEEP_ALL_SOURCE, problems: async () => [] })
+    const [before, primaryEpoch] = [await highestEpoch(stage.stack), await readEpoch(site(stage, currentPrimary).config)]
+    const row = uniqueId('row')
+    await site(stage, currentPrimary).query(`insert into kept (note) values ('${row}')`)
+    await runWithoutCrash(context, 'walSwitch', { source: KEEP_ALL_SOURCE })
+    const [control] = await site(stage, currentPrimary).query('select system_identifier::text as id from pg_control_system()')
+    const { host, dataDir } = site(stage, currentPrimary).config
     const confirm = `${host}:${dataDir}:${control?.['id']}`
     const input = {
-      source: KEPT,
+      source: KEEP_ALL_SOURCE,
       recoveryPoint: id,
-      requestedBy: why.requestedBy,
+      requestedBy: REQUEST.requestedBy,
       target: 'in-place',
       confirm,
       safetyBackup: false,
       to: 'latest',
     }
     return {
-      start: starting(lane, 'restore', input),
+      start: workflowStarter(lane, 'restore', input),
       async compare({ outcome }) {
         if ('error' in outcome) return []
         const { outcome: end, warnings = [], keptAs } = outcome.value as RestoreReport & RunCompletion
-        const told = end === 'success' ? [] : [`the outcome is ${end}: ${warnings.join('; ')}`]
+        const reportProblems = end === 'success' ? [] : [`the outcome is ${end}: ${warnings.join('; ')}`]
         if (keptAs !== undefined) await rm(keptAs, { recursive: true })
-        const left = keptAs === undefined ? ['the replaced data directory was not kept'] : []
+        const keptDataProblems = keptAs === undefined ? ['the replaced data directory was not kept'] : []
         // The standby is fenced twice: for the restore and for its rebuild.
-        const epoch = { [now]: own, [other(place, now)]: before + 2 }
-        return [...told, ...left, ...(await pairProblems(stage.stack, { primary: now, other: 'streaming', epoch, folders, row }))]
+        const epoch = { [currentPrimary]: primaryEpoch, [other(context, currentPrimary)]: before + 2 }
+        return [...reportProblems, ...keptDataProblems, ...(await failoverGroupProblems(stage.stack, { primary: currentPrimary, other: 'streaming', epoch, folders, row }))]
       },
     }
   },
@@ -178,55 +178,55 @@ const restoreInPlace = (place: ScenarioContext): Scenario => ({
  * Prepares a failover or failback scenario. Inserts a row on the current primary, and returns a check that the roles were switched and the
  * row survived.
  */
-async function switching(
+async function prepareRoleSwitch(
   { stage, folders }: ScenarioContext,
-  start: Start,
-  { from, other: state }: { from: string; other: Other },
-): Promise<Prepared> {
+  start: StartWorkflow,
+  { from, other: state }: { from: string; other: OtherSiteState },
+): Promise<PreparedScenario> {
   const { stack } = stage
-  const row = freshId('row')
+  const row = uniqueId('row')
   await site(stage, from).query(`insert into kept (note) values ('${row}')`)
   const before = await highestEpoch(stack)
   return {
     start,
     async compare({ outcome }) {
-      const to = sitesOf(stack).find(({ name }) => name !== from)?.name ?? ''
-      if ('error' in outcome) return [`after the failure ${(await primariesOf(stack)).join(' and ') || 'no site'} accepts writes`]
+      const to = listSites(stack).find(({ name }) => name !== from)?.name ?? ''
+      if ('error' in outcome) return [`after the failure ${(await findPrimaries(stack)).join(' and ') || 'no site'} accepts writes`]
       const report = outcome.value as (FailoverReport | FailbackReport) & RunCompletion
       const epoch = 'switch' in report ? report.switch.epoch : report.epoch
-      const told = [
+      const reportProblems = [
         ...(report.outcome === 'success' ? [] : [`the outcome is ${report.outcome}: ${report.guaranteesLost.join('; ')}`]),
         ...(epoch > before ? [] : [`the epoch ${epoch} is not above ${before}`]),
       ]
-      return [...told, ...(await pairProblems(stack, { primary: to, other: state, epoch, folders, row }))]
+      return [...reportProblems, ...(await failoverGroupProblems(stack, { primary: to, other: state, epoch, folders, row }))]
     },
   }
 }
 
 const site = ({ stack }: CrashStage, name: string) => {
-  const found = sitesOf(stack).find((one) => one.name === name)
+  const found = listSites(stack).find((candidate) => candidate.name === name)
   if (!found) throw new Error(`no site ${name}`)
   return found
 }
-const other = ({ stage }: ScenarioContext, name: string) => sitesOf(stage.stack).find((one) => one.name !== name)?.name ?? ''
+const other = ({ stage }: ScenarioContext, name: string) => listSites(stage.stack).find((candidate) => candidate.name !== name)?.name ?? ''
 
 async function primary({ stage }: ScenarioContext): Promise<string> {
-  const primaries = await primariesOf(stage.stack)
+  const primaries = await findPrimaries(stage.stack)
   if (primaries.length === 1 && primaries[0]) return primaries[0]
   throw new Error(`expected exactly one primary, but ${primaries.join(' and ') || 'no site'} accepts writes`)
 }
 
 /** Runs a failback unless the standby is streaming. Returns the name of the primary site. */
-async function ensureStreaming(place: ScenarioContext): Promise<string> {
-  const now = await primary(place)
-  const streaming = await site(place.stage, now).query("select 1 from pg_stat_replication where state = 'streaming'")
-  if (streaming.length > 0) return now
-  await runWithoutCrash(place, 'failback', {})
-  return primary(place)
+async function ensureStreaming(context: ScenarioContext): Promise<string> {
+  const currentPrimary = await primary(context)
+  const streaming = await site(context.stage, currentPrimary).query("select 1 from pg_stat_replication where state = 'streaming'")
+  if (streaming.length > 0) return currentPrimary
+  await runWithoutCrash(context, 'failback', {})
+  return primary(context)
 }
 
-async function runWithoutCrash({ lane }: ScenarioContext, type: string, input: object): Promise<Crashed> {
-  const ran = await lane.calm('source' in input ? starting(lane, type, input) : switchOver(lane, type, input))
+async function runWithoutCrash({ lane }: ScenarioContext, type: string, input: object): Promise<RoundResult> {
+  const ran = await lane.runWithoutCrash('source' in input ? workflowStarter(lane, type, input) : switchOver(lane, type, input))
   if ('error' in ran.outcome) throw new Error(`Cannot prepare the failover group: ${type} failed: ${formatErrorChain(ran.outcome.error)}`)
   return ran
 }

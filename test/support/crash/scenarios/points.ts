@@ -1,12 +1,12 @@
 /** Crash scenarios and checks shared by all sources: backup, verification, and the absence of leftovers. */
 import type { WorkflowHandle } from '@temporalio/client'
 import { formatErrorChain } from '../../../../scripts/causes.ts'
-import { freshId, type Scenario } from '../scenario.ts'
-import type { Crashed, Lane, Start } from '../stage.ts'
-import { auditProblems, pointsOf, repositoryProblems } from '../world/repository.ts'
+import { uniqueId, type Scenario } from '../scenario.ts'
+import type { RoundResult, Lane, StartWorkflow } from '../stage.ts'
+import { auditProblems, listPoints, repositoryProblems } from '../world/repository.ts'
 import type { SampleSource } from '../../../../scripts/sources/sample.ts'
 
-export interface Subject {
+export interface SourceUnderTest {
   lane: Lane
   source: string
   /** A suffix for scenario names, like `physical` in `backup physical`. It distinguishes sources that run the same workflow. */
@@ -15,27 +15,27 @@ export interface Subject {
   problems(): Promise<string[]>
 }
 
-export interface Member extends Subject {
+export interface SetMember extends SourceUnderTest {
   sample: SampleSource
 }
 
-export const nameOf = (workflow: string, { kind }: Pick<Subject, 'kind'>): string => (kind ? `${workflow} ${kind}` : workflow)
+export const scenarioName = (workflow: string, { kind }: Pick<SourceUnderTest, 'kind'>): string => (kind ? `${workflow} ${kind}` : workflow)
 
-export const starting =
-  (lane: Lane, type: string, input: object): Start =>
+export const workflowStarter =
+  (lane: Lane, type: string, input: object): StartWorkflow =>
   (): Promise<WorkflowHandle> =>
-    lane.client.workflow.start(type, { taskQueue: 'holdfast', workflowId: freshId(type), args: [input] })
+    lane.client.workflow.start(type, { taskQueue: 'holdfast', workflowId: uniqueId(type), args: [input] })
 
-export const idsOf = async ({ lane, source }: Subject): Promise<string[]> => (await pointsOf(lane, source)).map(({ id }) => id)
+export const listPointIds = async ({ lane, source }: SourceUnderTest): Promise<string[]> => (await listPoints(lane, source)).map(({ id }) => id)
 
 /** Returns the id of the newest recovery point that is not a safety backup. Takes a backup if there is none. */
-export async function ensurePoint(subject: Subject): Promise<string> {
-  const found = (await idsOf(subject)).filter((id) => !id.endsWith('_pre_restore')).at(-1)
-  return found ?? takePoint(subject)
+export async function ensurePoint(subject: SourceUnderTest): Promise<string> {
+  const found = (await listPointIds(subject)).filter((id) => !id.endsWith('_pre_restore')).at(-1)
+  return found ?? takeBackup(subject)
 }
 
-export async function takePoint({ lane, source }: Subject): Promise<string> {
-  const { outcome } = await lane.calm(starting(lane, 'backup', { source }))
+export async function takeBackup({ lane, source }: SourceUnderTest): Promise<string> {
+  const { outcome } = await lane.runWithoutCrash(workflowStarter(lane, 'backup', { source }))
   if ('value' in outcome) return (outcome.value as { id: string }).id
   throw new Error(`no backup of ${source} could be taken: ${formatErrorChain(outcome.error)}`)
 }
@@ -44,8 +44,8 @@ export async function takePoint({ lane, source }: Subject): Promise<string> {
  * Checks the repository, the source's servers and the audit log after a run. Also reads every artifact of the recovery points in `fresh`.
  */
 export async function commonProblems(
-  subject: Subject,
-  { handle }: Crashed,
+  subject: SourceUnderTest,
+  { handle }: RoundResult,
   { fresh = [], audit = true }: { fresh?: string[]; audit?: boolean } = {},
 ): Promise<string[]> {
   const { runId } = await handle.describe()
@@ -56,31 +56,31 @@ export async function commonProblems(
   ]
 }
 
-export const backup = (subject: Subject): Scenario => ({
-  name: nameOf('backup', subject),
+export const backup = (subject: SourceUnderTest): Scenario => ({
+  name: scenarioName('backup', subject),
   lane: subject.lane,
   async prepare() {
-    const before = new Set(await idsOf(subject))
+    const before = new Set(await listPointIds(subject))
     return {
-      start: starting(subject.lane, 'backup', { source: subject.source }),
+      start: workflowStarter(subject.lane, 'backup', { source: subject.source }),
       async compare(crashed) {
-        const fresh = (await idsOf(subject)).filter((id) => !before.has(id))
-        const told = 'value' in crashed.outcome ? (crashed.outcome.value as { id: string }).id : undefined
-        const count = fresh.length === 1 && fresh[0] === told ? [] : [`new points: ${fresh.join(', ') || 'none'}; the run reports ${told}`]
+        const fresh = (await listPointIds(subject)).filter((id) => !before.has(id))
+        const reportedId = 'value' in crashed.outcome ? (crashed.outcome.value as { id: string }).id : undefined
+        const count = fresh.length === 1 && fresh[0] === reportedId ? [] : [`new points: ${fresh.join(', ') || 'none'}; the run reports ${reportedId}`]
         return [...count, ...(await commonProblems(subject, crashed, { fresh }))]
       },
     }
   },
 })
 
-export const verifyRestore = (subject: Subject): Scenario => ({
-  name: nameOf('verifyRestore', subject),
+export const verifyRestore = (subject: SourceUnderTest): Scenario => ({
+  name: scenarioName('verifyRestore', subject),
   lane: subject.lane,
   async prepare() {
     const { lane, source } = subject
     const id = await ensurePoint(subject)
     return {
-      start: starting(lane, 'verifyRestore', { source, recoveryPoint: id, depth: 'full' }),
+      start: workflowStarter(lane, 'verifyRestore', { source, recoveryPoint: id, depth: 'full' }),
       async compare(crashed) {
         const { runId } = await crashed.handle.describe()
         const catalog = await lane.services.catalog('hot')

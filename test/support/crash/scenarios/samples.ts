@@ -7,8 +7,8 @@ import type { RestoreReport } from '../../../../src/contract/results.ts'
 import type { Scenario } from '../scenario.ts'
 import type { CrashStage } from '../stage.ts'
 import { ALL_SAMPLES } from '../../sources/index.ts'
-import { backup, commonProblems, ensurePoint, idsOf, nameOf, starting, type Subject, verifyRestore } from './points.ts'
-import { readTargetFingerprint, reportOf } from './restores.ts'
+import { backup, commonProblems, ensurePoint, listPointIds, scenarioName, workflowStarter, type SourceUnderTest, verifyRestore } from './points.ts'
+import { readTargetFingerprint, workflowResult } from './restores.ts'
 
 export interface SampleLane {
   backup: Scenario
@@ -30,8 +30,8 @@ export async function openSampleLane(stage: CrashStage, name: string): Promise<S
     settings['failoverGroups'] = {}
   }
   const lane = await stage.openLane(name, configure, sample.env)
-  const problems = async () => (await sample.leftovers()).map((left) => `leftover on ${name}: ${left}`)
-  const subject: Subject = { lane, source: name, kind: name, problems }
+  const problems = async () => (await sample.leftovers()).map((leftover) => `leftover on ${name}: ${leftover}`)
+  const subject: SourceUnderTest = { lane, source: name, kind: name, problems }
   return { backup: backup(subject), verifyRestore: verifyRestore(subject), restoreInPlace: restoreInPlace(subject, sample) }
 }
 
@@ -39,21 +39,21 @@ export async function openSampleLane(stage: CrashStage, name: string): Promise<S
 const OVERWRITE_OPTIONS: Readonly<Record<string, Pick<RestoreInputOptions, 'mode'>>> = { temporal: { mode: 'replace' } }
 
 /** Crash scenario for a restore in place. It must undo the changes made after the backup, and take exactly one safety backup. */
-function restoreInPlace(subject: Subject, sample: SampleSource): Scenario {
-  let asCaptured: string | undefined
+function restoreInPlace(subject: SourceUnderTest, sample: SampleSource): Scenario {
+  let contentsAtBackup: string | undefined
   return {
-    name: nameOf('restore in-place', subject),
+    name: scenarioName('restore in-place', subject),
     lane: subject.lane,
     async prepare() {
       const { lane, source } = subject
       // Every round ends with these contents, so the next round can apply its change again.
-      asCaptured ??= await sample.contents()
+      contentsAtBackup ??= await sample.contents()
       const id = await ensurePoint(subject)
       await sample.change()
-      const before = new Set(await idsOf(subject))
+      const before = new Set(await listPointIds(subject))
       const confirm = await readTargetFingerprint(lane, source)
       return {
-        start: starting(lane, 'restore', {
+        start: workflowStarter(lane, 'restore', {
           source,
           recoveryPoint: id,
           target: 'in-place',
@@ -62,11 +62,11 @@ function restoreInPlace(subject: Subject, sample: SampleSource): Scenario {
           requestedBy: 'crash',
         }),
         async compare(crashed) {
-          const safety = reportOf<RestoreReport>(crashed)?.safetyBackup
-          const fresh = (await idsOf(subject)).filter((one) => !before.has(one))
+          const safety = workflowResult<RestoreReport>(crashed)?.safetyBackup
+          const fresh = (await listPointIds(subject)).filter((pointId) => !before.has(pointId))
           const points =
             fresh.length === 1 && fresh[0] === safety ? [] : [`new points: ${fresh.join(', ') || 'none'}; the safety backup is ${safety}`]
-          const content = (await sample.contents()) === asCaptured ? [] : [`${source} differs from its contents at backup ${id}`]
+          const content = (await sample.contents()) === contentsAtBackup ? [] : [`${source} differs from its contents at backup ${id}`]
           return [...points, ...content, ...(await commonProblems(subject, crashed, { fresh }))]
         },
       }

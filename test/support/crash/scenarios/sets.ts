@@ -5,36 +5,36 @@ import type { BackupSetResult } from '../../../../src/contract/results.ts'
 import type { SetRecord } from '../../../../src/core/sets.ts'
 import { formatErrorChain } from '../../../../scripts/causes.ts'
 import type { Scenario } from '../scenario.ts'
-import type { Crashed, Lane } from '../stage.ts'
-import { commonProblems, idsOf, starting, type Member } from './points.ts'
-import { readTargetFingerprint, reportOf } from './restores.ts'
+import type { RoundResult, Lane } from '../stage.ts'
+import { commonProblems, listPointIds, workflowStarter, type SetMember } from './points.ts'
+import { readTargetFingerprint, workflowResult } from './restores.ts'
 
-const setsOf = async ({ services }: Lane, set: string): Promise<SetRecord[]> => (await services.catalog('hot')).listSets(set)
-const laneOf = ([first]: readonly Member[]): Lane => {
+const listSets = async ({ services }: Lane, set: string): Promise<SetRecord[]> => (await services.catalog('hot')).listSets(set)
+const sharedLane = ([first]: readonly SetMember[]): Lane => {
   if (first) return first.lane
   throw new Error('a recovery set needs at least one member')
 }
 
-export function setBackup(members: readonly Member[], set: string): Scenario {
-  const lane = laneOf(members)
+export function setBackup(members: readonly SetMember[], set: string): Scenario {
+  const lane = sharedLane(members)
   return {
     name: 'backupSet',
     lane,
     async prepare() {
-      const before = (await setsOf(lane, set)).length
-      const known = new Set((await Promise.all(members.map(idsOf))).flat())
+      const before = (await listSets(lane, set)).length
+      const known = new Set((await Promise.all(members.map(listPointIds))).flat())
       return {
-        start: starting(lane, 'backupSet', { set }),
+        start: workflowStarter(lane, 'backupSet', { set }),
         async compare(crashed) {
-          const sets = await setsOf(lane, set)
+          const sets = await listSets(lane, set)
           const [record] = sets
-          const told = reportOf<BackupSetResult>(crashed)?.id
+          const reportedId = workflowResult<BackupSetResult>(crashed)?.id
           const problems =
-            sets.length === before + 1 && record?.id === told
+            sets.length === before + 1 && record?.id === reportedId
               ? []
-              : [`${sets.length - before} new sets, the newest is ${record?.id}; the run reports ${told}`]
+              : [`${sets.length - before} new sets, the newest is ${record?.id}; the run reports ${reportedId}`]
           for (const member of members) {
-            const fresh = (await idsOf(member)).filter((id) => !known.has(id))
+            const fresh = (await listPointIds(member)).filter((id) => !known.has(id))
             const named = record?.members.find(({ source }) => source === member.source)?.id
             if (fresh.join() !== named)
               problems.push(`new points of ${member.source}: ${fresh.join(', ') || 'none'}; the set names ${named}`)
@@ -53,26 +53,26 @@ interface SetBaseline {
   contents: Map<string, string>
 }
 
-export function siteRecovery(members: readonly Member[], set: string): Scenario {
-  const lane = laneOf(members)
-  let kept: SetBaseline | undefined
+export function siteRecovery(members: readonly SetMember[], set: string): Scenario {
+  const lane = sharedLane(members)
+  let baseline: SetBaseline | undefined
   return {
     name: 'recoverSite',
     lane,
     async prepare() {
-      kept ??= await takeBaseline(members, set)
-      const { id, contents } = kept
+      baseline ??= await takeBaseline(members, set)
+      const { id, contents } = baseline
       for (const { sample } of members) await sample.change()
-      const known = new Set((await Promise.all(members.map(idsOf))).flat())
-      const confirm = await confirmationOf(members, id)
+      const known = new Set((await Promise.all(members.map(listPointIds))).flat())
+      const confirm = await computeConfirmation(members, id)
       return {
-        start: starting(lane, 'recoverSite', { set, recoverySet: id, confirm, requestedBy: 'crash' }),
+        start: workflowStarter(lane, 'recoverSite', { set, recoverySet: id, confirm, requestedBy: 'crash' }),
         async compare(crashed) {
           const problems: string[] = []
           for (const member of members) {
             const { source, sample } = member
             if ((await sample.contents()) !== contents.get(source)) problems.push(`${source} differs from its contents at backup ${id}`)
-            problems.push(...(await idsOf(member)).filter((one) => !known.has(one)).map((one) => `new point ${one} of ${source}`))
+            problems.push(...(await listPointIds(member)).filter((pointId) => !known.has(pointId)).map((pointId) => `new point ${pointId} of ${source}`))
             problems.push(...(await commonProblems(member, crashed)))
           }
           return problems
@@ -82,17 +82,17 @@ export function siteRecovery(members: readonly Member[], set: string): Scenario 
   }
 }
 
-async function takeBaseline(members: readonly Member[], set: string): Promise<SetBaseline> {
-  const lane = laneOf(members)
-  const ran: Crashed = await lane.calm(starting(lane, 'backupSet', { set }))
+async function takeBaseline(members: readonly SetMember[], set: string): Promise<SetBaseline> {
+  const lane = sharedLane(members)
+  const ran: RoundResult = await lane.runWithoutCrash(workflowStarter(lane, 'backupSet', { set }))
   if ('error' in ran.outcome) throw new Error(`the backup of the recovery set failed: ${formatErrorChain(ran.outcome.error)}`)
   const contents = new Map<string, string>()
   for (const { source, sample } of members) contents.set(source, await sample.contents())
   return { id: (ran.outcome.value as BackupSetResult).id, contents }
 }
 
-async function confirmationOf(members: readonly Member[], recoverySet: string): Promise<string> {
-  const { services, config } = laneOf(members)
+async function computeConfirmation(members: readonly SetMember[], recoverySet: string): Promise<string> {
+  const { services, config } = sharedLane(members)
   const targets = await Promise.all(
     members.map(async ({ lane, source }) => ({ source, fingerprint: await readTargetFingerprint(lane, source) })),
   )

@@ -8,15 +8,15 @@ import { openRocksdb } from '../../../../scripts/sources/rocksdb.ts'
 import type { SampleSource } from '../../../../scripts/sources/sample.ts'
 import type { Scenario } from '../scenario.ts'
 import type { CrashStage } from '../stage.ts'
-import { migration, migrationOf } from './migration.ts'
+import { migration, migrationSettings } from './migration.ts'
 import { openApplication, rebuild } from './rebuild.ts'
 import { setBackup, siteRecovery } from './sets.ts'
-import type { Member } from './points.ts'
+import type { SetMember } from './points.ts'
 
 export const SET = 'site'
 const MEMBERS = { papers: openFiles, ledger: openRocksdb }
 
-export async function openSite(stage: CrashStage): Promise<Scenario[]> {
+export async function openSetsLane(stage: CrashStage): Promise<Scenario[]> {
   const samples: Record<string, SampleSource> = {}
   for (const [name, open] of Object.entries(MEMBERS)) {
     const dir = join(stage.stack.dir, 'site', name)
@@ -24,9 +24,9 @@ export async function openSite(stage: CrashStage): Promise<Scenario[]> {
     samples[name] = await open(dir)
   }
   const application = await openApplication(stage)
-  const lane = await stage.openLane('site', (settings) => {
+  const lane = await stage.openLane('sets', (settings) => {
     const sources = Object.entries(samples).map(([name, { driver, config }]) => {
-      const migrations = driver === 'rocksdb' ? migrationOf(config) : {}
+      const migrations = driver === 'rocksdb' ? migrationSettings(config) : {}
       return [name, { driver, repository: 'hot', retention: { keepLast: 1_000 }, ...config, migrations }]
     })
     settings['sources'] = Object.fromEntries(sources)
@@ -34,8 +34,8 @@ export async function openSite(stage: CrashStage): Promise<Scenario[]> {
     settings['projections'] = application.settings
     settings['failoverGroups'] = {}
   })
-  const members = Object.entries(samples).map(([source, sample]): Member => {
-    const problems = async () => (await sample.leftovers()).map((left) => `leftover on ${source}: ${left}`)
+  const members = Object.entries(samples).map(([source, sample]): SetMember => {
+    const problems = async () => (await sample.leftovers()).map((leftover) => `leftover on ${source}: ${leftover}`)
     return { lane, source, sample, problems }
   })
   const changed = members.filter(({ source }) => source === 'ledger').map(migration)

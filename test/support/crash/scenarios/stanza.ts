@@ -4,14 +4,14 @@ import type { PairSite } from '../../../../scripts/toolbox/pair.ts'
 import type { RecoveryReport } from '../../../../src/contract/results.ts'
 import { openStanza } from '../../../../src/drivers/postgres-physical/pgbackrest/stanza.ts'
 import { withClient } from '../../session.ts'
-import { freshId, type Scenario } from '../scenario.ts'
+import { uniqueId, type Scenario } from '../scenario.ts'
 import type { CrashStage, Lane } from '../stage.ts'
 import { instanceProblems } from '../world/instances.ts'
-import { primariesOf, sitesOf } from '../world/pair.ts'
-import { pointsOf } from '../world/repository.ts'
+import { findPrimaries, listSites } from '../world/pair.ts'
+import { listPoints } from '../world/repository.ts'
 import { serverProblems } from '../world/source.ts'
-import { backup, commonProblems, ensurePoint, idsOf, nameOf, starting, type Subject, verifyRestore } from './points.ts'
-import { reportOf, withInstance } from './restores.ts'
+import { backup, commonProblems, ensurePoint, listPointIds, scenarioName, workflowStarter, type SourceUnderTest, verifyRestore } from './points.ts'
+import { workflowResult, withInstance } from './restores.ts'
 
 export interface StanzaScenarios {
   backup: Scenario
@@ -22,8 +22,8 @@ export interface StanzaScenarios {
 }
 
 /** Names of two sources that share a pgBackRest stanza. The first retains all recovery points, and the second only the newest. */
-export const KEPT = 'shop'
-export const SHORT = 'shop-short'
+export const KEEP_ALL_SOURCE = 'shop'
+export const KEEP_LAST_SOURCE = 'shop-short'
 
 export function stanzaScenarios(stage: CrashStage, lane: Lane): StanzaScenarios {
   const problems = async () => [
@@ -31,19 +31,19 @@ export function stanzaScenarios(stage: CrashStage, lane: Lane): StanzaScenarios 
     ...(await serverProblems(await primarySite(stage), { slots: [stage.stack.pair.slot] })),
     ...(await engineProblems(stage, lane)),
   ]
-  const shop: Subject = { lane, source: KEPT, kind: 'physical', problems }
+  const shop: SourceUnderTest = { lane, source: KEEP_ALL_SOURCE, kind: 'physical', problems }
   return {
     backup: backup(shop),
     verifyRestore: verifyRestore(shop),
     pointInTimeRecovery: pointInTimeRecovery(shop, stage),
     walSwitch: walSwitch(shop, stage),
-    retention: retention({ ...shop, source: SHORT }),
+    retention: retention({ ...shop, source: KEEP_LAST_SOURCE }),
   }
 }
 
 async function primarySite({ stack }: CrashStage): Promise<PairSite> {
-  const [name] = await primariesOf(stack)
-  const site = sitesOf(stack).find((one) => one.name === name)
+  const [name] = await findPrimaries(stack)
+  const site = listSites(stack).find((candidate) => candidate.name === name)
   if (!site) throw new Error('no site accepts writes')
   return site
 }
@@ -54,7 +54,7 @@ async function engineProblems(stage: CrashStage, lane: Lane): Promise<string[]> 
   const configFile = lane.config.failoverGroups['shop']?.sites[config.host]?.pgbackrestConfig ?? ''
   const engine = openStanza({ pgbackrestConfig: configFile, stanza: STANZA, osUser: config.osUser })
   const { busy, backups } = await engine.info()
-  const points = (await Promise.all([KEPT, SHORT].map((source) => pointsOf(lane, source)))).flat()
+  const points = (await Promise.all([KEEP_ALL_SOURCE, KEEP_LAST_SOURCE].map((source) => listPoints(lane, source)))).flat()
   return [
     ...(busy ? ['pgBackRest is still running'] : []),
     ...backups
@@ -70,51 +70,51 @@ async function engineProblems(stage: CrashStage, lane: Lane): Promise<string[]> 
  * Crash scenario for point-in-time recovery. Inserts one row before and one after the target time. The new instance must have only the
  * first row, and the live database must keep both.
  */
-const pointInTimeRecovery = (subject: Subject, stage: CrashStage): Scenario => ({
+const pointInTimeRecovery = (subject: SourceUnderTest, stage: CrashStage): Scenario => ({
   name: 'pointInTimeRecovery',
   lane: subject.lane,
   async prepare() {
     await ensurePoint(subject)
     const live = await primarySite(stage)
-    const [wanted, late] = [freshId('wanted'), freshId('late')]
+    const [wanted, late] = [uniqueId('wanted'), uniqueId('late')]
     await live.query(`insert into kept (note) values ('${wanted}')`)
     const [row] = await live.query(`select to_char(clock_timestamp() at time zone 'UTC', 'YYYY-MM-DD"T"HH24:MI:SS.US"Z"') as time`)
     await live.query(`select pg_sleep(0.1); insert into kept (note) values ('${late}')`)
     const target = { time: String(row?.['time']) }
     const count = `select count(*) filter (where note = '${wanted}')::int as wanted, count(*) filter (where note = '${late}')::int as late from kept`
     return {
-      start: starting(subject.lane, 'pointInTimeRecovery', { source: KEPT, target, tables: ['public.kept'] }),
+      start: workflowStarter(subject.lane, 'pointInTimeRecovery', { source: KEEP_ALL_SOURCE, target, tables: ['public.kept'] }),
       async compare(crashed) {
-        const report = reportOf<RecoveryReport>(crashed)
-        const look = async (connection: string) => {
+        const report = workflowResult<RecoveryReport>(crashed)
+        const inspect = async (connection: string) => {
           const { rows } = await withClient(connection, {}, (client) => client.query<{ wanted: number; late: number }>(count))
           return rows[0]?.wanted === 1 && rows[0].late === 0 ? [] : [`the new instance holds ${JSON.stringify(rows[0])}`]
         }
-        const copy = report ? await withInstance(subject, report.instance, () => look(report.connection)) : []
+        const restoredProblems = report ? await withInstance(subject, report.instance, () => inspect(report.connection)) : []
         const [now] = await live.query(count)
         const untouched = now?.['wanted'] === 1 && now['late'] === 1 ? [] : [`the live database holds ${JSON.stringify(now)}`]
-        return [...copy, ...untouched, ...(await commonProblems(subject, crashed))]
+        return [...restoredProblems, ...untouched, ...(await commonProblems(subject, crashed))]
       },
     }
   },
 })
 
 /** Crash scenario for a WAL switch. All WAL that was written before the workflow started must be archived when it ends. */
-const walSwitch = (subject: Subject, stage: CrashStage): Scenario => ({
+const walSwitch = (subject: SourceUnderTest, stage: CrashStage): Scenario => ({
   name: 'walSwitch',
   lane: subject.lane,
   async prepare() {
     const live = await primarySite(stage)
-    await live.query(`insert into kept (note) values ('${freshId('switched')}')`)
+    await live.query(`insert into kept (note) values ('${uniqueId('switched')}')`)
     const [row] = await live.query('select pg_walfile_name(pg_current_wal_insert_lsn()) as segment')
     const written = String(row?.['segment'])
     return {
-      start: starting(subject.lane, 'walSwitch', { source: KEPT }),
+      start: workflowStarter(subject.lane, 'walSwitch', { source: KEEP_ALL_SOURCE }),
       async compare(crashed) {
         const [archiver] = await live.query('select last_archived_wal as segment from pg_stat_archiver')
         const archived = archiver?.['segment']
-        const there = typeof archived === 'string' && archived >= written
-        const late = there ? [] : [`the archive ends with ${archived ?? 'nothing'}, before ${written}`]
+        const isArchived = typeof archived === 'string' && archived >= written
+        const late = isArchived ? [] : [`the archive ends with ${archived ?? 'nothing'}, before ${written}`]
         return [...late, ...(await commonProblems(subject, crashed, { audit: false }))]
       },
     }
@@ -122,8 +122,8 @@ const walSwitch = (subject: Subject, stage: CrashStage): Scenario => ({
 })
 
 /** Crash scenario for retention, which must prune the older of two recovery points together with its pgBackRest backup. */
-const retention = (subject: Subject): Scenario => ({
-  name: nameOf('retention', subject),
+const retention = (subject: SourceUnderTest): Scenario => ({
+  name: scenarioName('retention', subject),
   lane: subject.lane,
   async prepare() {
     const { lane, source } = subject
@@ -132,16 +132,16 @@ const retention = (subject: Subject): Scenario => ({
     const held = { format: 'holdfast/v1', type: 'hold', source, id: older, actor: 'crash', reason: 'until the round' } as const
     const catalog = await lane.services.catalog('hot')
     await catalog.addHold({ ...held, held: true, at: new Date().toISOString() })
-    await lane.calm(starting(lane, 'backup', { source }))
+    await lane.runWithoutCrash(workflowStarter(lane, 'backup', { source }))
     await catalog.addHold({ ...held, held: false, at: new Date().toISOString() })
-    const newer = (await idsOf(subject)).at(-1)
+    const newer = (await listPointIds(subject)).at(-1)
     return {
-      start: starting(lane, 'retention', { source }),
+      start: workflowStarter(lane, 'retention', { source }),
       async compare(crashed) {
-        const left = await idsOf(subject)
-        const right = left.length === 1 && left[0] === newer && newer !== older
+        const remaining = await listPointIds(subject)
+        const isExpected = remaining.length === 1 && remaining[0] === newer && newer !== older
         return [
-          ...(right ? [] : [`remaining: ${left.join(', ') || 'none'} instead of ${newer}`]),
+          ...(isExpected ? [] : [`remaining: ${remaining.join(', ') || 'none'} instead of ${newer}`]),
           ...(await commonProblems(subject, crashed, { audit: false })),
         ]
       },

@@ -12,31 +12,31 @@ import { until } from '../../../../src/process/wait.ts'
 import { siteOf } from '../../sites.ts'
 import { serverProblems } from './source.ts'
 
-export type Other = 'streaming' | 'fenced'
+export type OtherSiteState = 'streaming' | 'fenced'
 
-export const sitesOf = ({ pair }: Stack): PairSite[] => [pair.primary, pair.standby]
+export const listSites = ({ pair }: Stack): PairSite[] => [pair.primary, pair.standby]
 
 /** Returns the names of the sites that currently accept writes. */
-export async function primariesOf(stack: Stack): Promise<string[]> {
-  const asked = sitesOf(stack).map(async (site) => {
+export async function findPrimaries(stack: Stack): Promise<string[]> {
+  const results = listSites(stack).map(async (site) => {
     const rows = await site.query('select pg_is_in_recovery() as standby').catch(() => [])
     return rows[0]?.['standby'] === false ? [site.name] : []
   })
-  return (await Promise.all(asked)).flat()
+  return (await Promise.all(results)).flat()
 }
 
 export async function highestEpoch(stack: Stack): Promise<number> {
-  return Math.max(...(await Promise.all(sitesOf(stack).map(({ config }) => readEpoch(config)))))
+  return Math.max(...(await Promise.all(listSites(stack).map(({ config }) => readEpoch(config)))))
 }
 
 /** Lists the entries next to each site's data directory, to detect leftovers of a rebuild. */
-export async function foldersOf(stack: Stack): Promise<Record<string, string[]>> {
-  return Object.fromEntries(await Promise.all(sitesOf(stack).map(async ({ name, dir }) => [name, (await readdir(dir)).sort()] as const)))
+export async function listSiteFolders(stack: Stack): Promise<Record<string, string[]>> {
+  return Object.fromEntries(await Promise.all(listSites(stack).map(async ({ name, dir }) => [name, (await readdir(dir)).sort()] as const)))
 }
 
-export interface ExpectedPairState {
+export interface ExpectedGroupState {
   primary: string
-  other: Other
+  other: OtherSiteState
   /** The expected epoch (a counter that each fencing increases): one value for both sites, or a value per site name. */
   epoch: number | Readonly<Record<string, number>>
   folders: Record<string, string[]>
@@ -44,38 +44,38 @@ export interface ExpectedPairState {
   row: string
 }
 
-export async function pairProblems(stack: Stack, wanted: ExpectedPairState): Promise<string[]> {
-  const [primary, other] = sitesOf(stack).sort(({ name }) => (name === wanted.primary ? -1 : 1)) as [PairSite, PairSite]
-  const primaries = await primariesOf(stack)
-  if (primaries.join() !== wanted.primary) return [`${primaries.join(' and ') || 'no site'} accepts writes instead of ${wanted.primary}`]
+export async function failoverGroupProblems(stack: Stack, expected: ExpectedGroupState): Promise<string[]> {
+  const [primary, other] = listSites(stack).sort(({ name }) => (name === expected.primary ? -1 : 1)) as [PairSite, PairSite]
+  const primaries = await findPrimaries(stack)
+  if (primaries.join() !== expected.primary) return [`${primaries.join(' and ') || 'no site'} accepts writes instead of ${expected.primary}`]
   const address = await resolveCurrentAddress(RECORD, stack.dns.server)
-  const rows = await primary.query(`select count(*)::int as found from kept where note = '${wanted.row}'`)
-  const folders = await foldersOf(stack)
+  const rows = await primary.query(`select count(*)::int as found from kept where note = '${expected.row}'`)
+  const folders = await listSiteFolders(stack)
   return [
     ...(address === primary.config.address ? [] : [`${RECORD} is ${address} instead of ${primary.config.address}`]),
-    ...(rows[0]?.['found'] === 1 ? [] : [`the row "${wanted.row}" exists ${rows[0]?.['found']} times`]),
-    ...(await epochProblems(stack, wanted)),
-    ...(await intentProblems(stack, wanted)),
-    ...Object.entries(wanted.folders).flatMap(([site, before]) => unexpected(site, before, folders[site] ?? [])),
-    ...(wanted.other === 'fenced' ? await fencedProblems(stack, other) : await streamingProblems(stack, primary, other)),
+    ...(rows[0]?.['found'] === 1 ? [] : [`the row "${expected.row}" exists ${rows[0]?.['found']} times`]),
+    ...(await epochProblems(stack, expected)),
+    ...(await intentProblems(stack, expected)),
+    ...Object.entries(expected.folders).flatMap(([site, before]) => unexpected(site, before, folders[site] ?? [])),
+    ...(expected.other === 'fenced' ? await fencedProblems(stack, other) : await streamingProblems(stack, primary, other)),
     ...(await serverProblems(primary, { slots: [stack.pair.slot] })).map((problem) => `${primary.name}: ${problem}`),
   ]
 }
 
-async function epochProblems(stack: Stack, { primary, other, epoch }: ExpectedPairState): Promise<string[]> {
-  const epochs = await Promise.all(sitesOf(stack).map(async ({ name, config }) => ({ name, at: await readEpoch(config) })))
+async function epochProblems(stack: Stack, { primary, other, epoch }: ExpectedGroupState): Promise<string[]> {
+  const epochs = await Promise.all(listSites(stack).map(async ({ name, config }) => ({ name, at: await readEpoch(config) })))
   return epochs.flatMap(({ name, at }) => {
-    const wanted = epochOf(epoch, name)
-    return at === wanted ? [] : [`${name} (${name === primary ? 'primary' : other}) is at epoch ${at} instead of ${wanted}`]
+    const expected = expectedEpoch(epoch, name)
+    return at === expected ? [] : [`${name} (${name === primary ? 'primary' : other}) is at epoch ${at} instead of ${expected}`]
   })
 }
 
-const epochOf = (epoch: ExpectedPairState['epoch'], site: string): number | undefined => (typeof epoch === 'number' ? epoch : epoch[site])
+const expectedEpoch = (epoch: ExpectedGroupState['epoch'], site: string): number | undefined => (typeof epoch === 'number' ? epoch : epoch[site])
 
 /** Finds leftover intent files, which a site writes before it is promoted. Only the current primary may keep one, for its current epoch. */
-async function intentProblems(stack: Stack, { primary, epoch }: ExpectedPairState): Promise<string[]> {
-  const found = sitesOf(stack).map(async (site) => {
-    const own = site.name === primary ? `promote-${epochOf(epoch, primary)}.json` : ''
+async function intentProblems(stack: Stack, { primary, epoch }: ExpectedGroupState): Promise<string[]> {
+  const found = listSites(stack).map(async (site) => {
+    const own = site.name === primary ? `promote-${expectedEpoch(epoch, primary)}.json` : ''
     return (await listPromotionIntents(siteOf(stack.pair, site))).filter((name) => name !== own).map((name) => `${name} on ${site.name}`)
   })
   return (await Promise.all(found)).flat()

@@ -8,15 +8,15 @@ import { CRASH_ENV } from '../plan.ts'
  * inherited environment. Processes whose working directory is under `except` are ignored.
  */
 export async function markedProcesses(mark: string, except: string): Promise<string[]> {
-  let left: string[] = []
+  let remaining: string[] = []
   await until(
     async () => {
-      left = await marked(mark, except)
-      return left.length === 0
+      remaining = await marked(mark, except)
+      return remaining.length === 0
     },
     { timeoutMs: 30_000, everyMs: 500, what: 'the processes of the workers to end' },
   ).catch(() => {})
-  return left
+  return remaining
 }
 
 async function marked(mark: string, except: string): Promise<string[]> {

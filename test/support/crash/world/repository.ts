@@ -13,7 +13,7 @@ import { readAndDiscardArtifact } from '../../../../src/repository/stream/artifa
 import type { Store } from '../../../../src/repository/stores/store.ts'
 import type { Lane } from '../stage.ts'
 
-export async function pointsOf(lane: Lane, source: string, repository = repositoryOf(lane, source)): Promise<PointSummary[]> {
+export async function listPoints(lane: Lane, source: string, repository = sourceRepository(lane, source)): Promise<PointSummary[]> {
   return (await lane.services.catalog(repository)).listPoints(source)
 }
 
@@ -24,7 +24,7 @@ export async function repositoryProblems(
   lane: Lane,
   source: string,
   fresh: readonly string[],
-  repository = repositoryOf(lane, source),
+  repository = sourceRepository(lane, source),
 ): Promise<string[]> {
   const [store, catalog] = [await lane.services.store(repository), await lane.services.catalog(repository)]
   const problems: string[] = []
@@ -60,13 +60,13 @@ async function unreadable({ config }: Lane, store: Store, point: string, manifes
 
 /** Checks that the run wrote exactly one audit record and that the audit chains are intact. */
 export async function auditProblems({ services, config }: Lane, source: string, runId: string): Promise<string[]> {
-  const repository = repositoryOf({ config }, source)
+  const repository = sourceRepository({ config }, source)
   const [store, catalog] = [await services.store(repository), await services.catalog(repository)]
   const writers = new Set<string>()
   let records = 0
   for await (const { key } of store.list('holdfast/v1/audit/')) {
     writers.add(key.split('/')[3] ?? '')
-    const text = await text_(store.get(key))
+    const text = await readText(store.get(key))
     if ((JSON.parse(text) as { runId?: string }).runId === runId) records += 1
   }
   const chains = await Promise.all([...writers].map((writer) => catalog.verifyAuditLog(writer)))
@@ -74,13 +74,13 @@ export async function auditProblems({ services, config }: Lane, source: string, 
   return records === 1 ? broken : [`the run has ${records} audit records`, ...broken]
 }
 
-async function text_(stream: Promise<AsyncIterable<unknown>>): Promise<string> {
+async function readText(stream: Promise<AsyncIterable<unknown>>): Promise<string> {
   const chunks: Buffer[] = []
   for await (const chunk of await stream) chunks.push(chunk as Buffer)
   return Buffer.concat(chunks).toString()
 }
 
-function repositoryOf({ config }: Pick<Lane, 'config'>, source: string): string {
+function sourceRepository({ config }: Pick<Lane, 'config'>, source: string): string {
   const found = config.sources[source]
   if (!found) throw new Error(`no source ${source}`)
   return found.repository

@@ -12,13 +12,13 @@ const OTHERS = `select 'slot ' || slot_name as found from pg_replication_slots w
   union all select 'prepared transaction ' || gid from pg_prepared_xacts
   union all select 'database ' || datname from pg_database where datname ~ '_(pre_)?restore_' and datname <> all($databases)`
 
-export interface Expected {
+export interface AllowedObjects {
   slots?: readonly string[]
   databases?: readonly string[]
 }
 
 /** Returns the leftovers on a PostgreSQL server. First waits up to 30 s for sessions to end, because a killed client is noticed late. */
-export async function serverProblems(server: Server, { slots = [], databases = [] }: Expected = {}): Promise<string[]> {
+export async function serverProblems(server: Server, { slots = [], databases = [] }: AllowedObjects = {}): Promise<string[]> {
   let sessions: string[] = []
   await until(
     async () => {
@@ -27,8 +27,8 @@ export async function serverProblems(server: Server, { slots = [], databases = [
     },
     { timeoutMs: 30_000, everyMs: 200, what: 'the sessions to end' },
   ).catch(() => {})
-  const others = await server.query(OTHERS.replace('$slots', arrayOf(slots)).replace('$databases', arrayOf(databases)))
+  const others = await server.query(OTHERS.replace('$slots', sqlTextArray(slots)).replace('$databases', sqlTextArray(databases)))
   return [...sessions, ...others.map(({ found }) => String(found))]
 }
 
-const arrayOf = (names: readonly string[]) => `array[${names.map((name) => `'${name}'`).join(', ')}]::text[]`
+const sqlTextArray = (names: readonly string[]) => `array[${names.map((name) => `'${name}'`).join(', ')}]::text[]`
