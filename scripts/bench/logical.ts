@@ -2,7 +2,7 @@
 import { createArtifactSink } from '../../src/repository/stream/artifact-sink.ts'
 import type { Manifest } from '../../src/core/records.ts'
 import { POSTGRES_BIN } from '../toolbox/postgres.ts'
-import { type BaselinePipe, openBaselinePipe } from './bare.ts'
+import { type BaselinePipe, openBaselinePipe } from './baseline-pipe.ts'
 import type { Bench } from './bench.ts'
 import { BUCKET, DATABASE } from './names.ts'
 import { measureInRounds, formatCpuComparison } from './rounds.ts'

@@ -15,7 +15,7 @@ import {
   createPostgresDir,
   formatPostgresSettings,
 } from '../toolbox/postgres.ts'
-import { openBaselinePipe } from './bare.ts'
+import { openBaselinePipe } from './baseline-pipe.ts'
 import type { Bench } from './bench.ts'
 import { baselineDumpScript } from './logical.ts'
 import { BUCKET, DATABASE } from './names.ts'

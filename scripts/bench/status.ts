@@ -7,7 +7,7 @@ import { type ListingCaches, listRecoveryPoints } from '../../src/status/list-po
 import { openServices } from '../../workers/services.ts'
 import { readNodeFlags } from '../node-flags.mjs'
 import type { Bench } from './bench.ts'
-import { createLargeRepository } from './many-points.ts'
+import { createLargeRepository } from './large-repository.ts'
 import { measureInRounds } from './rounds.ts'
 import { buildComparisonRow } from './rows.ts'
 

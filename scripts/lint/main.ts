@@ -1,7 +1,7 @@
 /** Checks all sources for forbidden imports and import cycles, including cycles through type imports. Exits with 1 if it finds any. */
 import { globSync, readFileSync } from 'node:fs'
 import { join } from 'node:path'
-import { resolveImport, checkImport } from './arrows.ts'
+import { resolveImport, checkImport } from './import-rules.ts'
 import { findCycles } from './cycles.ts'
 import { parseImports } from './imports.ts'
 

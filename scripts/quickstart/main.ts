@@ -2,7 +2,7 @@
 import { writeFile } from 'node:fs/promises'
 import { parseArgs } from 'node:util'
 import { messageOf } from '../../src/core/errors.ts'
-import { formatErrorChain } from '../causes.ts'
+import { formatErrorChain } from '../error-chain.ts'
 import { ensureToolbox } from '../toolbox/ensure.ts'
 import { QUICKSTART_PROGRAMS } from '../toolbox/programs.ts'
 import { logTail, type PostgresVersion, createAccessibleTempDir } from '../toolbox/postgres.ts'

@@ -1,6 +1,6 @@
 /** The report of a quickstart run. It determines the exit code, and `--json FILE` writes it to a file. */
 
-import type { RestoreScenarioResult } from '../sources/story.ts'
+import type { RestoreScenarioResult } from '../sources/restore-scenario.ts'
 
 export interface StepRow {
   name: string

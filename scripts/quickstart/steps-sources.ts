@@ -2,7 +2,7 @@
  * Optional quickstart steps that back up a source, verify the backup, destroy the data and restore it in place. `--all` does this for the
  * sample sources, and `--in-place` for the PostgreSQL database.
  */
-import { type RestoreScenarioResult, runRestoreScenario } from '../sources/story.ts'
+import { type RestoreScenarioResult, runRestoreScenario } from '../sources/restore-scenario.ts'
 import { runWorkflow, type QuickstartSession } from './session.ts'
 
 let runs = 0

@@ -4,7 +4,7 @@ import { join } from 'node:path'
 import { HoldfastError } from '../../src/core/errors.ts'
 import { run } from '../../src/process/run.ts'
 import { lookUpProgram } from './find.ts'
-import type { PinnedOrigins } from './ready-programs.ts'
+import type { PinnedOrigins } from './pinned-programs.ts'
 
 /** Conda-compatible package managers. They accept the same arguments, and the first one that is installed is used. */
 const CLIENTS = ['micromamba', 'mamba', 'conda']

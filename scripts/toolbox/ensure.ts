@@ -5,7 +5,7 @@ import { debianPackages, installDebian, canInstallDebian } from './debian.ts'
 import { installFalkorDB, canInstallFalkorDB } from './falkordb-install.ts'
 import { lookUpProgram } from './find.ts'
 import { cacheDir, ENGINES, FAST_SUITE, OPTIONAL, QUICKSTART_PROGRAMS, type ToolboxProgram } from './programs.ts'
-import { installPinned } from './ready.ts'
+import { installPinned } from './install-pinned.ts'
 import { installFromReleases, canUnpackDebian } from './releases.ts'
 import type { InstallProgress } from './progress.ts'
 

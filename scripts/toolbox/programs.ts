@@ -3,7 +3,7 @@ import { createHash } from 'node:crypto'
 import { existsSync, readFileSync } from 'node:fs'
 import { homedir } from 'node:os'
 import { join } from 'node:path'
-import { OPTIONAL_PINNED, QUICKSTART_PINNED, type PinnedOrigins } from './ready-programs.ts'
+import { OPTIONAL_PINNED, QUICKSTART_PINNED, type PinnedOrigins } from './pinned-programs.ts'
 
 /** The PostgreSQL major version of each Debian release. */
 const POSTGRES_BY_RELEASE: Readonly<Record<string, number>> = { bookworm: 15, trixie: 17, forky: 18 }

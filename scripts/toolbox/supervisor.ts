@@ -11,7 +11,7 @@ async function main([verb, dir]: string[]): Promise<number> {
     process.stderr.write(`usage: supervisor.ts <run|${SUPERVISOR_VERBS.join('|')}> <dir>\n`)
     return 2
   }
-  if (verb === 'run') return (await import('./keep-up.ts')).runSupervisor(dir)
+  if (verb === 'run') return (await import('./supervisor-server.ts')).runSupervisor(dir)
   const reply = await sendSupervisorCommand(dir, verb as SupervisorVerb).catch((error: Error) => ({ exitCode: 3, message: error.message }))
   const stream = reply.exitCode === 0 ? process.stdout : process.stderr
   stream.write(`${reply.message}\n`)

@@ -6,8 +6,8 @@ import { afterAll, beforeAll, describe, expect, it } from 'vitest'
 import type { SecondKill } from '../support/crash/harness.ts'
 import type { CrashTime } from '../support/crash/plan.ts'
 import { runScenario, type Scenario } from '../support/crash/scenario.ts'
-import { type LogicalLane, openLogicalLane } from '../support/crash/scenarios/books.ts'
-import { openFailoverLane, type FailoverLane } from '../support/crash/scenarios/pair.ts'
+import { type LogicalLane, openLogicalLane } from '../support/crash/scenarios/postgres-logical.ts'
+import { openFailoverLane, type FailoverLane } from '../support/crash/scenarios/failover.ts'
 import { type CrashStage, openCrashStage } from '../support/crash/stage.ts'
 
 const MINUTES = 60_000

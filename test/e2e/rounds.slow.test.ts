@@ -1,7 +1,7 @@
 import { chmod, mkdtemp, readdir, readFile, rm } from 'node:fs/promises'
 import { join } from 'node:path'
 import { expect, test } from 'vitest'
-import type { RoundReport } from '../../scripts/rounds/promises.ts'
+import type { RoundReport } from '../../scripts/rounds/guarantees.ts'
 import { run } from '../../src/process/run.ts'
 
 const MAIN = join(import.meta.dirname, '../../scripts/rounds/main.ts')

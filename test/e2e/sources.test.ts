@@ -4,7 +4,7 @@ import { dirname, join } from 'node:path'
 import { DefaultLogger, Runtime } from '@temporalio/worker'
 import { afterAll, beforeAll, describe, expect, it } from 'vitest'
 import { SAMPLES } from '../../scripts/sources/samples.ts'
-import { runRestoreScenario } from '../../scripts/sources/story.ts'
+import { runRestoreScenario } from '../../scripts/sources/restore-scenario.ts'
 import { openSourceStack, type SourceStack } from '../support/source-stack.ts'
 import { STAND_INS } from '../support/sources/index.ts'
 

@@ -4,7 +4,7 @@
  */
 import { readdir, rm } from 'node:fs/promises'
 import { afterAll, beforeAll, describe, expect, it } from 'vitest'
-import { formatErrorChain } from '../../scripts/causes.ts'
+import { formatErrorChain } from '../../scripts/error-chain.ts'
 import type { PairSite } from '../../scripts/toolbox/pair.ts'
 import { OS_USER } from '../../scripts/toolbox/postgres.ts'
 import type { RunCompletion } from '../../src/contract/updates-and-signals.ts'

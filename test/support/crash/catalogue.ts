@@ -3,12 +3,12 @@
  * each starting from the state that the previous scenario left.
  */
 import type { Scenario } from './scenario.ts'
-import { openLogicalLane } from './scenarios/books.ts'
-import { openCatalogLane } from './scenarios/keeping.ts'
-import { openFailoverLane } from './scenarios/pair.ts'
+import { openLogicalLane } from './scenarios/postgres-logical.ts'
+import { openCatalogLane } from './scenarios/catalog.ts'
+import { openFailoverLane } from './scenarios/failover.ts'
 import { openSampleLane } from './scenarios/samples.ts'
-import { openSetsLane } from './scenarios/site.ts'
-import { stanzaScenarios } from './scenarios/stanza.ts'
+import { openSetsLane } from './scenarios/sets-lane.ts'
+import { stanzaScenarios } from './scenarios/postgres-physical.ts'
 import type { CrashStage } from './stage.ts'
 import { ALL_SAMPLES } from '../sources/index.ts'
 

@@ -1,6 +1,6 @@
 /** Crash scenarios. Each defines a workflow run, its initial state and the expected final state. */
 import type { WorkflowHandle } from '@temporalio/client'
-import { formatErrorChain } from '../../../scripts/causes.ts'
+import { formatErrorChain } from '../../../scripts/error-chain.ts'
 import type { SecondKill } from './harness.ts'
 import type { CrashTime } from './plan.ts'
 import type { RoundResult, Lane, StartWorkflow } from './stage.ts'

@@ -19,7 +19,7 @@ import { workflowCode } from '../workflows/bundle.ts'
 import { type CrashResult, runWithCrash, type SecondKill } from './harness.ts'
 import { simulateOperator } from './operator.ts'
 import type { CrashTime } from './plan.ts'
-import { markedProcesses } from './world/processes.ts'
+import { markedProcesses } from './checks/processes.ts'
 import { initRepositories } from '../../../scripts/toolbox/repositories.ts'
 
 export interface CrashStage {

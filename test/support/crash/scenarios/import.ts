@@ -3,7 +3,7 @@ import { cp, mkdir, writeFile } from 'node:fs/promises'
 import { join } from 'node:path'
 import type { ImportResult } from '../../../../src/contract/results.ts'
 import { uniqueId, type Scenario } from '../scenario.ts'
-import { commonProblems, listPointIds, workflowStarter, type SourceUnderTest } from './points.ts'
+import { commonProblems, listPointIds, workflowStarter, type SourceUnderTest } from './common.ts'
 import { workflowResult } from './restores.ts'
 
 const DAY_MS = 24 * 3_600_000

@@ -9,7 +9,7 @@ import { messageOf } from '../../../../src/core/errors.ts'
 import { checkDecryptable } from '../../../../src/repository/stream/artifact-source.ts'
 import { type Identity, makeIdentity } from '../../age.ts'
 import { uniqueId, type Scenario } from '../scenario.ts'
-import { commonProblems, listPointIds, workflowStarter, type SourceUnderTest, takeBackup } from './points.ts'
+import { commonProblems, listPointIds, workflowStarter, type SourceUnderTest, takeBackup } from './common.ts'
 import { workflowResult } from './restores.ts'
 
 export interface KeyRing {

@@ -6,7 +6,7 @@ import type { RestoreReport } from '../../../../src/contract/results.ts'
 import { withClient } from '../../session.ts'
 import type { Scenario } from '../scenario.ts'
 import type { RoundResult, Lane } from '../stage.ts'
-import { commonProblems, ensurePoint, listPointIds, scenarioName, workflowStarter, type SourceUnderTest } from './points.ts'
+import { commonProblems, ensurePoint, listPointIds, scenarioName, workflowStarter, type SourceUnderTest } from './common.ts'
 
 const COUNT = 'select count(*)::int as books, count(*) filter (where id > 2000)::int as extra from book'
 

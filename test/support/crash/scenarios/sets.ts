@@ -3,10 +3,10 @@ import { createSetActivities } from '../../../../activities/backup/sets.ts'
 import type { Services } from '../../../../activities/runtime/services.ts'
 import type { BackupSetResult } from '../../../../src/contract/results.ts'
 import type { SetRecord } from '../../../../src/core/sets.ts'
-import { formatErrorChain } from '../../../../scripts/causes.ts'
+import { formatErrorChain } from '../../../../scripts/error-chain.ts'
 import type { Scenario } from '../scenario.ts'
 import type { RoundResult, Lane } from '../stage.ts'
-import { commonProblems, listPointIds, workflowStarter, type SetMember } from './points.ts'
+import { commonProblems, listPointIds, workflowStarter, type SetMember } from './common.ts'
 import { readTargetFingerprint, workflowResult } from './restores.ts'
 
 const listSets = async ({ services }: Lane, set: string): Promise<SetRecord[]> => (await services.catalog('hot')).listSets(set)

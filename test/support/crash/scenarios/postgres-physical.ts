@@ -6,11 +6,11 @@ import { openStanza } from '../../../../src/drivers/postgres-physical/pgbackrest
 import { withClient } from '../../session.ts'
 import { uniqueId, type Scenario } from '../scenario.ts'
 import type { CrashStage, Lane } from '../stage.ts'
-import { instanceProblems } from '../world/instances.ts'
-import { findPrimaries, listSites } from '../world/pair.ts'
-import { listPoints } from '../world/repository.ts'
-import { serverProblems } from '../world/source.ts'
-import { backup, commonProblems, ensurePoint, listPointIds, scenarioName, workflowStarter, type SourceUnderTest, verifyRestore } from './points.ts'
+import { instanceProblems } from '../checks/instances.ts'
+import { findPrimaries, listSites } from '../checks/failover-group.ts'
+import { listPoints } from '../checks/repository.ts'
+import { serverProblems } from '../checks/source.ts'
+import { backup, commonProblems, ensurePoint, listPointIds, scenarioName, workflowStarter, type SourceUnderTest, verifyRestore } from './common.ts'
 import { workflowResult, withInstance } from './restores.ts'
 
 export interface StanzaScenarios {

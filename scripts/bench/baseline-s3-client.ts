@@ -1,5 +1,5 @@
 /**
- * Minimal S3 client for the baseline shell pipeline: `bare-client.ts <put|get> <fifo> <key>`.
+ * Minimal S3 client for the baseline shell pipeline: `baseline-s3-client.ts <put|get> <fifo> <key>`.
  *
  * The client uploads four 8 MiB parts at a time over the same kind of connection as Holdfast, and computes no checksum. It prints `ready`
  * after start-up and then waits for data on the FIFO. The benchmark starts its clock at that point, so start-up time is not measured.

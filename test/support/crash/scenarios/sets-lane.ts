@@ -9,9 +9,9 @@ import type { SampleSource } from '../../../../scripts/sources/sample.ts'
 import type { Scenario } from '../scenario.ts'
 import type { CrashStage } from '../stage.ts'
 import { migration, migrationSettings } from './migration.ts'
-import { openApplication, rebuild } from './rebuild.ts'
+import { openApplication, rebuild } from './rebuild-projection.ts'
 import { setBackup, siteRecovery } from './sets.ts'
-import type { SetMember } from './points.ts'
+import type { SetMember } from './common.ts'
 
 export const SET = 'site'
 const MEMBERS = { papers: openFiles, ledger: openRocksdb }

@@ -1,8 +1,8 @@
 /** Crash scenario for replication: each missing recovery point must be replicated once, completely, and verified. */
 import type { ReplicationReport } from '../../../../src/contract/results.ts'
 import type { Scenario } from '../scenario.ts'
-import { listPoints, repositoryProblems } from '../world/repository.ts'
-import { commonProblems, listPointIds, scenarioName, workflowStarter, type SourceUnderTest, takeBackup } from './points.ts'
+import { listPoints, repositoryProblems } from '../checks/repository.ts'
+import { commonProblems, listPointIds, scenarioName, workflowStarter, type SourceUnderTest, takeBackup } from './common.ts'
 import { workflowResult } from './restores.ts'
 
 export const replicas = (subject: SourceUnderTest, to: string): Scenario => ({

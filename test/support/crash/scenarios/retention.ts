@@ -1,7 +1,7 @@
 /** Crash scenario for retention: of three synthetic recovery points, only the newest must remain. */
 import { addPoint } from '../../catalog.ts'
 import type { Scenario } from '../scenario.ts'
-import { commonProblems, listPointIds, scenarioName, workflowStarter, type SourceUnderTest } from './points.ts'
+import { commonProblems, listPointIds, scenarioName, workflowStarter, type SourceUnderTest } from './common.ts'
 
 const HOUR_MS = 3_600_000
 

@@ -9,7 +9,7 @@ import { buildWithGo } from './go.ts'
 import { withProgressMessages, type InstallProgress } from './progress.ts'
 import { cacheBin, cacheDir, pinnedBin } from './programs.ts'
 import { installPython } from './python.ts'
-import type { PinnedOrigins } from './ready-programs.ts'
+import type { PinnedOrigins } from './pinned-programs.ts'
 
 /** Timeout for a download's response headers. Without it, a firewall that silently drops packets would block the installation. */
 const CONNECT_MS = 5_000

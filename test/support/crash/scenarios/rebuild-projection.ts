@@ -4,7 +4,7 @@ import type { AddressInfo } from 'node:net'
 import { once } from 'node:events'
 import type { Scenario } from '../scenario.ts'
 import type { CrashStage, Lane, Settings } from '../stage.ts'
-import { workflowStarter } from './points.ts'
+import { workflowStarter } from './common.ts'
 
 const NAME = 'shelf-view'
 /** The number of status polls that a rebuild takes. */

@@ -1,9 +1,9 @@
 /** Crash scenarios and checks shared by all sources: backup, verification, and the absence of leftovers. */
 import type { WorkflowHandle } from '@temporalio/client'
-import { formatErrorChain } from '../../../../scripts/causes.ts'
+import { formatErrorChain } from '../../../../scripts/error-chain.ts'
 import { uniqueId, type Scenario } from '../scenario.ts'
 import type { RoundResult, Lane, StartWorkflow } from '../stage.ts'
-import { auditProblems, listPoints, repositoryProblems } from '../world/repository.ts'
+import { auditProblems, listPoints, repositoryProblems } from '../checks/repository.ts'
 import type { SampleSource } from '../../../../scripts/sources/sample.ts'
 
 export interface SourceUnderTest {

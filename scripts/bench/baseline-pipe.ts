@@ -9,7 +9,7 @@ import { until } from '../../src/process/wait.ts'
 import type { S3Server } from '../toolbox/s3.ts'
 import { cpuSeconds } from './rounds.ts'
 
-const CLIENT = fileURLToPath(new URL('./bare-client.ts', import.meta.url))
+const CLIENT = fileURLToPath(new URL('./baseline-s3-client.ts', import.meta.url))
 
 export interface BaselinePipe {
   /** Runs a bash script whose stdout is uploaded (`put`) or whose stdin is the download (`get`). Resolves when the transfer is complete. */
@@ -19,7 +19,7 @@ export interface BaselinePipe {
   end(): Promise<void>
 }
 
-/** Creates a FIFO that is connected to the S3 object `key` by the minimal client (bare-client.ts). Resolves once the client has started. */
+/** Creates a FIFO that is connected to the S3 object `key` by the minimal client (baseline-s3-client.ts). Resolves once the client has started. */
 export async function openBaselinePipe(
   verb: 'put' | 'get',
   options: { dir: string; s3: S3Server; bucket: string; key: string; signal: AbortSignal },

@@ -3,14 +3,14 @@ import { rm } from 'node:fs/promises'
 import type { RunCompletion } from '../../../../src/contract/updates-and-signals.ts'
 import type { FailbackReport, FailoverReport, StandbyReport } from '../../../../src/contract/failover.ts'
 import type { Config } from '../../../../src/config/schema.ts'
-import { formatErrorChain } from '../../../../scripts/causes.ts'
+import { formatErrorChain } from '../../../../scripts/error-chain.ts'
 import type { RestoreReport } from '../../../../src/contract/results.ts'
 import { readEpoch } from '../../../../src/failover/epoch.ts'
 import { uniqueId, type PreparedScenario, type Scenario } from '../scenario.ts'
 import type { RoundResult, CrashStage, Lane, StartWorkflow } from '../stage.ts'
-import { ensurePoint, workflowStarter } from './points.ts'
-import { KEEP_ALL_SOURCE, KEEP_LAST_SOURCE } from './stanza.ts'
-import { listSiteFolders, highestEpoch, type OtherSiteState, failoverGroupProblems, findPrimaries, listSites } from '../world/pair.ts'
+import { ensurePoint, workflowStarter } from './common.ts'
+import { KEEP_ALL_SOURCE, KEEP_LAST_SOURCE } from './postgres-physical.ts'
+import { listSiteFolders, highestEpoch, type OtherSiteState, failoverGroupProblems, findPrimaries, listSites } from '../checks/failover-group.ts'
 
 export interface FailoverLane {
   lane: Lane

@@ -1,6 +1,6 @@
 /** Crash scenarios that hold, release and delete a recovery point. Each operation must take effect exactly once. */
 import { uniqueId, type Scenario } from '../scenario.ts'
-import { commonProblems, ensurePoint, listPointIds, workflowStarter, type SourceUnderTest, takeBackup } from './points.ts'
+import { commonProblems, ensurePoint, listPointIds, workflowStarter, type SourceUnderTest, takeBackup } from './common.ts'
 
 export const hold = (subject: SourceUnderTest): Scenario => holding(subject, 'holdRecoveryPoint', true)
 export const release = (subject: SourceUnderTest): Scenario => holding(subject, 'holdRecoveryPoint release', false)
