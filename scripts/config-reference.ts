@@ -83,7 +83,8 @@ function extractSharedRows(tables: Map<string, Map<string, string>>): Map<string
     for (const isSharedPass of [true, false])
       for (const [key, row] of table) {
         const targetSection = isShared(key, row) ? part : section
-        if (isSharedPass === (targetSection === part)) found.set(targetSection, (found.get(targetSection) ?? new Map<string, string>()).set(key, row))
+        if (isSharedPass === (targetSection === part))
+          found.set(targetSection, (found.get(targetSection) ?? new Map<string, string>()).set(key, row))
       }
   }
   return found

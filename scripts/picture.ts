@@ -48,7 +48,10 @@ export function sampleOverview(): Overview {
     completedRun('verifyRestore', 'orders', 12, 312),
     completedRun('backup', 'sessions', 190, 7),
   ]
-  const factsInput = (overrides: Pick<SourceFactsInput, 'driver' | 'points' | 'restoreSeconds' | 'objectives'>, next: number): SourceFactsInput => ({
+  const factsInput = (
+    overrides: Pick<SourceFactsInput, 'driver' | 'points' | 'restoreSeconds' | 'objectives'>,
+    next: number,
+  ): SourceFactsInput => ({
     ...{ freshness: '25h', runs, now: NOW, next: ago(-next) },
     ...overrides,
   })

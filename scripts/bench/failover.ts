@@ -117,7 +117,8 @@ async function rejoinAsStandby(site: PairSite, primary: PairSite, slot: string):
  * the next failover would consider the standby to be on the old timeline.
  */
 async function awaitTimeline(site: PairSite, primary: PairSite): Promise<void> {
-  const readTimeline = async (server: PairSite) => Number((await server.query('select timeline_id as id from pg_control_checkpoint()'))[0]?.['id'])
+  const readTimeline = async (server: PairSite) =>
+    Number((await server.query('select timeline_id as id from pg_control_checkpoint()'))[0]?.['id'])
   await primary.query('checkpoint')
   const timeline = await readTimeline(primary)
   await until(

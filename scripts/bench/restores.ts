@@ -78,7 +78,12 @@ export async function benchLogicalRestore(
   await pipe.run(baselineDumpScript(source), { RECIPIENT: source.recipient }).finally(() => pipe.end())
   const local = 'initdb, a server, pg_restore -j2 from a local file'
   const selection = { restore: true, verify }
-  const samples = await measureRestores(bench, source, { driver: source.logical, manifest, bare: logicalBaseline(bench, source), selection })
+  const samples = await measureRestores(bench, source, {
+    driver: source.logical,
+    manifest,
+    bare: logicalBaseline(bench, source),
+    selection,
+  })
   const { restore = [], bare = [], download = [] } = samples.seconds
   const limit = `${formatBusyCores(samples, 'restore', bench.cores)}; Holdfast also downloads, checks digests, restores roles and analyzes; downloading the baseline's file takes ${round(median(download), 1)} s more`
   const fromFile = bare.map((seconds, at) => seconds - (download[at] ?? 0))

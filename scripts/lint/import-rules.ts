@@ -44,7 +44,8 @@ export function checkImport(file: string, { specifier, typeOnly }: SourceImport)
   const target = resolveImport(file, specifier)
   if (target === undefined) return rule.forbidden?.test(specifier) ? `${rule.from} must not import ${specifier}` : undefined
   if (rule.allowed.some((folder) => isWithin(target, folder))) return undefined
-  if (!rule.types?.some((folder) => isWithin(target, folder))) return `${rule.from} may not import ${target}: only ${rule.allowed.join(', ')}`
+  if (!rule.types?.some((folder) => isWithin(target, folder)))
+    return `${rule.from} may not import ${target}: only ${rule.allowed.join(', ')}`
   return typeOnly ? undefined : `${rule.from} may import only types of ${target}: write "import type"`
 }
 

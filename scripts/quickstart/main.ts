@@ -115,7 +115,12 @@ async function main(): Promise<number> {
   const servers = await readPostmasterPids(dir)
   await cleanup.end()
   const leftovers = await findLeftovers(dir, servers)
-  report.steps.push({ name: 'clean', ok: leftovers.length === 0, seconds: 0, detail: leftovers.length === 0 ? 'no leftovers' : leftovers.join('; ') })
+  report.steps.push({
+    name: 'clean',
+    ok: leftovers.length === 0,
+    seconds: 0,
+    detail: leftovers.length === 0 ? 'no leftovers' : leftovers.join('; '),
+  })
   const failures = findUnmetExpectations(report)
   report.ok = failures.length === 0
   process.stdout.write(

@@ -11,7 +11,10 @@ import { readWrittenIds, awaitUnattendedResult, type QuickstartSession } from '.
 import { awaitWrites, findMissingIds, readWriterLog } from './writer-log.ts'
 
 /** Returns the site's WAL directory, and the path to which it is moved to simulate a lost disk. */
-export const lostWalPaths = (site: { dir: string }) => ({ walDir: join(site.dir, 'data', 'pg_wal'), movedWalDir: join(site.dir, 'pg_wal.away') })
+export const lostWalPaths = (site: { dir: string }) => ({
+  walDir: join(site.dir, 'data', 'pg_wal'),
+  movedWalDir: join(site.dir, 'pg_wal.away'),
+})
 
 export async function crashAndFailOver(session: QuickstartSession): Promise<string> {
   const { primary, standby, stack } = session

@@ -43,7 +43,9 @@ export async function installFromReleases(
   for (const name of new Set(all.map(({ from }) => from.release))) {
     const releasePrograms = all.filter(({ from }) => from.release === name)
     const label = `fetching ${releasePrograms.map(({ from }) => from.package).join(', ')} from ${name}`
-    await withProgressMessages(progress, label, () => (name === CONDA ? installFromConda : installFromRelease)(name, releasePrograms, signal))
+    await withProgressMessages(progress, label, () =>
+      (name === CONDA ? installFromConda : installFromRelease)(name, releasePrograms, signal),
+    )
   }
 }
 

@@ -120,7 +120,8 @@ class PostmasterSupervisor {
   }
 
   private async restart(): Promise<void> {
-    if (this.shouldRun && !this.masked && !this.child) await this.spawn().catch((error: Error) => this.log(`restart failed: ${error.message}`))
+    if (this.shouldRun && !this.masked && !this.child)
+      await this.spawn().catch((error: Error) => this.log(`restart failed: ${error.message}`))
   }
 
   /** Returns true if the server accepts connections, according to the status line of postmaster.pid. `pg_ctl -w` uses the same test. */

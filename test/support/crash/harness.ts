@@ -133,7 +133,9 @@ class CrashRun {
       return crashed
     })
     if (!existsSync(marker)) throw new Error('the workflow ended without running this activity')
-    await this.#wait('the worker to exit or freeze', () => (this.#frozen ? readProcessState(worker.pid) === 'T' : !readProcessState(worker.pid)))
+    await this.#wait('the worker to exit or freeze', () =>
+      this.#frozen ? readProcessState(worker.pid) === 'T' : !readProcessState(worker.pid),
+    )
   }
 
   async #crash(first: Daemon, hasEnded: () => boolean): Promise<void> {

@@ -85,8 +85,10 @@ function parseSelection(): Selection | undefined {
 
 /** Returns true if an `--only` value selects the scenario `name`. Matches leading words: `backup` also selects `backup physical`. */
 const matchesScenario = (word: string, name: string): boolean => name === word || name.startsWith(`${word} `)
-const isSelected = ({ only, lane: lanes }: Pick<Selection, 'only' | 'lane'>, [lane, name]: readonly [lane: string, name: string]): boolean =>
-  (only.length === 0 || only.some((word) => matchesScenario(word, name))) && (lanes.length === 0 || lanes.includes(lane))
+const isSelected = (
+  { only, lane: lanes }: Pick<Selection, 'only' | 'lane'>,
+  [lane, name]: readonly [lane: string, name: string],
+): boolean => (only.length === 0 || only.some((word) => matchesScenario(word, name))) && (lanes.length === 0 || lanes.includes(lane))
 
 async function runLane(stage: CrashStage, lane: string, selection: LaneRunOptions, rows: ResultRow[]): Promise<void> {
   const queues: Round[][] = []
@@ -116,7 +118,9 @@ async function planRounds(scenario: Scenario, { when, activity }: Selection, row
     names = listActivities(await handle.fetchHistory()).map(({ name }) => name)
     return problems
   })
-  const selectedNames = names.filter((name) => activity.length === 0 || activity.some((word) => name === word || name.startsWith(`${word}#`)))
+  const selectedNames = names.filter(
+    (name) => activity.length === 0 || activity.some((word) => name === word || name.startsWith(`${word}#`)),
+  )
   return when.flatMap((time) => selectedNames.map((name) => ({ scenario, activity: name, when: time })))
 }
 
@@ -133,7 +137,11 @@ function orderRounds(queues: Round[][]): Round[] {
   return [...others, ...zipped.filter((round) => round !== undefined)]
 }
 
-async function timed(rows: ResultRow[], round: Pick<ResultRow, 'scenario' | 'activity' | 'when'>, act: () => Promise<string[]>): Promise<void> {
+async function timed(
+  rows: ResultRow[],
+  round: Pick<ResultRow, 'scenario' | 'activity' | 'when'>,
+  act: () => Promise<string[]>,
+): Promise<void> {
   const from = performance.now()
   const problems = await act().catch((error: unknown) => [messageOf(error)])
   const seconds = (performance.now() - from) / 1000

@@ -41,7 +41,9 @@ const EXPECTED_OPERATOR_WAIT = /^fenceOldPrimary: FENCE_UNVERIFIED: .*the worker
 function collectProblems({ outcome, operatorWaits, leftovers }: RoundResult, found: string[], mayFail?: RegExp): string[] {
   const reason = 'error' in outcome ? formatErrorChain(outcome.error) : undefined
   const failed = reason === undefined || mayFail?.test(reason) ? [] : [`the run failed: ${reason}`]
-  const waited = operatorWaits.filter((reason) => !EXPECTED_OPERATOR_WAIT.test(reason)).map((reason) => `the run waited for an operator: ${reason}`)
+  const waited = operatorWaits
+    .filter((reason) => !EXPECTED_OPERATOR_WAIT.test(reason))
+    .map((reason) => `the run waited for an operator: ${reason}`)
   return [...failed, ...waited, ...leftovers, ...found]
 }
 

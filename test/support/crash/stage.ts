@@ -152,7 +152,13 @@ async function openLane({ stack, scratch, bundle, cleanup, signal, name, change,
     })
     const { mark, outcome, handle, late } = ran
     const files = (await readdir(tmp)).map((entry) => `file ${entry} in the temporary folder`)
-    return { handle, outcome, late, operatorWaits, leftovers: [...(await openRuns(client)), ...files, ...(await markedProcesses(mark, scratchDir))] }
+    return {
+      handle,
+      outcome,
+      late,
+      operatorWaits,
+      leftovers: [...(await openRuns(client)), ...files, ...(await markedProcesses(mark, scratchDir))],
+    }
   }
   return {
     name,

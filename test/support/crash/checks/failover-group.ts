@@ -47,7 +47,8 @@ export interface ExpectedGroupState {
 export async function failoverGroupProblems(stack: Stack, expected: ExpectedGroupState): Promise<string[]> {
   const [primary, other] = listSites(stack).sort(({ name }) => (name === expected.primary ? -1 : 1)) as [PairSite, PairSite]
   const primaries = await findPrimaries(stack)
-  if (primaries.join() !== expected.primary) return [`${primaries.join(' and ') || 'no site'} accepts writes instead of ${expected.primary}`]
+  if (primaries.join() !== expected.primary)
+    return [`${primaries.join(' and ') || 'no site'} accepts writes instead of ${expected.primary}`]
   const address = await resolveCurrentAddress(RECORD, stack.dns.server)
   const rows = await primary.query(`select count(*)::int as found from kept where note = '${expected.row}'`)
   const folders = await listSiteFolders(stack)
@@ -70,7 +71,8 @@ async function epochProblems(stack: Stack, { primary, other, epoch }: ExpectedGr
   })
 }
 
-const expectedEpoch = (epoch: ExpectedGroupState['epoch'], site: string): number | undefined => (typeof epoch === 'number' ? epoch : epoch[site])
+const expectedEpoch = (epoch: ExpectedGroupState['epoch'], site: string): number | undefined =>
+  typeof epoch === 'number' ? epoch : epoch[site]
 
 /** Finds leftover intent files, which a site writes before it is promoted. Only the current primary may keep one, for its current epoch. */
 async function intentProblems(stack: Stack, { primary, epoch }: ExpectedGroupState): Promise<string[]> {

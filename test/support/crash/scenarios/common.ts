@@ -26,7 +26,8 @@ export const workflowStarter =
   (): Promise<WorkflowHandle> =>
     lane.client.workflow.start(type, { taskQueue: 'holdfast', workflowId: uniqueId(type), args: [input] })
 
-export const listPointIds = async ({ lane, source }: SourceUnderTest): Promise<string[]> => (await listPoints(lane, source)).map(({ id }) => id)
+export const listPointIds = async ({ lane, source }: SourceUnderTest): Promise<string[]> =>
+  (await listPoints(lane, source)).map(({ id }) => id)
 
 /** Returns the id of the newest recovery point that is not a safety backup. Takes a backup if there is none. */
 export async function ensurePoint(subject: SourceUnderTest): Promise<string> {
@@ -66,7 +67,8 @@ export const backup = (subject: SourceUnderTest): Scenario => ({
       async compare(crashed) {
         const fresh = (await listPointIds(subject)).filter((id) => !before.has(id))
         const reportedId = 'value' in crashed.outcome ? (crashed.outcome.value as { id: string }).id : undefined
-        const count = fresh.length === 1 && fresh[0] === reportedId ? [] : [`new points: ${fresh.join(', ') || 'none'}; the run reports ${reportedId}`]
+        const count =
+          fresh.length === 1 && fresh[0] === reportedId ? [] : [`new points: ${fresh.join(', ') || 'none'}; the run reports ${reportedId}`]
         return [...count, ...(await commonProblems(subject, crashed, { fresh }))]
       },
     }

@@ -10,7 +10,14 @@ import { uniqueId, type PreparedScenario, type Scenario } from '../scenario.ts'
 import type { RoundResult, CrashStage, Lane, StartWorkflow } from '../stage.ts'
 import { ensurePoint, workflowStarter } from './common.ts'
 import { KEEP_ALL_SOURCE, KEEP_LAST_SOURCE } from './postgres-physical.ts'
-import { listSiteFolders, highestEpoch, type OtherSiteState, failoverGroupProblems, findPrimaries, listSites } from '../checks/failover-group.ts'
+import {
+  listSiteFolders,
+  highestEpoch,
+  type OtherSiteState,
+  failoverGroupProblems,
+  findPrimaries,
+  listSites,
+} from '../checks/failover-group.ts'
 
 export interface FailoverLane {
   lane: Lane
@@ -39,7 +46,10 @@ export async function openFailoverLane(stage: CrashStage): Promise<FailoverLane>
     group.approvals = { count: 0, within: '30m' }
     group.checks = [{ sql: 'select count(*) > 0 from kept' }]
     const shop = { ...settings['sources'].shop, schedules: {}, verify: {} }
-    settings['sources'] = { [KEEP_ALL_SOURCE]: { ...shop, retention: { keepLast: 1_000 } }, [KEEP_LAST_SOURCE]: { ...shop, retention: { keepLast: 1 } } }
+    settings['sources'] = {
+      [KEEP_ALL_SOURCE]: { ...shop, retention: { keepLast: 1_000 } },
+      [KEEP_LAST_SOURCE]: { ...shop, retention: { keepLast: 1 } },
+    }
   })
   const context: ScenarioContext = { stage, lane, folders: await listSiteFolders(stack) }
   return {
@@ -59,7 +69,8 @@ interface ScenarioContext {
   folders: Record<string, string[]>
 }
 
-const switchOver = (lane: Lane, type: string, input: object): StartWorkflow => workflowStarter(lane, type, { group: GROUP, ...REQUEST, ...input })
+const switchOver = (lane: Lane, type: string, input: object): StartWorkflow =>
+  workflowStarter(lane, type, { group: GROUP, ...REQUEST, ...input })
 
 /** Crash scenario for the readiness check, which must not change the failover group. */
 const readiness = (context: ScenarioContext): Scenario => ({
@@ -76,7 +87,9 @@ const readiness = (context: ScenarioContext): Scenario => ({
         const [primaries, after] = [(await findPrimaries(stack)).join(' and '), await highestEpoch(stack)]
         return [
           ...(ready ? [] : ['the failover group was reported as not ready']),
-          ...(primaries === currentPrimary && after === epoch ? [] : [`the primary is ${primaries} at epoch ${after}; expected ${currentPrimary} at ${epoch}`]),
+          ...(primaries === currentPrimary && after === epoch
+            ? []
+            : [`the primary is ${primaries} at epoch ${after}; expected ${currentPrimary} at ${epoch}`]),
         ]
       },
     }
@@ -97,7 +110,10 @@ const failover = (context: ScenarioContext): Scenario => ({
   lane: context.lane,
   async prepare() {
     if ((await ensureStreaming(context)) !== HOME) await runWithoutCrash(context, 'failover', { mode: 'planned' })
-    return prepareRoleSwitch(context, switchOver(context.lane, 'failover', { mode: 'unplanned', acceptLoss: true }), { from: HOME, other: 'fenced' })
+    return prepareRoleSwitch(context, switchOver(context.lane, 'failover', { mode: 'unplanned', acceptLoss: true }), {
+      from: HOME,
+      other: 'fenced',
+    })
   },
 })
 
@@ -129,7 +145,10 @@ const rebuildStandby = (context: ScenarioContext): Scenario => ({
         const { outcome: end } = outcome.value as StandbyReport & RunCompletion
         const epoch = { [currentPrimary]: primaryEpoch, [other(context, currentPrimary)]: before + 1 }
         const reportProblems = end === 'success' ? [] : [`the outcome is ${end}`]
-        return [...reportProblems, ...(await failoverGroupProblems(stage.stack, { primary: currentPrimary, other: 'streaming', epoch, folders, row }))]
+        return [
+          ...reportProblems,
+          ...(await failoverGroupProblems(stage.stack, { primary: currentPrimary, other: 'streaming', epoch, folders, row })),
+        ]
       },
     }
   },
@@ -168,7 +187,11 @@ const restoreInPlace = (context: ScenarioContext): Scenario => ({
         const keptDataProblems = keptAs === undefined ? ['the replaced data directory was not kept'] : []
         // The standby is fenced twice: for the restore and for its rebuild.
         const epoch = { [currentPrimary]: primaryEpoch, [other(context, currentPrimary)]: before + 2 }
-        return [...reportProblems, ...keptDataProblems, ...(await failoverGroupProblems(stage.stack, { primary: currentPrimary, other: 'streaming', epoch, folders, row }))]
+        return [
+          ...reportProblems,
+          ...keptDataProblems,
+          ...(await failoverGroupProblems(stage.stack, { primary: currentPrimary, other: 'streaming', epoch, folders, row })),
+        ]
       },
     }
   },

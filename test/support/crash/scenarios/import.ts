@@ -29,7 +29,9 @@ export const importScenario = (subject: SourceUnderTest, manager: LegacyBackupPa
         const fresh = (await listPointIds(subject)).filter((id) => !before.has(id))
         const reportedIds = workflowResult<ImportResult>(crashed)?.imported.map(({ id }) => id) ?? []
         const count =
-          fresh.length === 1 && fresh.join() === reportedIds.join() ? [] : [`new points: ${fresh.join(', ') || 'none'}; the run reports ${reportedIds}`]
+          fresh.length === 1 && fresh.join() === reportedIds.join()
+            ? []
+            : [`new points: ${fresh.join(', ') || 'none'}; the run reports ${reportedIds}`]
         const catalog = await lane.services.catalog('hot')
         const manifests = await Promise.all(fresh.map(async (id) => (await catalog.readManifest(source, id)).manifest))
         const mismatches = manifests

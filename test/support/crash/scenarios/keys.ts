@@ -43,7 +43,11 @@ export const rotation = (subject: SourceUnderTest, { dir, addIdentity }: KeyRing
   },
 })
 
-async function decryptionProblems({ lane: { services }, source }: SourceUnderTest, id: string, { file, recipient }: Identity): Promise<string[]> {
+async function decryptionProblems(
+  { lane: { services }, source }: SourceUnderTest,
+  id: string,
+  { file, recipient }: Identity,
+): Promise<string[]> {
   const [store, catalog] = [await services.store('hot'), await services.catalog('hot')]
   const rotations = (await catalog.listKeyRotations(source, id)).filter(({ recipients }) => recipients.includes(recipient))
   const counted = rotations.length === 1 ? [] : [`${id} has ${rotations.length} rotation records for the new recipient`]

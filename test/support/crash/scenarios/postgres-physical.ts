@@ -10,7 +10,16 @@ import { instanceProblems } from '../checks/instances.ts'
 import { findPrimaries, listSites } from '../checks/failover-group.ts'
 import { listPoints } from '../checks/repository.ts'
 import { serverProblems } from '../checks/source.ts'
-import { backup, commonProblems, ensurePoint, listPointIds, scenarioName, workflowStarter, type SourceUnderTest, verifyRestore } from './common.ts'
+import {
+  backup,
+  commonProblems,
+  ensurePoint,
+  listPointIds,
+  scenarioName,
+  workflowStarter,
+  type SourceUnderTest,
+  verifyRestore,
+} from './common.ts'
 import { workflowResult, withInstance } from './restores.ts'
 
 export interface StanzaScenarios {

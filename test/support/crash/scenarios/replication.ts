@@ -17,7 +17,9 @@ export const replicas = (subject: SourceUnderTest, to: string): Scenario => ({
         const [primaryIds, replicaIds] = [await listPointIds(subject), (await listPoints(lane, source, to)).map((point) => point.id)]
         const copied = workflowResult<ReplicationReport>(crashed)?.replicas.flatMap((replica) => replica.replicated) ?? []
         return [
-          ...(replicaIds.join() === primaryIds.join() ? [] : [`${to} has ${replicaIds.join(', ') || 'no recovery points'} instead of ${primaryIds.join(', ')}`]),
+          ...(replicaIds.join() === primaryIds.join()
+            ? []
+            : [`${to} has ${replicaIds.join(', ') || 'no recovery points'} instead of ${primaryIds.join(', ')}`]),
           ...(copied.join() === id ? [] : [`the run reports replicating ${copied.join(', ') || 'nothing'} instead of ${id}`]),
           ...(await replicaProblems(subject, to, id)),
           ...(await repositoryProblems(lane, source, [id], to)).map((problem) => `${to}: ${problem}`),

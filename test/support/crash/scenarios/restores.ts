@@ -42,7 +42,9 @@ export const discard = (subject: SourceUnderTest): Scenario => ({
   async prepare() {
     const { lane, source } = subject
     const id = await ensurePoint(subject)
-    const restored = workflowResult<RestoreReport>(await lane.runWithoutCrash(workflowStarter(lane, 'restore', { source, recoveryPoint: id, requestedBy: 'crash' })))
+    const restored = workflowResult<RestoreReport>(
+      await lane.runWithoutCrash(workflowStarter(lane, 'restore', { source, recoveryPoint: id, requestedBy: 'crash' })),
+    )
     if (!restored) throw new Error(`${id} could not be restored to a new instance`)
     return {
       start: workflowStarter(lane, 'discardInstance', { source, instance: basename(restored.instance) }),
@@ -71,7 +73,10 @@ export const copyBack = (subject: SourceUnderTest, cluster: Cluster, database: s
     }
     return {
       start: workflowStarter(lane, 'copyBack', { ...input, instance: restored.instance, into: 'book_before' }),
-      compare: async (crashed) => [...(await withInstance(subject, restored.instance, inspect)), ...(await commonProblems(subject, crashed))],
+      compare: async (crashed) => [
+        ...(await withInstance(subject, restored.instance, inspect)),
+        ...(await commonProblems(subject, crashed)),
+      ],
     }
   },
 })

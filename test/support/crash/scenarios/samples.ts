@@ -7,7 +7,16 @@ import type { RestoreReport } from '../../../../src/contract/results.ts'
 import type { Scenario } from '../scenario.ts'
 import type { CrashStage } from '../stage.ts'
 import { ALL_SAMPLES } from '../../sources/index.ts'
-import { backup, commonProblems, ensurePoint, listPointIds, scenarioName, workflowStarter, type SourceUnderTest, verifyRestore } from './common.ts'
+import {
+  backup,
+  commonProblems,
+  ensurePoint,
+  listPointIds,
+  scenarioName,
+  workflowStarter,
+  type SourceUnderTest,
+  verifyRestore,
+} from './common.ts'
 import { readTargetFingerprint, workflowResult } from './restores.ts'
 
 export interface SampleLane {

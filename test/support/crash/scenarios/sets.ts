@@ -72,7 +72,11 @@ export function siteRecovery(members: readonly SetMember[], set: string): Scenar
           for (const member of members) {
             const { source, sample } = member
             if ((await sample.contents()) !== contents.get(source)) problems.push(`${source} differs from its contents at backup ${id}`)
-            problems.push(...(await listPointIds(member)).filter((pointId) => !known.has(pointId)).map((pointId) => `new point ${pointId} of ${source}`))
+            problems.push(
+              ...(await listPointIds(member))
+                .filter((pointId) => !known.has(pointId))
+                .map((pointId) => `new point ${pointId} of ${source}`),
+            )
             problems.push(...(await commonProblems(member, crashed)))
           }
           return problems
