@@ -10,6 +10,7 @@ import { fileURLToPath } from 'node:url'
 import type { WorkflowHandle } from '@temporalio/client'
 import { type Daemon, startDaemon } from '../../../src/process/run.ts'
 import { until } from '../../../src/process/wait.ts'
+import { settle } from './interceptor.ts'
 import { CRASH_ENV, type CrashPlan, type CrashTime, encodePlan, markerFiles } from './plan.ts'
 
 /** A second crash in the same workflow run, which kills the worker that replaced the first. */
@@ -194,13 +195,6 @@ class CrashRun {
 
 /** Creates the error for a worker that exited before or after its planned crash, so that the test fails without waiting for its timeout. */
 const unexpectedExitError = ({ pid }: Daemon) => new Error(`the worker ${pid} exited unexpectedly`)
-
-function settle(promise: Promise<unknown>): Promise<{ value: unknown } | { error: unknown }> {
-  return promise.then(
-    (value) => ({ value }),
-    (error: unknown) => ({ error }),
-  )
-}
 
 /** Returns the process state from /proc (`T` means stopped), or undefined if the process has exited or is a zombie. */
 function readProcessState(pid: number): string | undefined {

@@ -52,7 +52,8 @@ function write(file: string, { activityType, activityId, attempt }: Info, outcom
   }
 }
 
-function settle(promise: Promise<unknown>): Promise<{ value: unknown } | { error: unknown }> {
+/** Waits for the promise, and returns its value or its error instead of throwing. */
+export function settle(promise: Promise<unknown>): Promise<{ value: unknown } | { error: unknown }> {
   return promise.then(
     (value) => ({ value }),
     (error: unknown) => ({ error }),

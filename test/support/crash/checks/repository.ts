@@ -1,4 +1,5 @@
 /** Checks a source's objects in the repository: every listed recovery point is complete, and no other objects exist. */
+import { text as readText } from 'node:stream/consumers'
 import {
   holdsPrefix,
   manifestKey,
@@ -66,18 +67,12 @@ export async function auditProblems({ services, config }: Lane, source: string, 
   let records = 0
   for await (const { key } of store.list('holdfast/v1/audit/')) {
     writers.add(key.split('/')[3] ?? '')
-    const text = await readText(store.get(key))
+    const text = await readText(await store.get(key))
     if ((JSON.parse(text) as { runId?: string }).runId === runId) records += 1
   }
   const chains = await Promise.all([...writers].map((writer) => catalog.verifyAuditLog(writer)))
   const broken = chains.flatMap(({ problems }) => problems.map(({ key, problem }) => `audit record ${key}: ${problem}`))
   return records === 1 ? broken : [`the run has ${records} audit records`, ...broken]
-}
-
-async function readText(stream: Promise<AsyncIterable<unknown>>): Promise<string> {
-  const chunks: Buffer[] = []
-  for await (const chunk of await stream) chunks.push(chunk as Buffer)
-  return Buffer.concat(chunks).toString()
 }
 
 function sourceRepository({ config }: Pick<Lane, 'config'>, source: string): string {
