@@ -11,15 +11,12 @@ export const copyBack = defineWorkflow('copyBack', {
     const { source, tables } = input
     const host = await findInstanceHost(input)
     // The lock prevents a concurrent restore in place from replacing the database.
-    return withLocks(
-      run,
-      { resources: [`source/${source}`], operation: 'restore', wait: true, description: `copy-back to ${source}` },
-      async () => {
-        run.phase('copy back')
-        const result = await dataWorker(host, 'restore').copyBack(input, tables.join(', '))
-        run.warn(...result.warnings)
-        return result
-      },
-    )
+    const lock = { resources: [`source/${source}`], operation: 'restore' as const, wait: true, description: `copy-back to ${source}` }
+    return withLocks(run, lock, async () => {
+      run.phase('copy back')
+      const result = await dataWorker(host, 'restore').copyBack(input, tables.join(', '))
+      run.warn(...result.warnings)
+      return result
+    })
   },
 })

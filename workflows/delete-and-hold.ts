@@ -37,11 +37,11 @@ export const deleteRecoveryPoint = defineWorkflow('deleteRecoveryPoint', {
 export const holdRecoveryPoint = defineWorkflow('holdRecoveryPoint', {
   kind: 'hold',
   isAudited: false,
-  lock: ({ source, recoveryPoint }) => ({
+  lock: ({ source, recoveryPoint: id }) => ({
     resources: [`points/${source}`],
     operation: 'verify',
     wait: true,
-    description: `hold ${recoveryPoint}`,
+    description: `hold ${id}`,
   }),
   async execute({ recoveryPoint, acceptShrink, ...input }) {
     const held = input.held && !acceptShrink

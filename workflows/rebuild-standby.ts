@@ -24,18 +24,15 @@ export const rebuildStandby = defineWorkflow('rebuildStandby', {
     // A child run never waits for an operator. Its parent reports the failure.
     const steps = createStepRunner(run, workflowInfo().parent ? undefined : createOperatorControl(run))
     const { sites } = await control.describeGroup({ group })
-    return withLocks(
-      run,
-      { resources: [`group/${group}`], operation: 'rebuild', description: `rebuild of the standby of ${group}` },
-      async () => {
-        run.phase('readiness')
-        const plan = await probeAndPlan(group, sites, 'rebuild')
-        const rebuilt = await rebuildIfNeeded({ run, steps, plan }, discardOldData)
-        run.phase('ended')
-        run.degradeIf(!rebuilt.lostWrites.known)
-        return { group, primary: plan.from, standby: plan.to, ...rebuilt, seconds: run.seconds }
-      },
-    )
+    const lock = { resources: [`group/${group}`], operation: 'rebuild' as const, description: `rebuild of the standby of ${group}` }
+    return withLocks(run, lock, async () => {
+      run.phase('readiness')
+      const plan = await probeAndPlan(group, sites, 'rebuild')
+      const rebuilt = await rebuildIfNeeded({ run, steps, plan }, discardOldData)
+      run.phase('ended')
+      run.degradeIf(!rebuilt.lostWrites.known)
+      return { group, primary: plan.from, standby: plan.to, ...rebuilt, seconds: run.seconds }
+    })
   },
 })
 

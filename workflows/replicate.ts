@@ -113,10 +113,8 @@ async function replicateTo({ run, worker, source, retrieve, summaries }: Replica
     target.wal &&
     (await worker.replicateWalArchives({ source, to }, `WAL of ${source} to ${to}`).catch(warnOnFailure('Cannot replicate the WAL')))
   if (logs) {
-    summary.walArchives = [
-      ...(summary.walArchives ?? []),
-      ...logs.map(({ problems: _, ...log }) => log).filter(({ segments }) => segments > 0),
-    ]
+    const archives = logs.map(({ problems: _, ...log }) => log).filter(({ segments }) => segments > 0)
+    summary.walArchives = [...(summary.walArchives ?? []), ...archives]
     warn(...logs.flatMap(({ problems = [] }) => problems))
   }
 

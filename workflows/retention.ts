@@ -112,9 +112,8 @@ function describeReport(report: RetentionReport, dryRun: boolean): string {
   const parts = [`${count} ${deleted}, ${keep.length} kept${skipped > 0 ? `, ${skipped} kept: locked, on hold or needed` : ''}`]
   if (transitions.length > 0) {
     const locked = transitioned?.locked ? `, ${transitioned.locked} objects still locked` : ''
-    const mismatchNote = transitioned?.mismatched
-      ? `, ${transitioned.mismatched.objects} objects not moved: ${transitioned.mismatched.first}`
-      : ''
+    const mismatched = transitioned?.mismatched
+    const mismatchNote = mismatched ? `, ${mismatched.objects} objects not moved: ${mismatched.first}` : ''
     parts.push(
       `${transitions.length} ${transitioned ? `moved (${transitioned.objects} objects)` : 'would move'} to another storage class${locked}${mismatchNote}`,
     )

@@ -50,24 +50,11 @@ const ARCHIVE_BACKLOG_TIMEOUT_MS = 60_000
 
 const HOST_STEPS = {
   async inspect({ site }: SiteJob): Promise<SiteFacts> {
-    const { running, role, pinned, epoch, answer: reason, timeline, lsn, walLevel, synchronousStandbyNames } = await inspectSite(site)
+    const { running, role, isFenced, epoch, answer: reason, timeline, lsn, walLevel, synchronousStandbyNames } = await inspectSite(site)
     const walReadable = await isAccessiblePath(join(site.dataDir, 'pg_wal'))
     const slots = await readSlotFiles(site.dataDir)
-    return {
-      reachable: true,
-      running,
-      role,
-      pinned,
-      epoch,
-      walReadable,
-      streaming: false,
-      slots,
-      reason,
-      timeline,
-      lsn,
-      walLevel,
-      synchronousStandbyNames,
-    }
+    const server = { running, role, isFenced, epoch, reason, timeline, lsn, walLevel, synchronousStandbyNames }
+    return { ...server, reachable: true, walReadable, streaming: false, slots }
   },
 
   /** Prepares a running primary for a quick shutdown. Returns the number of WAL segments that are still not archived. */

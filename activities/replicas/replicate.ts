@@ -79,7 +79,7 @@ export function createReplicationActivities(services: Services) {
         const [points, replicas] = [await catalog.listPoints(source), await (await services.catalog(to)).listPoints(source)]
         const now = new Date()
         const choose = (retrieved?: ReadonlySet<string>) =>
-          selectPointsToReplicate(points, replicas, { kinds, newest, rules, most: MAX_POINTS_PER_RUN, retrieved }, now)
+          selectPointsToReplicate(points, replicas, { kinds, newest, rules, maxPoints: MAX_POINTS_PER_RUN, retrieved }, now)
         const { selection, toRetrieve } = retrieve
           ? await partitionByReadability({ source, store, catalog, points, signal }, choose)
           : { selection: choose(), toRetrieve: [] }

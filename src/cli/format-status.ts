@@ -40,11 +40,11 @@ export function formatObjectives(status: SourceStatus): string[] {
 }
 
 /** Formats the usage and limits of a repository, with a prefix if a limit is exceeded. */
-export function formatRepositoryUsage({ repository, usedBytes, warnBytes, capBytes, state }: RepositoryUsage): string {
+export function formatRepositoryUsage({ repository, usedBytes, warnBytes, maxBytes, state }: RepositoryUsage): string {
   const prefix = { ok: '', warn: 'NEARLY FULL ', full: 'FULL ' }[state]
   const limits = [
     warnBytes !== undefined && `warning above ${formatConfigSize(warnBytes)}`,
-    capBytes !== undefined && `backups stop at ${formatConfigSize(capBytes)}`,
+    maxBytes !== undefined && `backups stop at ${formatConfigSize(maxBytes)}`,
   ]
   return `${prefix}repository ${repository}: ${[`${formatConfigSize(usedBytes)} of recovery points`, ...limits.filter((text) => text !== false)].join(', ')}`
 }
@@ -56,9 +56,9 @@ export function formatRecoveryWindows({ source, window, windowProblem }: SourceS
   const { windows, gaps } = window
   if (windows.length === 0) return [`window of ${source}: NONE: there is no backup with its WAL`]
   const lines: string[] = []
-  for (const { from } of windows.filter(({ alone }) => alone))
+  for (const { from } of windows.filter(({ isBackupOnly }) => isBackupOnly))
     lines.push(`only the moment ${from.time} (${from.lsn}) of ${source}, from ${from.label}: the WAL after it has expired`)
-  for (const { timeline, from, to } of windows.filter(({ alone }) => !alone))
+  for (const { timeline, from, to } of windows.filter(({ isBackupOnly }) => !isBackupOnly))
     lines.push(`window of ${source}: ${from.time} (${from.lsn}) to ${to.time} (${to.lsn}), timeline ${timeline}, from ${from.label}`)
   for (const { timeline, missing, counts = 'WAL segments', afterWal, beforeWal } of gaps.filter(({ expired }) => !expired)) {
     const gap = `${missing} ${counts} between ${afterWal} and ${beforeWal}`

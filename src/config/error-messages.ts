@@ -36,7 +36,7 @@ function describeIssue(issue: Issue, path: ConfigPath, value: unknown): string {
 }
 
 function describeUnknownKey(key: string, known: string[]): string {
-  return `unknown key;${didYouMean(key, known) || ` known here: ${known.join(', ')}`}`
+  return `unknown key;${didYouMean(key, known) || ` valid keys: ${known.join(', ')}`}`
 }
 
 /**
@@ -45,10 +45,10 @@ function describeUnknownKey(key: string, known: string[]): string {
  */
 function describeNonString(path: ConfigPath, value: unknown): string {
   const asText = structuredClone(value)
-  const holder = valueAt(asText, path.slice(0, -1)) as Record<string | number, unknown>
-  holder[path.at(-1) ?? ''] = String(valueAt(value, path))
+  const parent = valueAt(asText, path.slice(0, -1)) as Record<string | number, unknown>
+  parent[path.at(-1) ?? ''] = String(valueAt(value, path))
   const issues = configSchema.safeParse(asText).error?.issues ?? []
-  return issues.find((issue) => isDeepStrictEqual(issue.path, path))?.message ?? 'must be a text; put it in quotes'
+  return issues.find((issue) => isDeepStrictEqual(issue.path, path))?.message ?? 'must be a string; put it in quotes'
 }
 
 function describeEnumMismatch(words: string[], given: unknown): string {
@@ -60,11 +60,11 @@ function describeEnumMismatch(words: string[], given: unknown): string {
 function describeUnionMismatch(issue: Extract<Issue, { code: 'invalid_union' }>, path: ConfigPath, value: unknown): string {
   if ('options' in issue && Array.isArray(issue.options))
     return describeEnumMismatch(issue.options.filter(Boolean).map(String), valueAt(value, path))
-  const shapes = findSchemasAt(path, value).map(({ properties = {}, required = [] }) => {
+  const schemas = findSchemasAt(path, value).map(({ properties = {}, required = [] }) => {
     const keys = Object.keys(properties).map((key) => (required.includes(key) ? key : `${key}?`))
     return `{ ${keys.join(', ')} }`
   })
-  return `must be ${shapes.join(' or ')}`
+  return `must be ${schemas.join(' or ')}`
 }
 
 function describeType(expected: string): string {
@@ -73,7 +73,7 @@ function describeType(expected: string): string {
     record: 'a mapping of names to values',
     array: 'a list',
     int: 'a whole number',
-    string: 'a text',
+    string: 'a string',
   }
   return words[expected] ?? `a ${expected}`
 }
@@ -109,13 +109,13 @@ export function buildConfigJsonSchema(): JsonSchemaNode {
 
 /** Returns the JSON schemas for a key path in the configuration. Returns several if `value` does not select one variant of a union. */
 function findSchemasAt(path: ConfigPath, value: unknown): JsonSchemaNode[] {
-  let shapes = selectVariants(buildConfigJsonSchema(), value)
+  let schemas = selectVariants(buildConfigJsonSchema(), value)
   let current = value
   for (const key of path) {
     current = childValue(current, key)
-    shapes = shapes.flatMap((shape) => findChildSchema(shape, key)).flatMap((shape) => selectVariants(shape, current))
+    schemas = schemas.flatMap((schema) => findChildSchema(schema, key)).flatMap((schema) => selectVariants(schema, current))
   }
-  return shapes
+  return schemas
 }
 
 /** Returns the keys that are valid at the path. */
@@ -124,24 +124,24 @@ function listKeysAt(path: ConfigPath, value: unknown): string[] {
   return [...new Set(findSchemasAt(path, value).flatMap(listKeys).map(String))]
 }
 
-function findChildSchema(shape: JsonSchemaNode, word: string | number): JsonSchemaNode[] {
-  const next = typeof word === 'number' ? shape.items : (shape.properties?.[word] ?? shape.additionalProperties)
+function findChildSchema(schema: JsonSchemaNode, word: string | number): JsonSchemaNode[] {
+  const next = typeof word === 'number' ? schema.items : (schema.properties?.[word] ?? schema.additionalProperties)
   return typeof next === 'object' ? [next] : []
 }
 
 // Selects the variants of a union whose constants, such as `type: s3`, match the value. Returns all variants if none matches.
-function selectVariants(shape: JsonSchemaNode, value: unknown): JsonSchemaNode[] {
-  const all = listVariants(shape)
-  if (!all) return [shape]
+function selectVariants(schema: JsonSchemaNode, value: unknown): JsonSchemaNode[] {
+  const all = listVariants(schema)
+  if (!all) return [schema]
   const matches = ([key, { const: word, default: fallback }]: [string, JsonSchemaNode]) =>
     word === undefined || (isObject(value) && (value[key] ?? fallback) === word)
-  const fitting = all.filter(({ properties = {} }) => Object.entries(properties).every(matches))
-  return fitting.length > 0 ? fitting : all
+  const matching = all.filter(({ properties = {} }) => Object.entries(properties).every(matches))
+  return matching.length > 0 ? matching : all
 }
 
 /** Returns the variants of a union, flattening nested unions such as the engines of a driver. Returns undefined for other schemas. */
-export function listVariants(shape: JsonSchemaNode): JsonSchemaNode[] | undefined {
-  return (shape.oneOf ?? shape.anyOf)?.flatMap((variant) => listVariants(variant) ?? variant)
+export function listVariants(schema: JsonSchemaNode): JsonSchemaNode[] | undefined {
+  return (schema.oneOf ?? schema.anyOf)?.flatMap((variant) => listVariants(variant) ?? variant)
 }
 
 function isObject(value: unknown): value is Record<string, unknown> {

@@ -3,7 +3,7 @@ import { readFile } from 'node:fs/promises'
 import { createSigner, derivePublicKey, type Signer } from '../repository/catalog/signing.ts'
 import { errors } from '../core/errors.ts'
 
-// These types are not derived from `Config`, because the schema imports the drivers, which depend on this module.
+// The settings types below are not derived from `Config`, to avoid an import cycle: the schema imports the drivers, which import this file.
 
 /** The public age keys in the `encryption` section of the configuration. */
 interface RecipientSettings {
@@ -29,10 +29,10 @@ const KEY_FILE_HINTS = {
  *
  * @throws KEY_MISSING if the file cannot be read.
  */
-export async function readKeyFile(what: keyof typeof KEY_FILE_HINTS, file: string): Promise<string> {
+export async function readKeyFile(kind: keyof typeof KEY_FILE_HINTS, file: string): Promise<string> {
   return readFile(file, 'utf8').catch((cause: NodeJS.ErrnoException) => {
     const reason = cause.code === 'ENOENT' ? 'there is no such file' : cause.code
-    throw errors.keyMissing(`Cannot read the ${what} ${file}: ${reason}`, { object: file, next: KEY_FILE_HINTS[what], cause })
+    throw errors.keyMissing(`Cannot read the ${kind} ${file}: ${reason}`, { object: file, next: KEY_FILE_HINTS[kind], cause })
   })
 }
 

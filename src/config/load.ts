@@ -25,7 +25,7 @@ export async function loadConfig(path: string): Promise<Config> {
   })
   const { config, locate } = parseAndValidate(text, path)
   const folder = dirname(resolve(path))
-  // Only check paths that appear in the file, because a default is not a mistake of the user.
+  // Check only the relative paths that the user wrote in the file, not default values.
   const misplaced = await findMisplacedPaths(config, folder, (setting) => text.includes(setting))
   if (misplaced.length > 0) throw invalidConfigError(path, locate(misplaced))
   return mapPaths(config, (setting) => resolve(folder, setting)) as Config
@@ -56,10 +56,9 @@ function parseAndValidate(text: string, file: string): { config: Config; locate(
 function listSyntaxProblems(document: Document, lines: LineCounter, text: string): LocatedProblem[] {
   return [...document.errors, ...document.warnings].map(({ pos, message }) => {
     const { line } = lines.linePos(pos[0])
-    const quoted = /[[{,][^'"]*\$\{/.test(text.split('\n')[line - 1] ?? '')
-      ? '; a reference like $' + '{env:NAME} inside { } or [ ] needs quotes'
-      : ''
-    return { path: [], message: `${message}${quoted}`, line }
+    const hasUnquotedReference = /[[{,][^'"]*\$\{/.test(text.split('\n')[line - 1] ?? '')
+    const hint = hasUnquotedReference ? '; a reference like $' + '{env:NAME} inside { } or [ ] needs quotes' : ''
+    return { path: [], message: `${message}${hint}`, line }
   })
 }
 
@@ -88,11 +87,10 @@ async function findMisplacedPaths(config: Config, folder: string, isWritten: (pa
   })
   const problems = await Promise.all(
     found.map(async ({ at, path }) => {
-      const [meant, other] = [resolve(folder, path), resolve(path)]
-      if (meant === other || (await isAccessiblePath(meant)) || !(await isAccessiblePath(other))) return []
-      return [
-        { path: at, message: `there is no ${meant}. Relative paths start at the folder of the configuration: did you mean ${other}?` },
-      ]
+      const [resolved, inCwd] = [resolve(folder, path), resolve(path)]
+      if (resolved === inCwd || (await isAccessiblePath(resolved)) || !(await isAccessiblePath(inCwd))) return []
+      const message = `there is no ${resolved}. Relative paths start at the folder of the configuration: did you mean ${inCwd}?`
+      return [{ path: at, message }]
     }),
   )
   return problems.flat()

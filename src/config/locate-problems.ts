@@ -15,28 +15,27 @@ export interface LocatedProblem extends ConfigProblem {
 
 /** Formats a key path like `sources.orders.tables[0]`. */
 export function formatConfigPath(path: ConfigPath): string {
-  return path.reduce<string>((text, word) => (typeof word === 'number' ? `${text}[${word}]` : text ? `${text}.${word}` : word), '')
+  return path.reduce<string>((text, key) => (typeof key === 'number' ? `${text}[${key}]` : text ? `${text}.${key}` : key), '')
 }
 
 /** Returns the line of the key, or of its nearest ancestor if the key is missing. */
 export function findLine(document: Document, path: ConfigPath, lines: LineCounter): number {
-  let here: unknown = document.contents
-  let offset = startOf(here) ?? 0
+  let node: unknown = document.contents
+  let offset = startOf(node) ?? 0
   for (const word of path) {
-    const found = findChildNode(here, word)
+    const found = findChildNode(node, word)
     if (!found) break
-    offset = startOf(found.named) ?? offset
-    here = found.value
+    offset = startOf(found.keyNode) ?? offset
+    node = found.value
   }
   return lines.linePos(offset).line
 }
 
-function findChildNode(node: unknown, word: string | number): { named: unknown; value: unknown } | undefined {
-  if (isSeq(node) && typeof word === 'number')
-    return node.items[word] === undefined ? undefined : { named: node.items[word], value: node.items[word] }
+function findChildNode(node: unknown, word: string | number): { keyNode: unknown; value: unknown } | undefined {
+  if (isSeq(node) && typeof word === 'number' && word in node.items) return { keyNode: node.items[word], value: node.items[word] }
   if (!isMap(node)) return undefined
   const pair = node.items.find((item) => isPair(item) && String(isScalar(item.key) ? item.key.value : item.key) === String(word))
-  return pair && { named: pair.key, value: pair.value }
+  return pair && { keyNode: pair.key, value: pair.value }
 }
 
 function startOf(node: unknown): number | undefined {
@@ -45,11 +44,11 @@ function startOf(node: unknown): number | undefined {
 
 /** Returns a suggestion like ` did you mean "region"?` with a leading space, or an empty string if no known word is similar. */
 export function didYouMean(word: string, known: readonly string[]): string {
-  const near = known
+  const nearest = known
     .map((name) => ({ name, distance: editDistance(word.toLowerCase(), name.toLowerCase()) }))
     .filter(({ name, distance }) => distance <= Math.floor(Math.max(word.length, name.length) / 3))
     .sort((a, b) => a.distance - b.distance)[0]
-  return near ? ` did you mean "${near.name}"?` : ''
+  return nearest ? ` did you mean "${nearest.name}"?` : ''
 }
 
 /** Returns the Levenshtein distance. */

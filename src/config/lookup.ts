@@ -6,13 +6,13 @@ import type { Config, SourceConfig } from './schema.ts'
 /**
  * Returns the entry with this name from a section of the configuration.
  *
- * @param what - The noun for the error message, such as `source` or `set`.
+ * @param noun - The noun for the error message, such as `source` or `set`.
  * @throws NOT_FOUND if the section has no such entry.
  */
-export function getConfigEntry<T>(what: string, all: Readonly<Record<string, T>>, name: string): T {
+export function getConfigEntry<T>(noun: string, all: Readonly<Record<string, T>>, name: string): T {
   const found = Object.hasOwn(all, name) ? all[name] : undefined
   if (found !== undefined) return found
-  throw errors.notFound(`There is no ${what} "${name}"; the configuration has ${Object.keys(all).join(', ') || 'none'}`, { object: name })
+  throw errors.notFound(`There is no ${noun} "${name}"; the configuration has ${Object.keys(all).join(', ') || 'none'}`, { object: name })
 }
 
 /**

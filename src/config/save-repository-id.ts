@@ -37,7 +37,7 @@ function insertId(text: string, name: string, id: string): string {
   const firstKey = entry.items[0]?.key
   if (!isScalar(firstKey) || !firstKey.range) return text
   const [start] = firstKey.range
-  // A file in JSON syntax remains valid JSON.
+  // Quote the new key if the existing keys are quoted, so that a configuration written as JSON remains valid JSON.
   const pair = `${text[start] === '"' ? '"id"' : 'id'}: "${id}"`
   const separator = entry.flow ? ', ' : text.slice(text.lastIndexOf('\n', start), start)
   return `${text.slice(0, start)}${pair}${separator}${text.slice(start)}`

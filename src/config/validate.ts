@@ -22,9 +22,9 @@ type Fields = Record<string, unknown>
 export function validateSemantics(config: unknown, report: Report): void {
   const sections = asFields(config)
   const { repositories, sources, archives, sets, failoverGroups, notifications, encryption, signing } = sections
-  for (const [key, source] of asEntries(sources)) checkSource(key, source, sections, under(report, 'sources', key))
+  for (const [key, source] of asEntries(sources)) checkSource(key, source, sections, prefixPaths(report, 'sources', key))
   for (const [key, repository] of asEntries(repositories)) {
-    const reportRepository = under(report, 'repositories', key)
+    const reportRepository = prefixPaths(report, 'repositories', key)
     const { at, timezone } = asFields(repository.bandwidth)
     for (const [index, limit] of asList(at).entries())
       checkSyntax(['bandwidth', 'at', index, 'window'], asFields(limit).window, parseWeeklyWindow, reportRepository)
@@ -54,7 +54,7 @@ export function validateSemantics(config: unknown, report: Report): void {
 }
 
 /** Returns a `report` function whose paths are relative to `prefix`. */
-function under(report: Report, ...prefix: ConfigPath): Report {
+function prefixPaths(report: Report, ...prefix: ConfigPath): Report {
   return (path, message) => report([...prefix, ...path], message)
 }
 
@@ -91,17 +91,17 @@ function checkSyntax(path: ConfigPath, text: unknown, parse: (text: string) => u
 
 function checkSet(path: ConfigPath, set: Fields, sources: unknown, report: Report): void {
   const members = asList(set.sources).map((entry) => (typeof entry === 'string' ? { name: entry, after: [] } : asFields(entry)))
-  const named = Object.fromEntries(members.map((entry) => [String(entry.name), entry]))
+  const membersByName = Object.fromEntries(members.map((entry) => [String(entry.name), entry]))
   for (const [index, { name, after }] of members.entries()) {
     checkReference([...path, 'sources', index], name, 'source', sources, report)
-    for (const other of asList(after)) checkReference([...path, 'sources', index, 'after'], other, 'member', named, report)
+    for (const other of asList(after)) checkReference([...path, 'sources', index, 'after'], other, 'member', membersByName, report)
   }
   for (const [index, check] of asList(set.checks).entries())
     for (const side of ['left', 'right'])
-      checkReference([...path, 'checks', index, side, 'source'], asFields(asFields(check)[side]).source, 'member', named, report)
+      checkReference([...path, 'checks', index, side, 'source'], asFields(asFields(check)[side]).source, 'member', membersByName, report)
   const ordered = members.map(({ name, after }) => ({ name: String(name), after: asList(after).map(String) }))
   try {
-    if (ordered.every(({ after }) => after.every((other) => Object.hasOwn(named, other)))) sortByDependencies(ordered)
+    if (ordered.every(({ after }) => after.every((other) => Object.hasOwn(membersByName, other)))) sortByDependencies(ordered)
   } catch (error) {
     report([...path, 'sources'], messageOf(error))
   }
@@ -128,15 +128,15 @@ function checkSigning({ keyId, publicKeys }: Fields, report: Report): void {
   report(['signing', 'publicKeys'], `there is no public key for keyId "${keyId}"`)
 }
 
-function checkReference(path: ConfigPath, name: unknown, what: string, all: unknown, report: Report): void {
+function checkReference(path: ConfigPath, name: unknown, noun: string, all: unknown, report: Report): void {
   if (typeof name !== 'string' || Object.hasOwn(asFields(all), name)) return
   const known = Object.keys(asFields(all))
   const choices = known.length > 0 ? ` choose from ${known.join(', ')}` : ' there are none'
-  report(path, `there is no ${what} "${name}";${didYouMean(name, known) || choices}`)
+  report(path, `there is no ${noun} "${name}";${didYouMean(name, known) || choices}`)
 }
 
-function checkReferences(path: ConfigPath, names: unknown, what: string, all: unknown, report: Report): void {
-  for (const [index, name] of asList(names).entries()) checkReference([...path, index], name, what, all, report)
+function checkReferences(path: ConfigPath, names: unknown, noun: string, all: unknown, report: Report): void {
+  for (const [index, name] of asList(names).entries()) checkReference([...path, index], name, noun, all, report)
 }
 
 function asFields(value: unknown): Fields {
@@ -163,7 +163,7 @@ function checkReplicaTargets(source: Fields, repositories: unknown, report: Repo
     checkReference(path, to, 'repository', repositories, report)
     checkSchedule([...path, 'schedule'], schedule, report)
     if (typeof to !== 'string') continue
-    if (to === source.repository) report(path, `${to} is the repository of the source itself: choose another one`)
+    if (to === source.repository) report(path, `${to} is the repository of the source itself: choose a different repository`)
     else if (replicas.findIndex((other) => other.to === to) < index) report(path, `${to} is listed twice: merge the two entries`)
   }
 }
@@ -174,7 +174,7 @@ function checkReplicaTargets(source: Fields, repositories: unknown, report: Repo
 function checkScheduleRules(key: string, source: Fields, report: Report): void {
   for (const [name, schedule] of asEntries(source.schedules)) {
     const kind = kindOfSchedule(name)
-    const walHint = name === 'walSwitch' ? '. To say how long WAL is kept, set pitrWindow of the source' : ''
+    const walHint = name === 'walSwitch' ? '. To configure how long WAL is kept, set pitrWindow of the source' : ''
     for (const rule of SCHEDULE_RULES.filter((setting) => Object.hasOwn(schedule, setting))) {
       const path = ['schedules', name, rule]
       if (kind === undefined) report(path, `this schedule does not create backups${walHint}`)
@@ -189,7 +189,7 @@ function checkTransitions({ storageClass, transitions, retrieval }: Fields, pgba
   if (typeof storageClass === 'string' && isArchiveClass(storageClass))
     report(
       ['storageClass'],
-      `new backups must be readable at once, and ${storageClass} is an archive: use transitions to move old ones there`,
+      `new backups must be readable at once, and ${storageClass} is an archive storage class: use transitions to move old backups there`,
     )
   const rules = asList(transitions).map(asFields)
   if (rules.length === 0) return
@@ -201,9 +201,9 @@ function checkTransitions({ storageClass, transitions, retrieval }: Fields, pgba
     const age = transitionAgeSeconds(rule)
     const later = rules.find((other) => other !== rule && hasCommonKind(other, rule) && transitionAgeSeconds(other) >= age)
     if (later)
-      report(['transitions', index], `backups cannot be moved from ${from}, an archive, to ${later.storageClass}: leave one of them out`)
+      report(['transitions', index], `backups cannot be moved from ${from}, an archive, to ${later.storageClass}: remove one transition`)
     if (from === 'DEEP_ARCHIVE' && asFields(retrieval).tier === 'Expedited')
-      report(['retrieval', 'tier'], 'for DEEP_ARCHIVE it must be Standard (12 h) or Bulk (48 h)')
+      report(['retrieval', 'tier'], 'for DEEP_ARCHIVE the tier must be Standard (12 h) or Bulk (48 h)')
   }
 }
 

@@ -9,6 +9,7 @@ export type FailoverMode = 'planned' | 'unplanned' | 'failback' | 'rebuild'
 /** The plan of a failover or failback. The plan is computed at the start, shown for approval, and then executed unchanged. */
 export interface FailoverPlan {
   group: string
+  /** A counter that increases with each failover. A site rejects steps from a run with an older epoch. */
   epoch: number
   /** The name of the site that is the primary now. `to` is the site that becomes the primary. */
   from: string
@@ -165,7 +166,8 @@ export interface SiteFacts {
   reason?: string
   timeline?: number
   lsn?: string
-  pinned: boolean
+  /** True if a fence blocks the start of the site's PostgreSQL server. */
+  isFenced: boolean
   epoch: number
   /** The value of `synchronous_standby_names`, if it is set. */
   synchronousStandbyNames?: string
@@ -177,6 +179,6 @@ export interface SiteFacts {
   slots?: { name: string; kind: 'logical' | 'physical'; synced: boolean }[]
   /** The `wal_level` from the control file. If the level is `logical`, the site may have logical replication consumers. */
   walLevel?: string
-  /** The address at which PostgreSQL still answers. Only set if the worker on the same host does not answer. */
+  /** The `host:port` at which the site's PostgreSQL server accepts connections. Only set if the site's Holdfast worker is unreachable. */
   listenAddress?: string
 }

@@ -7,8 +7,8 @@ import { POINT_KINDS, VERIFICATION_DEPTHS } from './queues-and-roles.ts'
 
 const source = z.string().min(1, 'use the name of a source in holdfast.yaml, like orders')
 const group = z.string().min(1, 'use the name of a group in failoverGroups of holdfast.yaml, like orders')
-const person = z.string().min(1, 'give the name of a person, like ana').describe('who starts the run; not authenticated')
-const reason = z.string().min(1, 'give a reason: it is kept in the record')
+const person = z.string().min(1, 'specify the name of a person, like ana').describe('who starts the run; not authenticated')
+const reason = z.string().min(1, 'specify a reason, which is stored in the audit log')
 const repository = z
   .string()
   .min(1, 'use the name of a repository in holdfast.yaml, like dr')
@@ -21,7 +21,7 @@ const schemaVersion = z.union([z.string().min(1), z.number()])
 
 const TIME = 'write a time with its offset, like 2026-01-15T12:00:00+01:00'
 const TIMELINE = 'a timeline must be a whole number from 1, like 2'
-const SEQUENCE = 'a sequence must be the whole number of an event, like 12345'
+const SEQUENCE = 'a sequence must be an event sequence number, like 12345'
 const time = z.iso.datetime({ offset: true, error: TIME })
 const sequence = z.number(SEQUENCE).int(SEQUENCE).nonnegative(SEQUENCE)
 
@@ -41,7 +41,7 @@ export const pitrTarget = z
   })
   .refine(
     ({ timeline: _, ...targets }) => Object.values(targets).filter((value) => value !== undefined).length === 1,
-    'give exactly one of time, lsn, xid, name, sequence, latest',
+    'specify exactly one of time, lsn, xid, name, sequence, latest',
   )
 export type PitrTarget = z.infer<typeof pitrTarget>
 
@@ -51,7 +51,7 @@ const backupKind = z.enum(POINT_KINDS).exclude(['imported'])
 const discardInput = z.strictObject({
   source,
   instance: z.string().min(1, 'use the name that the recovery printed, like pitr-20260115T120000000Z'),
-  host: z.string().min(1).optional().describe('the host that has it; by default every host of the source is asked'),
+  host: z.string().min(1).optional().describe('the host of the instance; by default all hosts of the source are searched'),
 })
 
 /**
@@ -60,24 +60,24 @@ const discardInput = z.strictObject({
  */
 export const WORKFLOWS = {
   backup: {
-    description: 'Take one recovery point; verify, copy and prune where the configuration says so',
+    description: 'Take a backup, then verify, replicate and prune as configured',
     schema: z.strictObject({
       source,
       kind: backupKind.default('manual'),
       tags: z.array(z.string()).default([]),
       description: z.string().optional(),
       schemaVersion: z.union([z.string(), z.number()]).optional(),
-      verify: z.enum(VERIFICATION_DEPTHS).optional().describe('verify it right away, to this depth'),
+      verify: z.enum(VERIFICATION_DEPTHS).optional().describe('verify the backup immediately, at this depth'),
     }),
     example: { source: 'orders' },
   },
   backupWhenDue: {
-    description: 'Take a recovery point once enough was written',
+    description: 'Take a backup if the source has reached the configured number of new entries',
     schema: z.strictObject({ source, kind: backupKind.default('snapshot') }),
     example: { source: 'orders', kind: 'snapshot' },
   },
   backupSet: {
-    description: 'Back up several sources at one moment, and record them together',
+    description: 'Back up several sources together, and record them as a recovery set',
     schema: z.strictObject({
       set,
       kind: backupKind.default('manual'),
@@ -85,7 +85,7 @@ export const WORKFLOWS = {
     example: { set: 'everything' },
   },
   verifyRestore: {
-    description: 'Restore a recovery point to a private instance and compare it with the source',
+    description: 'Restore a recovery point to a temporary instance and compare it with the source',
     schema: z.strictObject({
       source,
       recoveryPoint: pointRef.default('latest'),
@@ -112,18 +112,18 @@ export const WORKFLOWS = {
         .min(1)
         .optional()
         .describe('PostgreSQL: restore these tables, and show what copyBack would change'),
-      into: z.string().min(1).optional().describe('restore to another destination than that of the source'),
-      mode: z.enum(['empty', 'replace', 'upsert']).optional().describe('what happens to existing data'),
+      into: z.string().min(1).optional().describe('restore to this destination instead of the original location'),
+      mode: z.enum(['empty', 'replace', 'upsert']).optional().describe('how to handle existing data'),
       to: z
         .union([z.literal('latest'), z.iso.datetime({ offset: true })], { error: TIME })
         .optional()
-        .describe('also replay the log up to this moment, or latest; if the driver can'),
-      toSequence: sequence.optional().describe('leave out the events after this one; if the driver can'),
+        .describe('also replay the WAL up to this time, or latest, if the driver supports it'),
+      toSequence: sequence.optional().describe('omit the events after this sequence number, if the driver supports it'),
     }),
     example: { source: 'orders', recoveryPoint: 'latest', requestedBy: 'ana' },
   },
   pointInTimeRecovery: {
-    description: 'Restore a moment, a position or a named restore point to a new instance',
+    description: 'Recover a new instance to a time, a WAL position or a named restore point',
     schema: z.strictObject({
       source,
       target: pitrTarget,
@@ -138,12 +138,12 @@ export const WORKFLOWS = {
     schema: discardInput
       .extend({
         tables: z.array(z.string().min(1)).min(1, 'name a table, like public.orders'),
-        into: z.string().min(1).optional().describe('create a table of this name with all rows, and leave the live one alone'),
+        into: z.string().min(1).optional().describe('create a table of this name with all rows, and leave the live table unchanged'),
         triggers: z.boolean().default(true).describe('false: fire no triggers and check no foreign keys; needs a superuser'),
         requestedBy: person,
       })
       .refine(({ into, tables }) => into === undefined || tables.length === 1, {
-        error: 'a new table takes the rows of one table only',
+        error: 'a new table can be created from only one table',
         path: ['into'],
       }),
     example: { source: 'orders', instance: 'restore-0a1b2c3d4e5f', tables: ['public.orders'], requestedBy: 'ana' },
@@ -157,7 +157,7 @@ export const WORKFLOWS = {
         .optional()
         .describe('the id of a recovery set, like 20251018_214530_everything; by default the newest complete one'),
       requestedBy: person,
-      confirm: z.string().optional().describe('the digest that a run without it shows'),
+      confirm: z.string().optional().describe('the confirmation digest, which a run without confirm reports'),
     }),
     example: { set: 'everything', requestedBy: 'ana' },
   },
@@ -171,7 +171,7 @@ export const WORKFLOWS = {
     example: { projection: 'causal-graph', parameters: { from_sequence: 0 }, requestedBy: 'ana' },
   },
   migrate: {
-    description: 'Back up, migrate and check; restore the backup if one of them fails',
+    description: 'Back up, migrate and check; restore the backup if the migration or its check fails',
     schema: z.strictObject({
       source,
       schemaVersion: schemaVersion.describe('the schema version to migrate to'),
@@ -183,7 +183,7 @@ export const WORKFLOWS = {
     example: { source: 'orders', schemaVersion: 3, run: 'default' },
   },
   discardInstance: {
-    description: 'Remove the instance that a recovery made',
+    description: 'Remove an instance that a restore or recovery created',
     schema: discardInput,
     example: { source: 'orders', instance: 'pitr-20260115T120000000Z' },
   },
@@ -194,8 +194,8 @@ export const WORKFLOWS = {
       mode: z.enum(['planned', 'unplanned']),
       reason,
       requestedBy: person,
-      failedAt: time.optional().describe('when the outage began; the report counts from then'),
-      acceptLoss: z.boolean().default(false).describe('continue although the standby lacks writes, or may lack them'),
+      failedAt: time.optional().describe('when the outage began; the report measures the downtime from this time'),
+      acceptLoss: z.boolean().default(false).describe('continue even if the standby is or may be missing writes'),
     }),
     example: { group: 'orders', mode: 'unplanned', reason: 'east is down', requestedBy: 'ana' },
   },
@@ -205,7 +205,7 @@ export const WORKFLOWS = {
     example: { group: 'orders', reason: 'east is back', requestedBy: 'ana' },
   },
   rebuildStandby: {
-    description: 'Rebuild the standby, whatever state it is in; the primary keeps serving',
+    description: 'Rebuild the standby from any state while the primary keeps running',
     schema: z.strictObject({
       group,
       requestedBy: person,
@@ -217,19 +217,19 @@ export const WORKFLOWS = {
     example: { group: 'orders', requestedBy: 'ana' },
   },
   evaluateReadiness: {
-    description: 'Run every check of a failover without acting',
+    description: 'Run the failover readiness checks without changing anything',
     schema: z.strictObject({ group }),
     example: { group: 'orders' },
   },
   replicate: {
-    description: 'Copy missing recovery points to the other repositories of a source',
+    description: 'Replicate missing recovery points to the replica repositories of a source',
     schema: z.strictObject({
       source,
       to: z
         .string()
         .min(1, 'use the name of a repository in replicas of the source, like dr')
         .optional()
-        .describe('by default all repositories that have replicas'),
+        .describe('the replica repository; by default all replica repositories of the source'),
       retrieve,
     }),
     example: { source: 'orders', to: 'dr' },
@@ -262,7 +262,7 @@ export const WORKFLOWS = {
       recoveryPoint: pointRef,
       repository,
       held: z.boolean().default(true),
-      acceptShrink: z.boolean().default(false).describe('accept the shrink that holds this recovery point; held is ignored'),
+      acceptShrink: z.boolean().default(false).describe('accept the drop in size that caused this hold; held is ignored'),
       actor: person,
       reason,
     }),
@@ -279,7 +279,7 @@ export const WORKFLOWS = {
     example: { source: 'orders', from: ['/var/backups/orders'], requestedBy: 'ana' },
   },
   rotateKeys: {
-    description: "Make recovery points readable for today's recipients",
+    description: 'Make recovery points decryptable by the currently configured recipients',
     schema: z.strictObject({
       source: source.optional(),
       dryRun: z.boolean().default(false),
@@ -288,11 +288,11 @@ export const WORKFLOWS = {
     example: { source: 'orders', dryRun: true },
   },
   checkKeys: {
-    description: 'Check that the oldest recovery points can still be opened',
+    description: 'Check that the oldest recovery points can still be decrypted',
     schema: z.strictObject({ source: source.optional() }),
     example: { source: 'orders' },
   },
-  notify: { description: 'Tell people and other programs what has changed', schema: z.strictObject({}), example: {} },
+  notify: { description: 'Send notifications about new, changed and resolved incidents', schema: z.strictObject({}), example: {} },
   walSwitch: {
     description: 'End the current WAL segment, so that an idle database is archived too',
     schema: z.strictObject({ source }),

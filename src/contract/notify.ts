@@ -21,7 +21,7 @@ export const INCIDENT_KINDS = {
   repository: 'P2',
   /** The incident kind for scheduled work that does not run: a schedule is missing, paused or skipping runs, or no worker is running. */
   schedule: 'P2',
-  /** The incident kind for missing WAL or log segments, which make a time range unrecoverable. */
+  /** The incident kind for missing WAL segments, which make a time range unrecoverable. */
   wal: 'P2',
   /** The incident kind for a repository with records that cannot be trusted. */
   records: 'P2',
@@ -60,7 +60,7 @@ export interface IncidentThread {
   /** The title of the incident's messages. The title never changes, so that mail clients group the messages. */
   title: string
   text: IncidentText
-  /** A summary of the incident's current state. A change of this value triggers a new message. */
+  /** A short text that identifies the incident's current state. If the value changes, a new notification is sent. */
   state: string
   openedAt: string
   /** When the incident reached this severity. The notification delay counts from this time. */

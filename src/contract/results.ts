@@ -22,7 +22,7 @@ export interface BackupResult {
   warnings: string[]
   /** Data of the source that the backup does not contain. */
   omissions?: Omission[]
-  /** Advice from the checks that ran before the backup. Unlike warnings, these notes do not mark the run as degraded. */
+  /** Advice from the checks that ran before the backup. Unlike warnings, notes do not change the run's outcome to `degraded`. */
   notes?: string[]
   /** The result of the verification, if one was requested with the backup. */
   verification?: { ok: boolean; depth: string }
@@ -37,7 +37,7 @@ export interface PruneSummary {
   /** The replica repository that was pruned. Absent for the source's own repository. */
   repository?: string
   recoveryPoints: { id: string; reason: string }[]
-  /** Number of deleted WAL or log segments. */
+  /** Number of deleted WAL segments. */
   segments: number
 }
 
@@ -105,7 +105,7 @@ export interface RestoreReport extends InstanceReport {
   keptAs?: string
 }
 
-/** The position at which log replay stopped during a recovery. */
+/** The position at which WAL replay stopped during a recovery. */
 export interface ReplayEnd {
   lsn?: string
   time?: string
@@ -213,7 +213,7 @@ export interface ReplicationSummary {
   /** Number of replicas that this run verified. */
   verified: number
   skipped: { id: string; reason: string }[]
-  /** The replicated log segments, one entry per archive. */
+  /** The replicated WAL segments, one entry per archive. */
   walArchives?: { archive: string; segments: number; bytes: number }[]
   /** Number of skipped recovery points that were left out of the `skipped` list to keep the result small. */
   unlistedSkips: number
@@ -272,10 +272,11 @@ export interface RetentionReport {
    * depth passes.
    */
   failed?: string[]
-  /** Recovery points that were not deleted because pgBackRest backups taken outside Holdfast depend on them. `dependents` lists those backups. */
+  /** Recovery points that were kept because pgBackRest backups taken outside Holdfast (`dependents`) depend on them. */
   withDependents?: { id: string; dependents: string[] }[]
-  /** The recovery points to move to another storage class. `skippedTransitions` lists recovery points that are old enough, but must remain readable. */
+  /** The recovery points to move to another storage class. */
   transitions?: TransitionPlan['transitions']
+  /** Recovery points that are old enough for an archive storage class, but must remain readable without retrieval. */
   skippedTransitions?: TransitionPlan['skippedTransitions']
   transitioned?: TransitionSummary
   /** The length of the point-in-time recovery window, such as `7d`. Older WAL may be pruned. */
@@ -350,7 +351,7 @@ export interface RotationReport {
   formerRecipients: Record<string, number>
   /** Recovery points that were not rotated because they are damaged, archived, or cannot be decrypted with this worker's identity. */
   problems: { id: string; repository?: string; code: string; message: string }[]
-  /** The archived recovery points to retrieve before the rotation, with their storage class. Only set if the user requested retrieval. */
+  /** The archived recovery points to retrieve before the rotation, with their storage class. Only set if the input has `retrieve`. */
   toRetrieve?: { id: string; repository?: string; archived: string }[]
 }
 

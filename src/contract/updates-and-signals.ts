@@ -33,8 +33,8 @@ export const UPDATES = {
   reject: { schema: actionInput, description: 'reject the plan of a run, which ends it' },
   pause: { schema: actionInput, description: 'pause a run before its next step' },
   resume: { schema: actionInput, description: 'continue a paused run; also reopen an approval that expired' },
-  retryStep: { schema: stepInput, description: 'try a failed step again' },
-  skipStep: { schema: stepInput, description: 'continue without a failed step; the record says what was given up' },
+  retryStep: { schema: stepInput, description: 'retry a failed step' },
+  skipStep: { schema: stepInput, description: 'skip a failed step; the audit log records the lost guarantees' },
   abort: { schema: actionInput, description: 'stop a run and undo its steps; refused after the promotion' },
   attestFenced: { schema: attestInput, description: 'confirm with a second person that an unreachable host accepts no writes' },
 } as const
@@ -53,12 +53,13 @@ export interface RunView {
   phase: string
   steps: StepView[]
   paused: boolean
-  /** The other run that blocks this run by holding a lock. */
+  /** The run that holds a lock for which this run is waiting. */
   blockedBy?: string
   /** The decision that the run needs from an operator, if any: the step, the reason and the available actions. */
   awaiting?: { subject: string; reason: string; actions: string[] }
   plan?: { hash: string; text: string[]; approvals: string[]; requiredApprovals: number; expiresAt?: string }
   log: { at: string; actor: string; action: string; reason: string; refused?: string }[]
+  /** True once the run has passed its point of no return, such as the promotion of a standby, and can no longer be aborted. */
   isIrreversible: boolean
 }
 /** Returns the current progress of a run. */

@@ -252,8 +252,8 @@ function findLastMatch(calendar: Calendar, timezone: string, now: number): numbe
   return undefined
 }
 
-/** Returns the greatest minute or hour in a calendar's range that does not exceed `most`, or undefined if all are greater. */
-function floorToStep(steps: number | StepRange, most: number): number | undefined {
+/** Returns the greatest minute or hour in a calendar's range that does not exceed `limit`, or undefined if all are greater. */
+function floorToStep(steps: number | StepRange, limit: number): number | undefined {
   const { start, end, step } = typeof steps === 'number' ? { start: steps, end: steps, step: 1 } : steps
-  return most < start ? undefined : start + Math.floor((Math.min(most, end) - start) / step) * step
+  return limit < start ? undefined : start + Math.floor((Math.min(limit, end) - start) / step) * step
 }

@@ -69,9 +69,7 @@ function diffFacts(from: Inventory, to: Inventory): FactChange[] {
   const items = [...new Set([...Object.keys(from), ...Object.keys(to)])].sort()
   return items.flatMap((item) => {
     const [before = {}, after = {}] = [from[item], to[item]]
-    const metrics = [...new Set([...Object.keys(before), ...Object.keys(after)])]
-    return metrics
-      .filter((metric) => before[metric] !== after[metric])
-      .map((metric) => ({ item, metric, before: before[metric], after: after[metric] }))
+    const changed = [...new Set([...Object.keys(before), ...Object.keys(after)])].filter((metric) => before[metric] !== after[metric])
+    return changed.map((metric) => ({ item, metric, before: before[metric], after: after[metric] }))
   })
 }

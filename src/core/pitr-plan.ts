@@ -48,7 +48,7 @@ export interface RecoveryWindow {
   from: { lsn: string; time: string; label: string }
   to: { lsn: string; time: string; wal: string }
   /** True if the window consists of a single backup, because the WAL after that backup was pruned. */
-  alone?: true
+  isBackupOnly?: true
 }
 export interface RecoveryGap {
   timeline: number
@@ -89,7 +89,7 @@ export function computePitrWindows(archive: WalArchiveListing, bases: readonly P
   const gaps: RecoveryGap[] = []
   for (const timeline of [...timelines].sort((a, b) => a - b)) {
     const ranges = listContiguousRanges(timeline, archive)
-    const own = listTimelineSpans(timeline, archive).at(-1)?.from ?? 0
+    const forkSegment = listTimelineSpans(timeline, archive).at(-1)?.from ?? 0
     const oldest = Math.min(
       ...bases.filter((base) => isInTimelineHistory(base, timeline, archive)).map((base) => segmentNumber(base.walStart, archive)),
     )
@@ -97,8 +97,9 @@ export function computePitrWindows(archive: WalArchiveListing, bases: readonly P
       const first = listBasesInRange(range, timeline, archive, bases)[0]
       const after = ranges[index + 1]
       const expired = after && isPrunedGap(range, after, archive, bases) ? true : undefined
-      if (first && range.last.number >= own) windows.push({ ...buildWindow(timeline, range, first, archive), alone: expired })
-      if (!after || after.first.number < own || after.first.number < oldest) continue
+      if (first && range.last.number >= forkSegment)
+        windows.push({ ...buildWindow(timeline, range, first, archive), isBackupOnly: expired })
+      if (!after || after.first.number < forkSegment || after.first.number < oldest) continue
       gaps.push({
         timeline,
         missing: after.first.number - range.last.number - 1,
@@ -154,7 +155,7 @@ type ParsedTarget =
  */
 export function parseRecoveryTarget(target: RecoveryTargetSpec): ParsedTarget {
   const named = (['time', 'lsn', 'xid', 'name'] as const).filter((key) => target[key] !== undefined)
-  if (named.length + (target.latest ? 1 : 0) !== 1) throw invalidTargetError('a target needs exactly one of time, lsn, xid, name, latest')
+  if (named.length + (target.latest ? 1 : 0) !== 1) throw invalidTargetError('a target needs exactly first of time, lsn, xid, name, latest')
   if (target.time !== undefined) {
     const at = Date.parse(target.time)
     if (!/T.*(Z|[+-]\d\d:?\d\d)$/.test(target.time) || Number.isNaN(at))
@@ -163,7 +164,7 @@ export function parseRecoveryTarget(target: RecoveryTargetSpec): ParsedTarget {
   }
   if (target.lsn !== undefined) return { kind: 'lsn', lsn: parseLsn(target.lsn) }
   if (target.xid !== undefined) {
-    if (!/^\d{1,20}$/.test(target.xid)) throw invalidTargetError(`"${target.xid}" is not the number of a transaction`)
+    if (!/^\d{1,20}$/.test(target.xid)) throw invalidTargetError(`"${target.xid}" is not a transaction ID`)
     return { kind: 'xid', xid: BigInt(target.xid) }
   }
   if (target.name !== undefined) return { kind: 'name', name: target.name }
@@ -183,8 +184,8 @@ function findCandidates(goal: ParsedTarget, timeline: number, archive: WalArchiv
     if (base) return [{ timeline, base, window }]
     oldestBase ??= { timeline, base: first, window }
   }
-  // The position of a transaction ID or of a foreign restore point is unknown. The oldest backup of the newest WAL range is the most likely
-  // to precede it.
+  // The position of a transaction ID or of a restore point that Holdfast did not create is unknown. The oldest backup of the newest
+  // WAL range is the most likely to precede such a target.
   return oldestBase && (goal.kind === 'xid' || goal.kind === 'name') ? [oldestBase] : []
 }
 
@@ -213,8 +214,8 @@ function selectBaseInRange(
   }
 }
 
-function isBeforeFork(goal: ParsedTarget, one: TimelineCandidate, other: TimelineCandidate, archive: WalArchiveListing): boolean {
-  const divergence = findDivergenceLsn(one.timeline, other.timeline, archive.histories)
+function isBeforeFork(goal: ParsedTarget, first: TimelineCandidate, other: TimelineCandidate, archive: WalArchiveListing): boolean {
+  const divergence = findDivergenceLsn(first.timeline, other.timeline, archive.histories)
   if (divergence === undefined) return false
   if (goal.kind === 'lsn') return goal.lsn <= divergence
   if (goal.kind !== 'time') return false
@@ -296,7 +297,7 @@ function filterBySystemId(all: readonly PitrBase[], systemId: string | undefined
 
 function outOfRangeError(target: RecoveryTargetSpec, bases: PitrBase[], archive: WalArchiveListing, timelines: number[]): HoldfastError {
   const { windows, gaps } = computePitrWindows(archive, bases)
-  const shown = windows.filter((window) => timelines.includes(window.timeline) && !window.alone)
+  const shown = windows.filter((window) => timelines.includes(window.timeline) && !window.isBackupOnly)
   const [first, last] = [shown[0]?.from, shown.at(-1)?.to]
   const range =
     first && last
@@ -306,8 +307,8 @@ function outOfRangeError(target: RecoveryTargetSpec, bases: PitrBase[], archive:
   const missing = gaps
     .filter((gap) => ancestors.has(gap.timeline) && !gap.expired)
     .map((gap) => `${gap.missing} WAL segments between ${gap.afterWal} and ${gap.beforeWal} are missing`)
-  const alone = windows.some((window) => window.alone) ? ['before that, only single recovery points are kept'] : []
-  return errors.targetOutOfRange([`Cannot recover to ${describeTarget(target)}: ${range}`, ...missing, ...alone].join('; '), {
+  const prunedNote = windows.some((window) => window.isBackupOnly) ? ['before that, only individual recovery points can be restored'] : []
+  return errors.targetOutOfRange([`Cannot recover to ${describeTarget(target)}: ${range}`, ...missing, ...prunedNote].join('; '), {
     object: describeTarget(target),
     details: { windows, gaps },
   })
@@ -317,7 +318,7 @@ function ambiguousTargetError(target: RecoveryTargetSpec, branches: TimelineCand
   const timelines = branches.map((branch) => branch.timeline)
   return errors.targetAmbiguous(`${describeTarget(target)} is on the timelines ${timelines.join(' and ')}, which differ at that moment`, {
     object: describeTarget(target),
-    next: `add --timeline ${timelines.at(-1)} for the newest history, or --timeline ${timelines.slice(0, -1).join(' or ')} for the writes that a restore or failover gave up`,
+    next: `add --timeline ${timelines.at(-1)} for the newest history, or --timeline ${timelines.slice(0, -1).join(' or ')} for the writes that a restore or failover discarded`,
     details: { timelines, windows: branches.map((branch) => branch.window) },
   })
 }

@@ -6,7 +6,7 @@ export interface Progress {
   bytes?: number
   parts?: number
   totalBytes?: number
-  /** The runs that this run is waiting for. */
+  /** Descriptions of the other runs that this operation is waiting for. */
   behind?: string[]
 }
 

@@ -1,4 +1,4 @@
-/** Size limits of a repository: a warning threshold, and a cap above which backups are refused. Nothing is deleted to free space. */
+/** Size limits of a repository: a warning threshold, and a maximum above which backups are refused. Nothing is deleted to free space. */
 import { parseSizeBytes, formatConfigSize } from './format.ts'
 import { errors } from './errors.ts'
 import type { PointKind } from './ids.ts'
@@ -17,27 +17,23 @@ export interface RepositoryUsage {
   repository: string
   usedBytes: number
   warnBytes?: number
-  capBytes?: number
-  /** The usage compared with the limits. `full` means that the cap is reached and backups are refused. */
+  maxBytes?: number
+  /** The usage compared with the limits. `full` means that `limit.max` is reached and backups are refused. */
   state: 'ok' | 'warn' | 'full'
 }
 
 /** Sums the stored bytes of the recovery points in a repository, and compares the total with its limits. */
-export function computeRepositoryUsage(
-  repository: string,
-  { warn, max }: RepositoryLimit,
-  points: readonly PointSummary[],
-): RepositoryUsage {
+export function computeRepositoryUsage(repository: string, limit: RepositoryLimit, points: readonly PointSummary[]): RepositoryUsage {
   const usedBytes = points.reduce((sum, { storedBytes }) => sum + storedBytes, 0)
-  const [warnBytes, capBytes] = [warn, max].map((size) => (size === undefined ? undefined : parseSizeBytes(size)))
-  const usage = { repository, usedBytes, warnBytes, capBytes }
-  if (capBytes !== undefined && usedBytes >= capBytes) return { ...usage, state: 'full' }
+  const [warnBytes, maxBytes] = [limit.warn, limit.max].map((size) => (size === undefined ? undefined : parseSizeBytes(size)))
+  const usage = { repository, usedBytes, warnBytes, maxBytes }
+  if (maxBytes !== undefined && usedBytes >= maxBytes) return { ...usage, state: 'full' }
   return { ...usage, state: warnBytes !== undefined && usedBytes > warnBytes ? 'warn' : 'ok' }
 }
 
 /**
- * The kinds of backups that may exceed a repository's size cap: the safety backup before a restore, and the first backup after a failback.
- * Recovery from an incident must not wait for space.
+ * The kinds of backups that may exceed a repository's `limit.max`: the safety backup before a restore, and the first backup after a
+ * failback. Recovery from an incident must not wait for space.
  */
 const NEVER_REFUSED: readonly PointKind[] = ['pre_restore', 'post_failover']
 
@@ -53,34 +49,34 @@ export interface PlannedBackup {
  * Checks the estimated size of a backup against the limits of its repository.
  *
  * @returns A warning if the backup would exceed the warning threshold.
- * @throws REPOSITORY_FULL if it would exceed the cap, unless its kind is exempt.
+ * @throws REPOSITORY_FULL if the backup would exceed `limit.max`, unless its kind is exempt.
  */
 export function checkRepositoryQuota(
   usage: RepositoryUsage,
   points: readonly PointSummary[],
   { source, kind, estimateBytes }: PlannedBackup,
 ): string | undefined {
-  const { repository, usedBytes, warnBytes, capBytes } = usage
+  const { repository, usedBytes, warnBytes, maxBytes } = usage
   const sourcePoints = points.filter((point) => point.source === source)
-  const holds = `the repository ${repository} holds ${formatConfigSize(usedBytes)} of recovery points`
+  const usageText = `the repository ${repository} holds ${formatConfigSize(usedBytes)} of recovery points`
   const projectedBytes = usedBytes + (estimateStoredBytes(sourcePoints, kind) ?? estimateBytes)
-  if (capBytes !== undefined && projectedBytes > capBytes && !NEVER_REFUSED.includes(kind))
+  if (maxBytes !== undefined && projectedBytes > maxBytes && !NEVER_REFUSED.includes(kind))
     throw errors.repositoryFull(
-      `${holds}, and this backup would bring it to about ${formatConfigSize(projectedBytes)}: its limit is ${formatConfigSize(capBytes)}`,
+      `${usageText}, and this backup would bring it to about ${formatConfigSize(projectedBytes)}: its limit is ${formatConfigSize(maxBytes)}`,
       {
         object: repository,
-        next: `see what pruning would free: holdfast prune --dry-run. Or release holds, keep less, or raise repositories.${repository}.limit.max if the store has space${describeBlockedPruning(points)}`,
+        next: `see what pruning would free: holdfast prune --dry-run. Or release holds, keep fewer recovery points, or raise repositories.${repository}.limit.max if the store has space${describeBlockedPruning(points)}`,
       },
     )
   if (warnBytes === undefined || projectedBytes <= warnBytes) return undefined
-  const end = capBytes === undefined ? '' : `. Backups stop at ${formatConfigSize(capBytes)}`
-  return `${holds}, and about ${formatConfigSize(projectedBytes)} with this backup: more than ${formatConfigSize(warnBytes)}${end}`
+  const end = maxBytes === undefined ? '' : `. Backups stop at ${formatConfigSize(maxBytes)}`
+  return `${usageText}, and about ${formatConfigSize(projectedBytes)} with this backup: more than ${formatConfigSize(warnBytes)}${end}`
 }
 
 /** Estimates the stored size of a new backup from the last backup of the same kind, or else from the source's largest backup. */
-function estimateStoredBytes(own: readonly PointSummary[], kind: PointKind): number | undefined {
-  const last = own.filter((point) => point.kind === kind).sort(newestFirst)[0]
-  return last?.storedBytes ?? (own.length > 0 ? Math.max(...own.map(({ storedBytes }) => storedBytes)) : undefined)
+function estimateStoredBytes(sourcePoints: readonly PointSummary[], kind: PointKind): number | undefined {
+  const last = sourcePoints.filter((point) => point.kind === kind).sort(newestFirst)[0]
+  return last?.storedBytes ?? (sourcePoints.length > 0 ? Math.max(...sourcePoints.map(({ storedBytes }) => storedBytes)) : undefined)
 }
 
 function describeBlockedPruning(points: readonly PointSummary[]): string {

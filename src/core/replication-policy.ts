@@ -15,7 +15,7 @@ export interface ReplicationRules {
   /** The retention rules of the replica repository. A recovery point is not replicated if these rules would prune it immediately. */
   rules: RetentionRules
   /** Maximum number of recovery points to replicate in this run. */
-  most: number
+  maxPoints: number
 }
 
 /** The recovery points to replicate in one run, and the skipped recovery points. */
@@ -57,18 +57,18 @@ export function selectPointsToReplicate(
     .map((point) => ({ point, reason: describeVerificationFailure(point, primary) ?? describeArchived(point, primary, options.retrieved) }))
   const usable = candidates.flatMap(({ point, reason }) => (reason === undefined ? [point] : []))
   const missing = selectRetainedMissing(usable.slice(0, options.newest), replica, options.rules, now)
-  const damaged = usable.filter(({ id }) => replica.some((copy) => copy.id === id && isDamaged(copy)))
+  const damaged = usable.filter(({ id }) => replica.some((other) => other.id === id && isDamaged(other)))
   const points = [
     ...damaged.map(({ id }) => ({ id, again: true as const })),
     ...withParents(missing, primary, replica).map((id) => ({ id })),
   ]
-  const kept = selectRetainedMissing(limitToNewest(candidates, usable, options.newest), replica, options.rules, now)
-  const skipped = candidates.flatMap(({ point, reason }) => (reason && kept.includes(point) ? [{ id: point.id, reason }] : []))
+  const retained = selectRetainedMissing(limitToNewest(candidates, usable, options.newest), replica, options.rules, now)
+  const skipped = candidates.flatMap(({ point, reason }) => (reason && retained.includes(point) ? [{ id: point.id, reason }] : []))
   return {
-    points: points.slice(0, options.most),
+    points: points.slice(0, options.maxPoints),
     skipped: skipped.slice(0, MAX_LISTED_SKIPS),
     unlistedSkips: Math.max(0, skipped.length - MAX_LISTED_SKIPS),
-    left: Math.max(0, points.length - options.most),
+    left: Math.max(0, points.length - options.maxPoints),
   }
 }
 
@@ -90,7 +90,7 @@ export function findReplicaLagStart(
   const [oldest, next = Number.POSITIVE_INFINITY] = pending.map(({ createdAt }) => Date.parse(createdAt)).sort((a, b) => a - b)
   if (oldest === undefined) return undefined
   if (!hasPoint(primary, newestReplica.id)) return newestReplica.createdAt
-  // Retention may have pruned earlier pending recovery points. The first of them was taken about one backup interval after the copy.
+  // Retention may have pruned earlier pending recovery points. The first was taken about one backup interval after `newestReplica`.
   return new Date(Math.min(oldest, Date.parse(newestReplica.createdAt) + next - oldest)).toISOString()
 }
 
@@ -131,7 +131,7 @@ function selectRetainedMissing(
 ): PointSummary[] {
   const missing = candidates.filter(({ id }) => !hasPoint(replica, id))
   const { keep } = planRetention([...replica, ...missing], rules, now, { healthy: true })
-  return missing.filter(({ id }) => keep.some((kept) => kept.id === id))
+  return missing.filter(({ id }) => keep.some((entry) => entry.id === id))
 }
 
 function withParents(points: PointSummary[], primary: readonly PointSummary[], replica: readonly PointSummary[]): string[] {

@@ -53,23 +53,15 @@ interface RetentionOutcome {
 
 /**
  * Returns true if a retention run needs attention. That is the case if the run was blocked, could not prune archived WAL, or found an
- * object that does not match its manifest. It is also the case if all expired recovery points are locked, or if any is still needed.
+ * object that does not match its manifest. It is also the case if all expired recovery points are locked, or if any has dependents.
  */
-export const isRetentionDegraded = ({
-  failed,
-  withDependents,
-  locked,
-  archive,
-  walArchives = [],
-  transitioned,
-  delete: listed,
-}: RetentionOutcome): boolean =>
-  failed !== undefined ||
-  archive?.unhealthy === true ||
-  walArchives.some((log) => log.unhealthy === true || log.locked !== undefined) ||
-  withDependents !== undefined ||
-  transitioned?.mismatched !== undefined ||
-  (locked.length > 0 && locked.length === listed.length)
+export const isRetentionDegraded = (outcome: RetentionOutcome): boolean =>
+  outcome.failed !== undefined ||
+  outcome.archive?.unhealthy === true ||
+  (outcome.walArchives ?? []).some(({ unhealthy, locked }) => unhealthy === true || locked !== undefined) ||
+  outcome.withDependents !== undefined ||
+  outcome.transitioned?.mismatched !== undefined ||
+  (outcome.locked.length > 0 && outcome.locked.length === outcome.delete.length)
 
 type KeepReasons = Map<PointSummary, string[]>
 
@@ -88,11 +80,11 @@ export function planRetention(
 ): RetentionPlan {
   const plan: RetentionPlan = { keep: [], delete: [] }
   for (const source of [...new Set(points.map((point) => point.source))].sort()) {
-    const own = points.filter((point) => point.source === source).sort(newestFirst)
+    const sourcePoints = points.filter((point) => point.source === source).sort(newestFirst)
     const kept = healthy
-      ? collectKeepReasons(own, rules, now)
-      : new Map(own.map((point) => [point, ['a verification failed: nothing is deleted']]))
-    for (const point of own) {
+      ? collectKeepReasons(sourcePoints, rules, now)
+      : new Map(sourcePoints.map((point) => [point, ['a verification failed: nothing is deleted']]))
+    for (const point of sourcePoints) {
       const reasons = kept.get(point)
       if (reasons) plan.keep.push({ source, id: point.id, reasons })
       else plan.delete.push({ source, id: point.id, reason: reasonToDelete(point) })
@@ -106,7 +98,7 @@ function collectKeepReasons(all: PointSummary[], rules: RetentionRules, now: Dat
   const keep = (point: PointSummary | undefined, reason: string) => {
     if (point) kept.set(point, [...(kept.get(point) ?? []), reason])
   }
-  // These must not count as the newest, or every new backup would be pruned at once.
+  // Future-dated recovery points must not count as the newest. Otherwise every new backup would be pruned immediately.
   for (const point of all) if (isFutureDated(point, now.getTime())) keep(point, 'dated in the future')
   const points = all.filter((point) => !kept.has(point))
   const regular = points.filter((point) => point.kind !== 'pre_restore')
@@ -158,7 +150,7 @@ function* applyKeepRules(points: PointSummary[], rules: KeepRules, now: Date): I
   if (keepWithin !== undefined)
     for (const point of points)
       if (ageSeconds(point.createdAt, now) <= parseDurationSeconds(keepWithin)) yield [point, `within ${keepWithin}`]
-  // A recovery point that failed one check may still be the only copy of some data, so it counts like any other.
+  // Count rules include recovery points that failed verification, because such a backup may still be the only copy of some data.
   const countedGroups = [points, points.filter(({ verified }) => verified)]
   for (const { rule, bucketOf } of COUNT_RULES) {
     const count = rules[rule] ?? 0
@@ -181,12 +173,12 @@ const COUNT_RULES = [
 
 function keepDependencies(points: PointSummary[], kept: KeepReasons, keep: (point: PointSummary, reason: string) => void): void {
   const byId = new Map(points.map((point) => [point.id, point]))
-  const open = [...kept.keys()]
-  for (let point = open.pop(); point; point = open.pop()) {
+  const pending = [...kept.keys()]
+  for (let point = pending.pop(); point; point = pending.pop()) {
     for (const id of point.parents) {
       const parent = byId.get(id)
       if (!parent) continue
-      if (!kept.has(parent)) open.push(parent)
+      if (!kept.has(parent)) pending.push(parent)
       keep(parent, `needed by ${point.id}`)
     }
   }

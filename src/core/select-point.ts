@@ -49,7 +49,7 @@ export function selectDefaultPoint(points: readonly PointSummary[], now = Number
     .slice(0, Math.max(at, 0))
     .map((point) => `${point.id} ${isFuture(chosen) ? '' : 'is newer, but '}was not used: ${describeVerificationFailure(point, points)}`)
   const future = sorted.find(isFuture)
-  const wrongClock = future ? [`${future.id} is dated in the future. Check this machine's clock, and name a recovery point to be sure`] : []
+  const wrongClock = future ? [`${future.id} is dated in the future. Check this machine's clock, and specify a recovery point`] : []
   return { id: chosen.id, warnings: [...wrongClock, ...skipped, ...listPointWarnings(chosen, points)] }
 }
 

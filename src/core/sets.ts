@@ -53,20 +53,20 @@ export const NEW_INSTANCE_FINGERPRINT = 'new-instance'
  * @throws CONFIG_INVALID if there is a cycle, or a dependency that is not a member.
  */
 export function sortByDependencies<T extends { name: string; after: readonly string[] }>(members: readonly T[]): T[] {
-  const open = [...members]
-  const done: T[] = []
-  while (open.length > 0) {
-    const at = open.findIndex(({ after }) => after.every((name) => done.some((member) => member.name === name)))
-    const [next] = at < 0 ? [] : open.splice(at, 1)
+  const pending = [...members]
+  const sorted: T[] = []
+  while (pending.length > 0) {
+    const at = pending.findIndex(({ after }) => after.every((name) => sorted.some((member) => member.name === name)))
+    const [next] = at < 0 ? [] : pending.splice(at, 1)
     if (!next) {
-      const names = open.map(({ name }) => name)
-      throw errors.configInvalid(`${names.join(', ')} wait for each other, or for a source that is not in the set`, {
+      const names = pending.map(({ name }) => name)
+      throw errors.configInvalid(`${names.join(', ')} depend on each other, or on a source that is not in the set`, {
         object: names[0] ?? '',
       })
     }
-    done.push(next)
+    sorted.push(next)
   }
-  return done
+  return sorted
 }
 
 export interface SetCheckOperand {
@@ -93,13 +93,13 @@ export function evaluateSetCheck({ name, left, operator, right }: SetCheck, poin
   }
   const [a, b] = [read(left), read(right)]
   const ok = a !== undefined && b !== undefined && compare(a, b, operator)
-  const describe = (fact: SetCheckOperand, value: string | number | undefined) =>
-    `${fact.source} ${fact.item} ${fact.metric} ${value ?? 'not known'}`
+  const describe = (operand: SetCheckOperand, value: string | number | undefined) =>
+    `${operand.source} ${operand.item} ${operand.metric} ${value ?? 'not known'}`
   return { name, ok, expected: `${left.source} ${left.item} ${left.metric} ${operator} ${describe(right, b)}`, actual: describe(left, a) }
 }
 
-function compare(a: string | number, b: string | number, is: SetCheck['operator']): boolean {
-  if (is === '=') return String(a) === String(b)
+function compare(a: string | number, b: string | number, operator: SetCheck['operator']): boolean {
+  if (operator === '=') return String(a) === String(b)
   // A value that is not a number becomes NaN, which fails both comparisons.
-  return is === '<=' ? Number(a) <= Number(b) : Number(a) >= Number(b)
+  return operator === '<=' ? Number(a) <= Number(b) : Number(a) >= Number(b)
 }

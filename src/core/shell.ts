@@ -26,7 +26,7 @@ export function formatInPlaceCommand(request: InPlaceCommandOptions): string {
   const { source, recoveryPoint, confirm, parts, into, mode, to, toSequence, repository, safetyBackup = true } = request
   const options = { confirm, part: parts, into, mode, to, 'to-sequence': toSequence, repository }
   const words = Object.entries(options).flatMap(([option, value]) =>
-    [value ?? []].flat().map((one) => `--${option} ${quoteShellArg(String(one))}`),
+    [value ?? []].flat().map((item) => `--${option} ${quoteShellArg(String(item))}`),
   )
   return ['holdfast restore', source, recoveryPoint, '--in-place', ...words, ...(safetyBackup ? [] : ['--no-safety-backup'])].join(' ')
 }

@@ -14,7 +14,10 @@ const HOUR_MS = 3_600_000
 const DAY_MS = 24 * HOUR_MS
 /** The maximum age of the recovery point that represents the source's size one day earlier. */
 const MAX_REFERENCE_AGE_MS = 36 * HOUR_MS
-/** The fraction of the day's largest size at which a backup counts as complete. After a data loss, the newest complete backup is held. */
+/**
+ * A backup counts as complete if its size is at least this fraction of the largest size of the last day. After a data loss, the newest
+ * complete backup is protected from deletion.
+ */
 const NEARLY_COMPLETE = 0.9
 /** The smallest decrease in size, as a fraction, for which retention keeps an additional recovery point. A smaller decrease is noise. */
 const MIN_DECLINE = 0.01
@@ -37,7 +40,7 @@ export function checkShrink(
   points: readonly PointSummary[],
   threshold: number | undefined,
 ): Pick<Manifest, 'shrink' | 'shrinkAcceptedUpTo'> {
-  // A safety backup contains the state that a person is about to replace, often because it was emptied.
+  // Do not check the safety backup before a restore: the user is about to replace that data, often because it was deleted.
   const isChecked = threshold !== undefined && point.kind !== 'pre_restore'
   const shrink = findUnacceptedShrink(points) ?? (isChecked ? detectShrink(point, points, threshold) : undefined)
   return { shrink, shrinkAcceptedUpTo: findLastAcceptance(points) }
@@ -79,7 +82,7 @@ export function findDeclineReference(points: readonly PointSummary[]): PointSumm
   const references = shrink
     ? earlier.filter((other) => isComparable(other, newest) && Date.parse(other.createdAt) >= Date.parse(shrink.at))
     : selectReferences(newest, points).filter((other) => ageMs(other, newest) <= MAX_REFERENCE_AGE_MS)
-  // If the source is empty, every loss is total, and only the amount tells the references apart.
+  // If the source is now empty, it lost 100% relative to every earlier backup, so the largest earlier size breaks the tie.
   return listLosses(newest, references)
     .filter(({ fraction }) => fraction > MIN_DECLINE)
     .sort((a, b) => b.fraction - a.fraction || b.before - a.before)[0]?.reference
@@ -147,10 +150,10 @@ function detectShrink(point: MeasuredPoint, points: readonly PointSummary[], thr
  * first. Equal losses keep the order of `references`.
  */
 function listLosses(point: MeasuredPoint, references: readonly PointSummary[]): Loss[] {
-  const current = measuresOf(point)
+  const current = getSizesByUnit(point)
   return references
     .flatMap((reference) =>
-      Object.entries(measuresOf(reference)).flatMap(([unit, before]) => {
+      Object.entries(getSizesByUnit(reference)).flatMap(([unit, before]) => {
         const after = current[unit]
         return after !== undefined && after < before ? [{ reference, unit, before, after, fraction: (before - after) / before }] : []
       }),
@@ -179,7 +182,7 @@ const isComparable = (a: MeasuredPoint, b: MeasuredPoint): boolean =>
 
 const ageMs = (earlier: MeasuredPoint, later: MeasuredPoint): number => Date.parse(later.createdAt) - Date.parse(earlier.createdAt)
 
-const measuresOf = ({ counts, sizeBytes }: MeasuredPoint): Record<string, number> => ({ ...counts, bytes: sizeBytes })
+const getSizesByUnit = ({ counts, sizeBytes }: MeasuredPoint): Record<string, number> => ({ ...counts, bytes: sizeBytes })
 
 const withoutSafetyBackups = (points: readonly PointSummary[]): PointSummary[] =>
   points.filter(({ kind }) => kind !== 'pre_restore').sort(newestFirst)

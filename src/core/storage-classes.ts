@@ -85,8 +85,8 @@ const isArchived = ({ storageClasses = [] }: PointSummary): boolean => storageCl
 function findReasonToStayReadable(point: PointSummary, sorted: readonly PointSummary[], archived: ReadonlySet<string>): string | undefined {
   if (sorted.find(({ kind }) => kind === point.kind) === point) return `it is the newest of kind ${point.kind}`
   if (sorted.find(({ verified }) => verified) === point) return 'it is the newest verified recovery point'
-  const needing = sorted.find(({ id, parents }) => parents.includes(point.id) && !archived.has(id))
-  return needing && `${needing.id} needs it`
+  const dependent = sorted.find(({ id, parents }) => parents.includes(point.id) && !archived.has(id))
+  return dependent && `${dependent.id} needs it`
 }
 
 /**
@@ -94,6 +94,6 @@ function findReasonToStayReadable(point: PointSummary, sorted: readonly PointSum
  * data is readable without retrieval.
  */
 export function findArchiveClass({ storageClasses = [], parents }: PointSummary, points: readonly PointSummary[]): string | undefined {
-  const needed = points.filter(({ id }) => parents.includes(id)).flatMap((one) => one.storageClasses ?? [])
+  const needed = points.filter(({ id }) => parents.includes(id)).flatMap((parent) => parent.storageClasses ?? [])
   return [...storageClasses, ...needed].find(isArchiveClass)
 }

@@ -3,7 +3,7 @@
 /** Matches the name of a Raft cluster's WAL segment, such as `101-200.wal`. */
 export const ENTRY_RANGE_PATTERN = '^(?<first>\\d+)-(?<last>\\d+)\\.wal$'
 
-/** The first and last entry number of a log segment, inclusive. */
+/** The first and last entry number of a WAL segment, inclusive. */
 export interface EntryRange {
   first: number
   last: number
@@ -43,7 +43,7 @@ export function findEntryGaps(segments: readonly EntryRange[], after = (segments
   return gaps
 }
 
-/** An archived log segment. */
+/** An archived WAL segment. */
 export interface EntrySegment extends EntryRange {
   name: string
   /** The time at which the segment was archived. All its entries were written by this time. */

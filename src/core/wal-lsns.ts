@@ -54,9 +54,9 @@ const SEGMENT_SIZES = Array.from({ length: 11 }, (_, power) => 2 ** (20 + power)
  * @returns The size in bytes, or undefined unless exactly one size fits.
  */
 export function inferSegmentBytes(known: readonly { wal: string; lsn: string }[]): number | undefined {
-  const names = ({ wal, lsn }: { wal: string; lsn: string }, size: number) =>
+  const nameAt = ({ wal, lsn }: { wal: string; lsn: string }, size: number) =>
     segmentName({ timeline: parseSegmentTimeline(wal), number: segmentNumberAt(parseLsn(lsn), size) }, size)
-  const [only, ...others] = SEGMENT_SIZES.filter((size) => known.every((one) => names(one, size) === one.wal))
+  const [only, ...others] = SEGMENT_SIZES.filter((size) => known.every((sample) => nameAt(sample, size) === sample.wal))
   return others.length === 0 ? only : undefined
 }
 
@@ -156,14 +156,14 @@ export function newestSegment({ segments }: Pick<WalArchiveListing, 'segments'>,
  * includes its last archived segment.
  */
 export function listBranchTimelines(archive: WalArchiveListing): number[] {
-  const lastOf = new Map<number, number>()
+  const newest = new Map<number, number>()
   for (const { wal } of archive.segments) {
     const segment = parseSegmentName(wal, archive.segmentBytes)
-    if (segment) lastOf.set(segment.timeline, Math.max(segment.number, lastOf.get(segment.timeline) ?? -1))
+    if (segment) newest.set(segment.timeline, Math.max(segment.number, newest.get(segment.timeline) ?? -1))
   }
-  const timelines = [...lastOf.keys()].sort((a, b) => a - b)
+  const timelines = [...newest.keys()].sort((a, b) => a - b)
   const covers = (child: number, parent: number) =>
-    child !== parent && listTimelineSpans(child, archive).some((span) => span.timeline === parent && (lastOf.get(parent) ?? -1) <= span.to)
+    child !== parent && listTimelineSpans(child, archive).some((span) => span.timeline === parent && (newest.get(parent) ?? -1) <= span.to)
   return timelines.filter((parent) => !timelines.some((child) => covers(child, parent)))
 }
 
@@ -176,7 +176,7 @@ export function findDivergenceLsn(a: number, b: number, histories: WalArchiveLis
   if (left[index]?.timeline !== right[index]?.timeline) return undefined
   // Both histories include this timeline. They diverge at the earlier of their forks from it.
   const ends = [left[index]?.lsn, right[index]?.lsn].filter((lsn) => lsn !== undefined).map(parseLsn)
-  return ends.sort((one, other) => (one < other ? -1 : 1))[0]
+  return ends.sort((first, second) => (first < second ? -1 : 1))[0]
 }
 
 /** Returns the timeline that contains the LSN in the history of `timeline`. */

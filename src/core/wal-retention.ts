@@ -64,7 +64,7 @@ export function planArchivePruning(
   files: readonly { name: string; position: number; archivedAt: Date }[],
   { before, oldest, isCurrent }: ArchivePruneRules,
 ): WalPrunePlan {
-  // An unused archive from before a restore can be pruned entirely, but the current one may be about to get its first recovery point.
+  // If no recovery point uses a former archive, it can be pruned. The current archive is kept, because its first backup may be running.
   if (!oldest && isCurrent) return { prunable: [], skipReason: 'no recovery point uses it yet' }
   const expired = takeWhile(files, ({ archivedAt }) => archivedAt < before)
   const prunable = takeWhile(expired, ({ position }) => !oldest || position < oldest.position).map(({ name }) => name)
@@ -95,8 +95,8 @@ export type WalExpiry =
       keepFulls: number
       /** Names of the WAL segments to prune, oldest first. */
       segments: string[]
-      /** Labels of the backups that keep only the WAL that makes them consistent. */
-      alone: string[]
+      /** Labels of the backups whose subsequent WAL is pruned. They remain restorable, but not to a later point in time. */
+      backupsOnly: string[]
     }
   | { skipReason: string; unhealthy?: true }
 
@@ -129,12 +129,11 @@ export function planWalExpiry(archive: WalArchiveListing, backups: readonly Arch
   if (root < 0) return { skipReason: 'pgBackRest does not list the full backup that a recovery point needs', unhealthy: true }
   const segments = listExpiredSegments(backups, root, archive)
   const lost = segments.find((wal) => needed.some((need) => isNeeded(wal, need.timeline, need.from, archive)))
-  if (lost !== undefined)
-    return { skipReason: `${lost} is needed to recover to a moment of the window, but is older than a backup on another timeline` }
+  if (lost !== undefined) return { skipReason: `${lost} is needed for the recovery window, but is older than a backup on another timeline` }
   return {
     keepFulls: backups.slice(root).filter(({ type }) => type === 'full').length,
     segments,
-    alone: backups.slice(0, root).map(({ label }) => label),
+    backupsOnly: backups.slice(0, root).map(({ label }) => label),
   }
 }
 
@@ -167,8 +166,8 @@ const endedBefore = ({ stoppedAt }: PitrBase, windowStart: number) => Date.parse
  */
 function listExpiredSegments(backups: readonly ArchivedBackup[], root: number, archive: WalArchiveListing): string[] {
   const from = backups[root]?.walStart ?? ''
-  const alone = backups.slice(0, root)
-  const isKept = (wal: string) => wal >= from || alone.some(({ walStart, walStop }) => walStart <= wal && wal <= walStop)
+  const backupsOnly = backups.slice(0, root)
+  const isKept = (wal: string) => wal >= from || backupsOnly.some(({ walStart, walStop }) => walStart <= wal && wal <= walStop)
   return archive.segments
     .map(({ wal }) => wal)
     .filter((wal) => !isKept(wal))

@@ -81,7 +81,7 @@ function checkStandby(to: string, target: SiteFacts | undefined): PlanChecks {
         ? `when ${to} is the primary, its commits wait for synchronous_standby_names = '${target.synchronousStandbyNames}': clear it, or clients hang until such a standby is back`
         : `${to} does not wait for a standby`,
     },
-    { name: 'not fenced', ok: !target?.pinned, blocking: true, detail: target?.pinned ? `${to} is fenced` : `${to} is not fenced` },
+    { name: 'not fenced', ok: !target?.isFenced, blocking: true, detail: target?.isFenced ? `${to} is fenced` : `${to} is not fenced` },
   ]
 }
 

@@ -42,7 +42,7 @@ export interface SiteState {
   controlState?: string
   walLevel?: string
   systemId?: string
-  pinned: boolean
+  isFenced: boolean
   epoch: number
 }
 
@@ -88,9 +88,9 @@ export async function listSitePids(site: { dataDir: string }): Promise<number[]>
 
 /** Returns the state of a site. Must run on the site's host. A server that does not answer is reported as `down`. */
 export async function inspectSite(site: Site): Promise<SiteState> {
-  const [pids, pinned, epoch, answer] = await Promise.all([listSitePids(site), isStartBlocked(site), readEpoch(site), queryRole(site)])
+  const [pids, isFenced, epoch, answer] = await Promise.all([listSitePids(site), isStartBlocked(site), readEpoch(site), queryRole(site)])
   const control = await readSiteControlData(site).catch(() => undefined)
-  return { running: pids.length > 0, pids, pinned, epoch, ...stateFromControlData(control), ...answer }
+  return { running: pids.length > 0, pids, isFenced, epoch, ...stateFromControlData(control), ...answer }
 }
 
 function stateFromControlData(control: SiteControlData | undefined): Partial<SiteState> {
@@ -108,13 +108,8 @@ const POSITION_SQL = `select pg_is_in_recovery() as standby, nullif(current_sett
 
 async function queryRole(site: Site): Promise<Pick<SiteState, 'role' | 'answer' | 'synchronousStandbyNames' | 'lsn' | 'timeline'>> {
   try {
-    const { standby, lsn, timeline, synchronousStandbyNames } = await withSite(site, readPosition)
-    return {
-      role: standby ? 'standby' : 'primary',
-      lsn: lsn ?? undefined,
-      timeline,
-      synchronousStandbyNames: synchronousStandbyNames ?? undefined,
-    }
+    const { standby, lsn, timeline, synchronousStandbyNames: names } = await withSite(site, readPosition)
+    return { role: standby ? 'standby' : 'primary', lsn: lsn ?? undefined, timeline, synchronousStandbyNames: names ?? undefined }
   } catch (error) {
     return { role: 'down', answer: messageOf(error) }
   }

@@ -70,16 +70,14 @@ function operatorSwitchIncidents(run: RunListing, status: GroupOverview, { waiti
     return [{ ...base, state: 'failed', text: { summary, impact, commands: [details, `holdfast standby check ${status.group}`] } }]
   }
   if (endedAt !== undefined) {
-    const what = `${name} ${hasSucceeded(run) ? 'is done' : 'did not succeed'}${reason === undefined ? '.' : `: ${reason}`}`
-    return [
-      { ...base, state: 'ended', endedAt, ...(!hasSucceeded(run) && { isQuiet: true }), text: { summary: what, commands: [details] } },
-    ]
+    const summary = `${name} ${hasSucceeded(run) ? 'is done' : 'did not succeed'}${reason === undefined ? '.' : `: ${reason}`}`
+    return [{ ...base, state: 'ended', endedAt, ...(!hasSucceeded(run) && { isQuiet: true }), text: { summary, commands: [details] } }]
   }
   const waitingRun = waiting.find((entry) => entry.run.workflowId === workflowId)
   if (waitingRun) {
-    const what = `${name} is waiting for an operator: ${waitingRun.text.join('; ') || 'see its details'}`
-    const meaning = 'It continues after an operator decides.'
-    return [{ ...base, state: 'waiting', text: { summary: what, impact: meaning, commands: waitingRun.commands } }]
+    const summary = `${name} is waiting for an operator: ${waitingRun.text.join('; ') || 'see its details'}`
+    const impact = 'It continues after an operator decides.'
+    return [{ ...base, state: 'waiting', text: { summary, impact, commands: waitingRun.commands } }]
   }
   // Too early to report: the run may still be refused, or wait for approval.
   if (run.phase === undefined || CHECK_PHASES.includes(run.phase)) return []
@@ -102,8 +100,8 @@ function customerSwitchIncidents(run: RunListing, status: GroupOverview, service
     hasSucceeded(run) ||
     (run.endedAt === undefined && run.phase !== undefined && !PREPARATION_PHASES.includes(run.phase) && run.type === 'failover')
   if (!isOver) return []
-  const what = `${service} runs normally. It was moved to another site, and requests may have failed for a short time.`
-  return [{ ...base, state: 'ended', endedAt: run.startedAt, text: { summary: what } }]
+  const summary = `${service} runs normally. It was moved to another site, and requests may have failed for a short time.`
+  return [{ ...base, state: 'ended', endedAt: run.startedAt, text: { summary } }]
 }
 
 /** Explains the impact of a health problem in notifications. Problems with an obvious impact have no entry. */
@@ -131,7 +129,7 @@ export function healthIncidents({ reasons, sources }: Overview, config: Config, 
     const [worst] = group as [HealthReason]
     const { code, subject = '', isAboutSource } = worst
     const source = isAboutSource && sources.find(({ source }) => source === subject)
-    const meaning = IMPACT_BY_REASON[code] ?? (source ? describeSourceImpact(source) : undefined)
+    const impact = IMPACT_BY_REASON[code] ?? (source ? describeSourceImpact(source) : undefined)
     const owner = (source ? config.sources[subject] : config.failoverGroups[subject])?.ownedBy
     return {
       id,
@@ -140,7 +138,7 @@ export function healthIncidents({ reasons, sources }: Overview, config: Config, 
       title: formatReasonTitle(worst),
       text: {
         summary: group.map(formatReasonSentence).join(' '),
-        impact: meaning,
+        impact,
         commands: [...new Set(group.map(({ command }) => command))],
         ...(source && { path: `sources/${encodeURIComponent(subject)}` }),
         owner,

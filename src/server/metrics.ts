@@ -43,7 +43,7 @@ const REPOSITORY_METRICS: Metric<Overview['repositories'][number]>[] = [
   [
     'holdfast_repository_limit_bytes',
     'Size above which the repository causes a warning',
-    ({ warnBytes, capBytes }) => warnBytes ?? capBytes,
+    ({ warnBytes, maxBytes }) => warnBytes ?? maxBytes,
   ],
 ]
 

@@ -50,4 +50,6 @@ export function planRecoveryToTime(
 }
 
 const isInWindow = (recoveryWindows: RecoveryWindows | undefined, at: number): boolean =>
-  recoveryWindows?.windows.some(({ alone, from, to }) => !alone && Date.parse(from.time) <= at && at <= Date.parse(to.time)) === true
+  recoveryWindows?.windows.some(
+    ({ isBackupOnly, from, to }) => !isBackupOnly && Date.parse(from.time) <= at && at <= Date.parse(to.time),
+  ) === true

@@ -88,7 +88,9 @@ export function computeObjectiveStatus({ objectives, verified, restoreSeconds, w
  */
 function estimateLossSeconds(verified: PointSummary, wal: ObservedWindows | undefined, now: number): number {
   const sincePoint = (now - Date.parse(verified.createdAt)) / 1000
-  const ends = (wal?.windows ?? []).filter(({ alone }) => !alone).toSorted((a, b) => Date.parse(b.to.time) - Date.parse(a.to.time))
+  const ends = (wal?.windows ?? [])
+    .filter(({ isBackupOnly }) => !isBackupOnly)
+    .toSorted((a, b) => Date.parse(b.to.time) - Date.parse(a.to.time))
   const [last] = ends
   if (!wal || !last) return sincePoint
   const isUnbroken = countWalGaps(wal) === 0 || Date.parse(verified.completedAt) >= Date.parse(last.from.time)

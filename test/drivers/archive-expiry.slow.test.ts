@@ -163,9 +163,9 @@ test('recovers to a time inside the window', async () => {
 test('refuses a target before the window and reports the recoverable range', async () => {
   const { time, lsn } = moments.between
   const { windows, gaps } = await source.driver.pointInTime.window()
-  const window = windows.filter(({ alone }) => !alone)
+  const window = windows.filter(({ isBackupOnly }) => !isBackupOnly)
   expect(window).toMatchObject([{ from: { label: points.base.reference?.label } }])
-  expect(windows.filter(({ alone }) => alone).map(({ from }) => from.label)).toEqual(
+  expect(windows.filter(({ isBackupOnly }) => isBackupOnly).map(({ from }) => from.label)).toEqual(
     [points.old, points.oldIncremental].map(({ reference }) => reference?.label),
   )
   expect(gaps.map(({ expired }) => expired)).toEqual([true, true])

@@ -267,7 +267,7 @@ test('reports no lost writes after a planned switch, and the demoted site stream
   await awaitStreaming(east.site, west.site, { ...STREAM, epoch: 4 })
   await rejoinAsStandby({ site: west.site, primary: east.site, epoch: 4 })
   expect(await listSlots(west.site), 'a standby holds back no WAL').toEqual([])
-  expect(await inspectSite(west.site)).toMatchObject({ role: 'standby', pinned: false })
+  expect(await inspectSite(west.site)).toMatchObject({ role: 'standby', isFenced: false })
   expect((await readSiteControlData(west.site)).state).toBe('in archive recovery')
 })
 

@@ -99,7 +99,7 @@ describe('no write is acknowledged after the fence is reported', () => {
       expect(await listSitePids(east)).toEqual([])
       expect(await fingerprintWal(), 'the looping procedure went on').toEqual(log)
       expect(report.startRefused.exitCode).not.toBe(0)
-      expect(report.pinned).toBe(true)
+      expect(report.isFenced).toBe(true)
       expect(report.cleanShutdown).toBe(report.controlState === 'shut down')
 
       await Promise.all(writers.map((writer) => writer.close()))
@@ -150,13 +150,13 @@ test('fencing is idempotent, and a stale epoch can neither fence nor unfence a s
   const first = await fenceSite(east, { epoch: ++epoch, mode: 'planned', timeoutMs: 60_000 })
   const second = await fenceSite(east, { epoch, mode: 'planned', timeoutMs: 60_000 })
   expect(first).toMatchObject({ cleanShutdown: true, controlState: 'shut down' })
-  expect(second).toMatchObject({ cleanShutdown: true, lsn: first.lsn, timeline: first.timeline, killed: [], pinned: true })
-  expect(await inspectSite(east)).toMatchObject({ role: 'down', running: false, pinned: true, epoch, controlState: 'shut down' })
+  expect(second).toMatchObject({ cleanShutdown: true, lsn: first.lsn, timeline: first.timeline, killed: [], isFenced: true })
+  expect(await inspectSite(east)).toMatchObject({ role: 'down', running: false, isFenced: true, epoch, controlState: 'shut down' })
   await expect(unfenceSite(east, epoch - 1)).rejects.toMatchObject({ code: 'EPOCH_STALE' })
-  expect(await inspectSite(east)).toMatchObject({ running: false, pinned: true })
+  expect(await inspectSite(east)).toMatchObject({ running: false, isFenced: true })
   await reopen([])
   await expect(fenceSite(east, { epoch: epoch - 1, mode: 'unplanned', timeoutMs: 5_000 })).rejects.toMatchObject({ code: 'EPOCH_STALE' })
-  expect(await inspectSite(east)).toMatchObject({ role: 'primary', pinned: false })
+  expect(await inspectSite(east)).toMatchObject({ role: 'primary', isFenced: false })
 })
 
 test('a suspended WAL receiver on the standby blocks a planned fence but not an unplanned fence', async () => {

@@ -110,7 +110,7 @@ describe('a run fails before any activity and names the invalid input', () => {
       { source: 'orders', target: { time: '2026-01-15T12:00:00' } },
       'write a time with its offset',
     ],
-    ['two targets', 'pointInTimeRecovery', { source: 'orders', target: { lsn: '0/1', latest: true } }, 'give exactly one of'],
+    ['two targets', 'pointInTimeRecovery', { source: 'orders', target: { lsn: '0/1', latest: true } }, 'specify exactly one of'],
     ['an unknown mode', 'failover', { group: 'shop', mode: 'quick', reason: 'x', requestedBy: 'ana' }, 'at mode'],
     ['a person without a name', 'restore', { source: 'orders', recoveryPoint: 'latest', requestedBy: '' }, 'at requestedBy'],
     ['an unknown depth', 'verifyRestore', { source: 'orders', depth: 'deep' }, 'at depth'],

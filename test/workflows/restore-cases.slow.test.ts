@@ -299,7 +299,7 @@ describe('a restore in a failover group', () => {
     reachable: true,
     running: role !== 'down',
     role,
-    pinned: false,
+    isFenced: false,
     epoch: 4,
     walReadable: true,
     streaming: false,
@@ -380,7 +380,7 @@ describe('a restore in a failover group', () => {
 
   test.each([
     ['nothing was fenced', fakes({ stageRestore: fail })],
-    ['it was down before, and may be a primary of before', fakes({ commitRestore: fail }, side('down', { pinned: true }))],
+    ['it was down before, and may be a primary of before', fakes({ commitRestore: fail }, side('down', { isFenced: true }))],
   ])('a rollback does not start the standby if %s', async (_, played) => {
     await stage.play(played, async () => {
       expect((await failed()).code).toBe('SPACE_SHORT')
@@ -408,7 +408,7 @@ describe('a restore in a failover group', () => {
 
   test('warns about transactions that existed only on a former primary', async () => {
     const exportLostWrites = async () => ({ known: true, transactions: 3, tables: [], exported: ['lost.csv'], bytes: 1 })
-    await stage.play(fakes({ exportLostWrites }, side('down', { pinned: true })), async () => {
+    await stage.play(fakes({ exportLostWrites }, side('down', { isFenced: true })), async () => {
       expect(await done()).toMatchObject({ outcome: 'degraded', warnings: ['3 transactions existed only on west: lost.csv'] })
     })
   })

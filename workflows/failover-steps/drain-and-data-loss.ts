@@ -97,11 +97,7 @@ export function describeDataLoss(
   { lastCanary, forkLsn }: PromoteSummary,
 ): SwitchReport['loss'] {
   if (fence.clean && drain.reachable)
-    return {
-      isZero: true,
-      lastCanary,
-      text: 'nothing was lost: the old primary stopped cleanly, and the new primary has all of its writes',
-    }
+    return { isZero: true, lastCanary, text: 'nothing was lost: the old primary stopped cleanly, and the new primary has all its writes' }
   if (drain.reachable) {
     const text = `only writes that were not in the WAL of the old primary when it failed: ${drain.segments} WAL segments were archived, and replayed up to ${drain.replayedLsn}`
     return { isZero: false, lastCanary, text }

@@ -28,7 +28,7 @@ const UNREACHABLE_SITE: SiteFacts = {
   reachable: false,
   running: false,
   role: 'down',
-  pinned: false,
+  isFenced: false,
   epoch: 0,
   walReadable: false,
   streaming: false,

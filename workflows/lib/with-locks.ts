@@ -77,10 +77,8 @@ async function acquireLock(run: Run, resource: string, { operation, wait = false
     run.refresh()
   }
   answers.delete(resource)
-  const response = await control.acquireLock(
-    { resource, ...requester, operation, priority: PRIORITY[operation], wait, description },
-    `lock ${resource}`,
-  )
+  const lockRequest = { resource, ...requester, operation, priority: PRIORITY[operation], wait, description }
+  const response = await control.acquireLock(lockRequest, `lock ${resource}`)
   if (!answers.has(resource)) showHolder(response?.behind)
   await condition(() => answers.has(resource)).finally(() => showHolder(undefined))
   const { granted, holder, holderId, since = 'a moment' } = answers.get(resource) as LockAnswer

@@ -70,7 +70,7 @@ async function findSlotWaits({ workflow }: Client, runs: readonly RunListing[]):
 export function showStatus({ output }: Pick<CommandContext, 'output'>, overview: Status, { window }: { window: boolean }): number {
   const { runs, failures: _, slotWaits, ...shown } = overview
   const sources = overview.sources.map(({ days: _, sizes: __, ...source }) => source)
-  const repositories = overview.repositories.filter(({ warnBytes, capBytes }) => (warnBytes ?? capBytes) !== undefined)
+  const repositories = overview.repositories.filter(({ warnBytes, maxBytes }) => (warnBytes ?? maxBytes) !== undefined)
   const running = runs.flatMap(({ workflowId, type, startedAt, endedAt }) =>
     endedAt ? [] : { workflowId, type, since: startedAt, waiting: slotWaits?.get(workflowId) },
   )

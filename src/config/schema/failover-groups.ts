@@ -111,7 +111,7 @@ export const failoverGroup = z.strictObject({
     .optional(),
   maxLag: z
     .string()
-    .regex(/^\d+(kB|MB|GB|s|m|h|d)$/, 'it is an amount of WAL, like 256MB, or a time, like 5m')
+    .regex(/^\d+(kB|MB|GB|s|m|h|d)$/, 'must be an amount of WAL, like 256MB, or a duration, like 5m')
     .default('16MB')
     .describe('maximum standby lag, like 256MB or 5m. If the lag is larger or unknown, an operator must accept the data loss'),
   approvals: z

@@ -14,7 +14,7 @@ const email = z.strictObject({
   type: z.literal('email'),
   server: z
     .string()
-    .regex(/^[^\s:/]+(:\d+)?$/, 'a mail server is named like smtp.example.com:587')
+    .regex(/^[^\s:/]+(:\d+)?$/, 'write the mail server like smtp.example.com:587')
     .describe('the SMTP server, like smtp.example.com:587'),
   from: z.string().describe('sender address, like "Holdfast <holdfast@example.com>"'),
   to: z.array(z.string()).min(1),
@@ -54,11 +54,11 @@ export const channelSchema = z.discriminatedUnion('type', [email, slack, webhook
 export type ChannelConfig = z.infer<typeof channelSchema>
 export type EmailConfig = z.infer<typeof email>
 
-const severity = (after: string, usual: string) =>
+const severity = (after: string, types: string) =>
   z
     .strictObject({
       after: duration.default(after).describe('how long an incident must last before a message is sent'),
-      channels: z.array(name).optional().describe(`by default the channels of type ${usual}, or all channels if none has such a type`),
+      channels: z.array(name).optional().describe(`by default the channels of type ${types}, or all channels if none has such a type`),
     })
     .prefault({})
 

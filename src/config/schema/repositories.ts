@@ -27,7 +27,7 @@ export const retrievalSchema = z
   .optional()
   .describe('how to retrieve backups from GLACIER and DEEP_ARCHIVE')
 
-/** An entry of `archives`: storage for the log segments that an engine ships with `holdfast wal push`. */
+/** An entry of `archives`: storage for the WAL segments that a database uploads with `holdfast wal push`. */
 export const archiveSchema = z.strictObject({
   repository: name.describe('repository that stores the WAL segments'),
   keep: duration
@@ -85,7 +85,7 @@ const sshRepository = z.strictObject({
   host: z.string().describe('Linux host with GNU coreutils and findutils; its host key must be in known_hosts'),
   port: z.number().int().optional(),
   user: z.string().optional().describe('user on that host; by default as in ssh_config'),
-  path: z.string().regex(/^\//, 'an absolute path').describe('folder on that host, which must exist'),
+  path: z.string().regex(/^\//, 'must be an absolute path').describe('folder on that host, which must exist'),
   identityFile: z.string().optional().describe('private key without a passphrase; by default as in ssh_config'),
   knownHostsFile: z.string().optional().describe('known_hosts file with the host key; by default as in ssh_config'),
   ...limitFields,

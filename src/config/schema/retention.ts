@@ -3,10 +3,10 @@ import { z } from 'zod'
 import { POINT_KINDS, type PointKind } from '../../core/ids.ts'
 import { duration, name } from './values.ts'
 
-const periodCount = (span: string) =>
-  z.number().int().nonnegative().default(0).describe(`number of ${span} for which the newest recovery point is kept`)
+const periodCount = (period: string) =>
+  z.number().int().nonnegative().default(0).describe(`number of ${period} for which the newest recovery point is kept`)
 const keepWithin = duration.optional().describe('keep all recovery points newer than this, like 30d')
-const spans = {
+const periods = {
   daily: periodCount('days'),
   weekly: periodCount('weeks (from Monday)'),
   monthly: periodCount('months'),
@@ -17,11 +17,11 @@ const rulesOfKind = z
   .strictObject({
     keepLast: z.number().int().nonnegative().default(0).describe('number of newest recovery points to keep'),
     keepWithin,
-    ...spans,
+    ...periods,
   })
   .refine(
     ({ keepWithin: within, ...counts }) => within !== undefined || Object.values(counts).some((count) => count > 0),
-    'keeps no point: give at least one of keepLast, keepWithin, daily, weekly, monthly, yearly',
+    'keeps no recovery point: set at least one of keepLast, keepWithin, daily, weekly, monthly, yearly',
   )
 
 // Safety backups (`pre_restore`) have a fixed retention period: see `SAFETY_BACKUP_DAYS`.
@@ -48,7 +48,7 @@ const keepLast = z
   .optional()
   .meta({ default: DEFAULT_KEEP_LAST })
   .describe('number of newest recovery points to keep, in addition to the other rules')
-const rules = { keepLast, keepWithin, ...spans, kinds }
+const rules = { keepLast, keepWithin, ...periods, kinds }
 
 /** The schema of a source's `retention` setting. The schema has no default value; callers add one with `.prefault({})`. */
 export const retention = z.strictObject({
@@ -61,12 +61,12 @@ export const retention = z.strictObject({
 
 /** Returns the default `retention` setting for sources that use this driver. */
 export function getDefaultRetention(driver: string) {
-  const usual = Object.entries(DEFAULT_KEEP_LAST_BY_KIND[driver] ?? {})
-  return { kinds: Object.fromEntries(usual.map(([kind, count]) => [kind, { keepLast: count }])) }
+  const defaults = Object.entries(DEFAULT_KEEP_LAST_BY_KIND[driver] ?? {})
+  return { kinds: Object.fromEntries(defaults.map(([kind, count]) => [kind, { keepLast: count }])) }
 }
 
-const optionalPeriodCount = (span: string) =>
-  z.number().int().positive().optional().describe(`number of ${span} for which the newest recovery point is kept`)
+const optionalPeriodCount = (period: string) =>
+  z.number().int().positive().optional().describe(`number of ${period} for which the newest recovery point is kept`)
 
 /**
  * The retention rules that a schedule can have. If any is set, they replace the general rules for the kind of backup that the schedule

@@ -29,7 +29,7 @@ const member = z.union([
   }),
 ])
 
-const fact = z.strictObject({
+const operand = z.strictObject({
   source: name,
   item: z.string().describe('a table, or another item that `holdfast point show` lists, like "stream EVENTS"'),
   metric: z.string().default('rows').describe('number to compare: rows of a table, or for example messages of a stream'),
@@ -47,9 +47,9 @@ export const setSchema = z.strictObject({
     .array(
       z.strictObject({
         name: z.string().describe('name of the check in reports'),
-        left: fact,
+        left: operand,
         operator: z.enum(['=', '<=', '>=']),
-        right: fact,
+        right: operand,
       }),
     )
     .default([])

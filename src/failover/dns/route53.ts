@@ -71,14 +71,8 @@ export function createRoute53(config: Route53Config): DnsProvider {
     const confirmation = await confirm(target, options)
     if (changes.length > 0) confirmation.confirmedBy.unshift('route53 INSYNC')
     const [previous, now] = [toRecordState(record, expected), toRecordState(record, target)]
-    return {
-      changed,
-      previous,
-      now,
-      ...confirmation,
-      seconds: secondsSince(startedAt),
-      dnsCacheExpiresAt: dnsCacheExpiresAt(previous, isMove),
-    }
+    const cachedUntil = dnsCacheExpiresAt(previous, isMove)
+    return { changed, previous, now, ...confirmation, seconds: secondsSince(startedAt), dnsCacheExpiresAt: cachedUntil }
   }
 
   const precheck: DnsProvider['precheck'] = async (options) => [

@@ -52,7 +52,7 @@ export interface FenceReport {
   systemId: string
   /** IDs of the site's prepared transactions, or undefined if the site could not be queried before the stop. */
   preparedTransactions: string[] | undefined
-  pinned: true
+  isFenced: true
   /** Exit code and output of the supervisor's start command, which the fence runs to verify that the server cannot start. */
   startRefused: { exitCode: number; message: string }
 }
@@ -127,7 +127,7 @@ export async function fenceSite(site: Site, options: FenceOptions): Promise<Fenc
       timeline: control.timeline,
       systemId: control.systemId,
       preparedTransactions: probes.prepared,
-      pinned: true,
+      isFenced: true,
       startRefused,
     }
   } finally {

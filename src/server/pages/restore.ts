@@ -70,7 +70,7 @@ const pointLabel = (point: PointSummary): string =>
 
 /** Renders the form for point-in-time recovery, with the available windows. */
 function renderPitrForm(source: string, { windows, gaps }: RecoveryWindows, context: FormContext): string {
-  const continuous = windows.filter(({ alone }) => !alone)
+  const continuous = windows.filter(({ isBackupOnly }) => !isBackupOnly)
   if (continuous.length === 0) return ''
   const isForked = new Set(continuous.map((window) => window.timeline)).size > 1
   const lines = continuous.map(
@@ -92,7 +92,7 @@ const TIMELINE_Y = 18
 /** Renders the recovery points and recovery windows on a time axis that ends at `now`, in epoch milliseconds. */
 function renderTimeline(points: readonly PointSummary[], windows: RecoveryWindows | undefined, now: number): string {
   const spans = (windows?.windows ?? [])
-    .filter(({ alone }) => !alone)
+    .filter(({ isBackupOnly }) => !isBackupOnly)
     .map(({ from, to }) => [Date.parse(from.time), Date.parse(to.time)] as const)
   const first = Math.min(...spans.map(([from]) => from), ...points.map(({ createdAt }) => Date.parse(createdAt)))
   if (!Number.isFinite(first) || first >= now) return ''

@@ -70,12 +70,9 @@ function renderPendingDecision(run: string, view: View, context: FormContext): s
     if (!awaiting) buttons.push(approve, { update: 'reject', button: 'Reject' })
   }
   if (lines.length === 0) return ''
+  const stepField: [string, string] = ['step', awaiting?.subject ?? '']
   for (const update of (awaiting?.actions ?? []).filter((name): name is UpdateName => Object.hasOwn(UPDATES, name)))
-    buttons.push({
-      update,
-      button: BUTTONS[update] ?? update,
-      field: update.endsWith('Step') ? ['step', awaiting?.subject ?? ''] : undefined,
-    })
+    buttons.push({ update, button: BUTTONS[update] ?? update, field: update.endsWith('Step') ? stepField : undefined })
   // `attestFenced` gets a separate form, because only that update needs a second person's token.
   const { attest = [], other = [] } = Object.groupBy(buttons, ({ update }) => (update === 'attestFenced' ? 'attest' : 'other'))
   const secondToken = inputField('secondToken', "The second person's token", { type: 'password', required: true })

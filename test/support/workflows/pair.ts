@@ -24,7 +24,7 @@ export const FACTS: SiteFacts = {
   reachable: true,
   running: true,
   role: 'standby',
-  pinned: false,
+  isFenced: false,
   epoch: 1,
   walReadable: true,
   streaming: true,

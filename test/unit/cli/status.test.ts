@@ -57,7 +57,7 @@ describe('the recoverable window', () => {
 
   it('shows isolated recovery points separately, and does not show expired WAL as a gap', () => {
     const from = { lsn: '0/1000', time: '2025-01-14T02:00:00Z', label: '20250114-020000F' }
-    const old = { timeline: 2, from, to: stretch.to, alone: true as const }
+    const old = { timeline: 2, from, to: stretch.to, isBackupOnly: true as const }
     const gaps = [{ timeline: 2, missing: 900, afterWal: 'a', beforeWal: 'b', expired: true as const }]
     expect(formatRecoveryWindows({ source: 'orders', points: 2, window: { windows: [old, stretch], gaps } })).toEqual([
       'only the moment 2025-01-14T02:00:00Z (0/1000) of orders, from 20250114-020000F: the WAL after it has expired',

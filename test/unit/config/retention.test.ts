@@ -102,10 +102,10 @@ describe('retention rules', () => {
       'schedules.walSwitch.retention',
       /how long WAL is kept, set pitrWindow/,
     ],
-    ['retention: { kinds: { full: {} } }', 'retention.kinds.full', /keeps no point: give at least one of keepLast/],
+    ['retention: { kinds: { full: {} } }', 'retention.kinds.full', /keeps no recovery point: set at least one of keepLast/],
     ['retention: { kinds: { pre_restore: { keepLast: 1 } } }', 'retention.kinds.pre_restore', /unknown key; .*manual/],
     ['retention: { repositories: { dt: { keepLast: 1 } } }', 'retention.repositories.dt', /no repository "dt"; choose from hot, dr/],
-    ['schedules: { full: { calendar: weekly, retention: { yearly: 7 } } }', 'schedules.full.retention', /must be a text|duration/],
+    ['schedules: { full: { calendar: weekly, retention: { yearly: 7 } } }', 'schedules.full.retention', /must be a string|duration/],
   ])('%s is refused', (line, path, message) => {
     expect(problemsOf(line)).toEqual([{ line: 14, path: `sources.orders.${path}`, message: expect.stringMatching(message) }])
   })
@@ -118,6 +118,6 @@ describe('the engine of a physical source', () => {
 
   it('decides which keys are known', () => {
     expect(problemsOf('startFast: true')).toMatchObject([{ message: expect.not.stringContaining('startFast') }])
-    expect(problemsOf('engine: basebackup').map(({ message }) => message)).toContainEqual(expect.stringMatching(/known here: .*startFast/))
+    expect(problemsOf('engine: basebackup').map(({ message }) => message)).toContainEqual(expect.stringMatching(/valid keys: .*startFast/))
   })
 })

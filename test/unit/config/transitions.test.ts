@@ -38,7 +38,7 @@ describe('storage class settings', () => {
   })
 
   it('refuse an archive class for new recovery points, which verification must read immediately', () => {
-    expect(problemsOf(['storageClass: DEEP_ARCHIVE'])).toEqual([expect.stringContaining('use transitions to move old ones there')])
+    expect(problemsOf(['storageClass: DEEP_ARCHIVE'])).toEqual([expect.stringContaining('use transitions to move old backups there')])
   })
 
   it('refuse a transition out of an archive class', () => {
@@ -61,7 +61,7 @@ describe('storage class settings', () => {
 
   it('refuse a retrieval tier that the storage class does not support', () => {
     expect(problemsOf(['transitions: [{ after: 90d, storageClass: DEEP_ARCHIVE }]', 'retrieval: { tier: Expedited }'])).toEqual([
-      expect.stringContaining('retrieval.tier: for DEEP_ARCHIVE it must be Standard'),
+      expect.stringContaining('retrieval.tier: for DEEP_ARCHIVE the tier must be Standard'),
     ])
   })
 })

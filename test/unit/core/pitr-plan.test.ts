@@ -103,16 +103,19 @@ describe('unreachable targets', () => {
     const bases = [base('old', 3), base('b', 14)]
     const expired = archive({ 1: [3, ...upTo(14, 20)] })
     expect(computePitrWindows(expired, bases)).toMatchObject({
-      windows: [{ from: { label: 'old' }, alone: true }, { from: { label: 'b' } }],
+      windows: [{ from: { label: 'old' }, isBackupOnly: true }, { from: { label: 'b' } }],
       gaps: [{ missing: 10, expired: true }],
     })
-    expect(computePitrWindows(expired, bases).windows[1]).toMatchObject({ alone: undefined })
+    expect(computePitrWindows(expired, bases).windows[1]).toMatchObject({ isBackupOnly: undefined })
     expect(() => choosePitrBase(bases, { time: at(9) }, expired)).toThrow(
-      refused('TARGET_OUT_OF_RANGE', new RegExp(`first recoverable moment is ${at(14)} .* only single recovery points are kept$`)),
+      refused(
+        'TARGET_OUT_OF_RANGE',
+        new RegExp(`first recoverable moment is ${at(14)} .* only individual recovery points can be restored$`),
+      ),
     )
     for (const lost of [archive({ 1: [3, 4, ...upTo(14, 20)] }), archive({ 1: [3, ...upTo(13, 20)] })]) {
       expect(computePitrWindows(lost, bases).gaps[0]).toMatchObject({ expired: undefined })
-      expect(computePitrWindows(lost, bases).windows[0]).toMatchObject({ alone: undefined })
+      expect(computePitrWindows(lost, bases).windows[0]).toMatchObject({ isBackupOnly: undefined })
     }
   })
 

@@ -24,7 +24,7 @@ describe('repository usage', () => {
       repository: 'hot',
       usedBytes: 79 * GB,
       warnBytes: 80 * GB,
-      capBytes: 100 * GB,
+      maxBytes: 100 * GB,
       state: 'ok',
     })
     expect(computeRepositoryUsage('hot', LIMIT, [...points, sized(3, 2)]).state).toBe('warn')

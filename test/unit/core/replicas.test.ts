@@ -5,7 +5,7 @@ import { planRetention } from '../../../src/core/retention-policy.ts'
 import { failed, NONE, NOW, point, verified } from '../../support/retention.ts'
 
 const choose = (here: PointSummary[], there: PointSummary[] = [], wish: Partial<ReplicationRules> = {}) =>
-  selectPointsToReplicate(here, there, { rules: { ...NONE, keepWithin: '365d' }, most: 100, ...wish }, NOW)
+  selectPointsToReplicate(here, there, { rules: { ...NONE, keepWithin: '365d' }, maxPoints: 100, ...wish }, NOW)
 const idsOf = (...args: Parameters<typeof choose>) => choose(...args).points.map(({ id }) => id)
 
 describe('selecting recovery points to replicate', () => {
@@ -88,6 +88,6 @@ describe('selecting recovery points to replicate', () => {
 
   it('respects the limit per run and counts the remainder', () => {
     const here = [1, 2, 3, 4].map((days) => point(days))
-    expect(choose(here, [], { most: 3 })).toMatchObject({ points: here.slice(0, 3).map(({ id }) => ({ id })), left: 1 })
+    expect(choose(here, [], { maxPoints: 3 })).toMatchObject({ points: here.slice(0, 3).map(({ id }) => ({ id })), left: 1 })
   })
 })

@@ -14,7 +14,7 @@ describe('restore order of set members', () => {
   })
 
   it('throws on a dependency cycle', () => {
-    expect(() => sortByDependencies([member('a'), member('b', 'c'), member('c', 'b')])).toThrow(/^b, c wait for each other/)
+    expect(() => sortByDependencies([member('a'), member('b', 'c'), member('c', 'b')])).toThrow(/^b, c depend on each other/)
   })
 })
 

@@ -87,7 +87,7 @@ describe('a recovery point', () => {
 
   it('in an archive class is skipped by replication, with a reason, until it is retrieved', () => {
     const [cold, warm] = [point(100, { storageClasses: ['DEEP_ARCHIVE'] }), point(1)]
-    const { points, skipped } = selectPointsToReplicate([cold, warm], [], { rules: { ...NONE, keepWithin: '365d' }, most: 9 }, NOW)
+    const { points, skipped } = selectPointsToReplicate([cold, warm], [], { rules: { ...NONE, keepWithin: '365d' }, maxPoints: 9 }, NOW)
     expect(points).toEqual([{ id: warm.id }])
     expect(skipped).toEqual([
       { id: cold.id, reason: expect.stringContaining('it is in DEEP_ARCHIVE. To retrieve it: holdfast point replicate --retrieve') },
@@ -95,7 +95,7 @@ describe('a recovery point', () => {
     const asked = selectPointsToReplicate(
       [cold, warm],
       [],
-      { rules: { ...NONE, keepWithin: '365d' }, most: 9, retrieved: new Set([cold.id]) },
+      { rules: { ...NONE, keepWithin: '365d' }, maxPoints: 9, retrieved: new Set([cold.id]) },
       NOW,
     )
     expect(asked).toMatchObject({ points: [{ id: warm.id }, { id: cold.id }], skipped: [] })

@@ -46,7 +46,7 @@ describe('WAL expiry', () => {
     expect(planWalExpiry(whole, backups, minute(30))).toEqual({
       keepFulls: 2,
       segments: names(1, [1, 3, 4, 6, 7, 8, 9, ...upTo(12, 19)]),
-      alone: ['b2', 'b5', 'b10'],
+      backupsOnly: ['b2', 'b5', 'b10'],
     })
   })
 

@@ -78,7 +78,7 @@ describe('the failover plan', () => {
     reachable: true,
     running: false,
     role: 'down',
-    pinned: false,
+    isFenced: false,
     epoch: 0,
     walReadable: true,
     streaming: false,

@@ -7,7 +7,7 @@ const facts = (role: SiteFacts['role'], more: Partial<SiteFacts> = {}): SiteFact
   reachable: true,
   running: role !== 'down',
   role,
-  pinned: false,
+  isFenced: false,
   epoch: 0,
   walReadable: true,
   streaming: false,
@@ -107,7 +107,7 @@ describe('the target site', () => {
     ['is healthy', facts('standby'), []],
     ['is on a host that does not answer', GONE, ['host answers', 'standby is healthy']],
     ['is down', facts('down'), ['standby is healthy']],
-    ['is fenced', facts('standby', { pinned: true }), ['not fenced']],
+    ['is fenced', facts('standby', { isFenced: true }), ['not fenced']],
   ])('has the expected blocking checks if it %s', (_, west, blocks) => {
     expect(blocked('planned', facts('primary'), west)).toEqual(blocks)
   })
@@ -120,7 +120,7 @@ describe('the target site', () => {
   })
 
   it('of a rebuild is the site that accepts no writes, and only its host must respond', () => {
-    const down = facts('down', { pinned: true, epoch: 4 })
+    const down = facts('down', { isFenced: true, epoch: 4 })
     expect(ask('rebuild', facts('primary'), down)).toMatchObject({ from: 'east', to: 'west', epoch: 5 })
     expect(ask('rebuild', down, facts('primary'))).toMatchObject({ from: 'west', to: 'east' })
     expect(blocked('rebuild', facts('primary'), down)).toEqual([])
@@ -128,6 +128,6 @@ describe('the target site', () => {
   })
 
   it('of a failback is not checked before it is rebuilt', () => {
-    expect(ask('failback', facts('down', { pinned: true }), facts('primary')).checks).toEqual([])
+    expect(ask('failback', facts('down', { isFenced: true }), facts('primary')).checks).toEqual([])
   })
 })

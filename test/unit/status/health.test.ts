@@ -22,7 +22,7 @@ import { AT, CHANNELS, configOf, minutesLater, runOf, well } from '../notify/sup
 type State = Partial<Observations>
 const source = (facts: Partial<SourceFacts>): State => ({ sources: [{ ...well, ...facts }] })
 const schedule = (facts: object): State => ({ schedules: [{ schedule: 'orders/daily', sources: ['orders'], ...facts }] })
-const fill = (state: 'warn' | 'full'): State => ({ repositories: [{ repository: 'hot', usedBytes: 9, capBytes: 9, state }] })
+const fill = (state: 'warn' | 'full'): State => ({ repositories: [{ repository: 'hot', usedBytes: 9, maxBytes: 9, state }] })
 const checked = { at: AT, ready: false, primary: 'east', standby: 'west', lag: '0', failing: [] }
 const SHRINK = { id: 'p2', at: AT, heldId: 'p1', unit: 'rows', before: 1000, after: 0 }
 const observe = (state: State): Observations => ({ ...emptyObservations(), at: AT, sources: [well], ...state })

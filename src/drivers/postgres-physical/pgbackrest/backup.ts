@@ -113,18 +113,10 @@ export async function describeBackup(job: Job<PgbackrestConfig>, stanza: Stanza,
   const location = { engine: 'pgbackrest' as const, stanza: stanza.name, repoPath: repository['repo1-path'] ?? '' }
   // The manifest format does not require these fields. They allow a restore on a host that has no configuration for the source.
   const standalone = { lsnStop, stoppedAt, segmentBytes: await stanza.segmentBytes(), repository, role, database }
+  const manifestDigest = await stanza.manifestDigest(label)
   return {
     artifacts: passphrase === undefined ? [] : [await sink.storeBytes({ ...artifact, bytes: Buffer.from(passphrase) })],
-    reference: {
-      ...location,
-      label,
-      type,
-      walStart,
-      walStop,
-      dependsOn: needs,
-      manifestDigest: await stanza.manifestDigest(label),
-      ...standalone,
-    },
+    reference: { ...location, label, type, walStart, walStop, dependsOn: needs, manifestDigest, ...standalone },
     consistency: { time: stoppedAt, lsn: lsnStop, timeline, systemId },
     sizeBytes: taken.sizeBytes,
     storedBytes: taken.addedBytes,

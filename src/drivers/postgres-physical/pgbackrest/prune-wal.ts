@@ -22,7 +22,7 @@ export async function expireArchive(
   const remaining = backups.filter(({ label }) => !prunedLabels.has(label))
   const plan = planWalExpiry(archive, remaining.map(toArchivedBackup(points)), now - parseDurationSeconds(window) * 1000)
   if ('skipReason' in plan) return { ...NOTHING_PRUNED, ...plan }
-  const pointWithoutWal = points.find(({ manifest }) => plan.alone.includes(getLabel(manifest)) && !hasBundledWal(manifest))
+  const pointWithoutWal = points.find(({ manifest }) => plan.backupsOnly.includes(getLabel(manifest)) && !hasBundledWal(manifest))
   if (pointWithoutWal) {
     const skipReason = `${pointWithoutWal.manifest.id} needs the archive, because an old version of Holdfast stored it without its own WAL`
     return { ...NOTHING_PRUNED, skipReason }
