@@ -155,7 +155,7 @@ type ParsedTarget =
  */
 export function parseRecoveryTarget(target: RecoveryTargetSpec): ParsedTarget {
   const named = (['time', 'lsn', 'xid', 'name'] as const).filter((key) => target[key] !== undefined)
-  if (named.length + (target.latest ? 1 : 0) !== 1) throw invalidTargetError('a target needs exactly first of time, lsn, xid, name, latest')
+  if (named.length + (target.latest ? 1 : 0) !== 1) throw invalidTargetError('a target needs exactly one of time, lsn, xid, name, latest')
   if (target.time !== undefined) {
     const at = Date.parse(target.time)
     if (!/T.*(Z|[+-]\d\d:?\d\d)$/.test(target.time) || Number.isNaN(at))
