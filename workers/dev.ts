@@ -119,10 +119,12 @@ async function waitUntilServerReady(config: Config, server: Daemon, logFile: str
       await client.connection.close()
     }
   }
-  return until(ready, { timeoutMs: STARTUP_TIMEOUT_MS, what: `Temporal on ${config.temporal.address}`, signal }).catch((error: unknown) => {
-    if (signal.aborted) return false
-    throw error
-  })
+  return until(ready, { timeoutMs: STARTUP_TIMEOUT_MS, label: `Temporal on ${config.temporal.address}`, signal }).catch(
+    (error: unknown) => {
+      if (signal.aborted) return false
+      throw error
+    },
+  )
 }
 
 /** Returns all roles that the configuration needs, in the format of `--roles`. */

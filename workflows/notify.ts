@@ -68,8 +68,8 @@ function sendSourcePing(watch: NotifyState, { source, signal, state }: BackupPin
 }
 
 /** Delivers one message or ping. Returns an empty list on success, and otherwise a list with the failure. */
-function tryDelivery(to: string, about: string, deliver: () => Promise<void>): Promise<DeliveryFailure[]> {
+function tryDelivery(to: string, title: string, deliver: () => Promise<void>): Promise<DeliveryFailure[]> {
   return deliver()
     .then(() => [])
-    .catch(tolerate(({ code, reason }) => [{ to, title: about, error: reason, code }]))
+    .catch(tolerate(({ code, reason }) => [{ to, title, error: reason, code }]))
 }

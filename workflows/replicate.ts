@@ -90,7 +90,7 @@ async function replicateTo({ run, worker, source, retrieve, summaries }: Replica
     unverified,
     skipped,
     unlistedSkips = 0,
-    left,
+    remaining,
     toRetrieve = [],
   } = await worker.planReplication({ source, to, retrieve }, to)
   const summary: ReplicationSummary = { to, replicated: [], bytes: 0, verified: 0, ...summaries.get(to), skipped, unlistedSkips }
@@ -129,7 +129,7 @@ async function replicateTo({ run, worker, source, retrieve, summaries }: Replica
     warn(describeMissingRecord(verification))
     summary.verified += 1
   }
-  if (left > 0) warn(`${left} more wait for the next run. To replicate them now: holdfast point replicate ${source} --to ${to}`)
+  if (remaining > 0) warn(`${remaining} more wait for the next run. To replicate them now: holdfast point replicate ${source} --to ${to}`)
 
   // Retention is skipped if the recovery points are locked, for example by a restore.
   const reports = await runChild('retention', `${to}/retention`, { source, repository: to }).catch(

@@ -215,5 +215,5 @@ function addConfirmCommand(error: unknown, input: RestoreInput): unknown {
   const { fingerprint, confirms } = details
   if (fingerprint === undefined || !confirms) return error
   const command = formatInPlaceCommand({ ...input, recoveryPoint: confirms.recoveryPoint, confirm: fingerprint })
-  return workflowFailure('CONFIRM_MISMATCH', reason, { next: `if ${confirms.meaning}: ${command}`, details })
+  return workflowFailure('CONFIRM_MISMATCH', reason, { next: `if ${confirms.condition}: ${command}`, details })
 }

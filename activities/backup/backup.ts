@@ -180,19 +180,19 @@ export async function checkQuota(services: Services, request: PlannedBackup): Pr
 /** Takes a backup with the source's driver. If the driver supports it, the backup reuses objects of an earlier recovery point. */
 async function takeBackup(services: Services, context: AttemptContext, { source, id, kind, versions, snapshot }: BackupStepInput) {
   const { encryption } = services.config
-  const { attempt, checkpoint, keep, signal } = context
+  const { attempt, checkpoint, saveCheckpoint, signal } = context
   const { store, catalog } = await openSourceRepository(services, source)
   const driver = await services.driver(source)
   const startedAt = new Date().toISOString()
   return stageBackup(services, context, { source, id }, async (sink) => {
     const planned = { source, kind, incremental: driver.isIncremental, recipients: listRecipients(encryption) }
     const { base, warning } = driver.sharesObjects ? await selectBasePoint(catalog, store, planned) : {}
-    const known = await listLabels(services, source)
-    const artifacts = createArtifactSource({ store, identityFile: encryption.identityFile, headersOf: catalog.headers(), signal })
-    const kept = checkpoint && { checkpoint, source: artifacts }
+    const recordedLabels = await listLabels(services, source)
+    const artifacts = createArtifactSource({ store, identityFile: encryption.identityFile, findHeaders: catalog.headers(), signal })
+    const previousCheckpoint = checkpoint && { checkpoint, source: artifacts }
     const output = await driver.backup(
       context,
-      { id, kind, attempt, known, keep, kept, base, baseSource: base && artifacts, snapshot },
+      { id, kind, attempt, recordedLabels, saveCheckpoint, previousCheckpoint, base, baseSource: base && artifacts, snapshot },
       sink,
     )
     return { ...output, warnings: warning ? [warning, ...output.warnings] : output.warnings, versions, startedAt }

@@ -46,7 +46,7 @@ export function createImportActivities(services: Services) {
     findBackups: withContext(async ({ source, from }: { source: string; from: string[] }, context): Promise<ImportScan> => {
       const importer = await getImporter(source, context.host)
       const { known, own } = await listKnownBackups(source)
-      const { backups, already: alreadyImported, left: skipped } = await importer.scan(context, from, known, own)
+      const { backups, alreadyImported, skipped } = await importer.scan(context, from, known, own)
       return {
         backups: backups.slice(0, MAX_BACKUPS_PER_RUN),
         remaining: Math.max(0, backups.length - MAX_BACKUPS_PER_RUN),

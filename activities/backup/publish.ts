@@ -117,7 +117,7 @@ export function createPublishActivities(services: Services) {
         workflowId: input.workflowId,
         runId: input.runId,
       }
-      await catalog.publishManifest(manifest, { requireCurrent: () => requireCurrentAttempt(), givenUp: () => isActivityAbandoned() })
+      await catalog.publishManifest(manifest, { requireCurrent: () => requireCurrentAttempt(), isAbandoned: () => isActivityAbandoned() })
       await catalog.deleteAttemptLeftovers(source, id)
       await catalog.sweepOrphans(source, { olderThan: new Date(Date.now() - ORPHAN_AGE_MS), inUse: [id] })
       return { id, shrink: guard.shrink }

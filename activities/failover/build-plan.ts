@@ -108,7 +108,7 @@ function summarizeLag(lag: ReplicationLag, facts: FactsBySite, { from, to }: Fai
   const drainable = archived && old?.reachable && old.walReadable && old.role === 'down'
   if (drainable && standby?.role === 'standby' && standby.timeline === old.timeline)
     return { ...positions, known: true, text: 'the old primary is down, but its WAL can be read, and is archived first' }
-  return { ...positions, known: false, text: `unknown lag: ${lag.why ?? 'no answer'}` }
+  return { ...positions, known: false, text: `unknown lag: ${lag.reason ?? 'no answer'}` }
 }
 
 /**

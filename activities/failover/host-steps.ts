@@ -79,8 +79,8 @@ const HOST_STEPS = {
   async drainArchive({ services, group, site }: SiteJob, options: DrainOptions) {
     const push = createWalCommands(services.config, group, site)?.push ?? (await readArchiveCommand(site))
     if (!push) return { reachable: false, segments: 0, detail: 'the failover group has no archive' }
-    const { reachable, segments, lastRecord, why = 'its WAL cannot be read' } = await drainArchive(site, push, options)
-    return { reachable, segments: segments.length, lastRecord, detail: reachable ? `${segments.length} WAL segments archived` : why }
+    const { reachable, segments, lastRecord, reason = 'its WAL cannot be read' } = await drainArchive(site, push, options)
+    return { reachable, segments: segments.length, lastRecord, detail: reachable ? `${segments.length} WAL segments archived` : reason }
   },
 
   /**

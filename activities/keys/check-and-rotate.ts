@@ -170,11 +170,11 @@ async function createRewrapper({ services, context, source, repository }: KeyLoc
   const { workflowId, runId } = context
   const { store, catalog } = await openSourceRepository(services, source, repository)
   const identities = await readAgeIdentities(identityFile)
-  const headersOf = catalog.headers()
+  const findHeaders = catalog.headers()
   return async (id: string): Promise<void> => {
     const { manifest } = await catalog.readManifest(source, id)
     const headers = await mapConcurrently(listOwnEncryptedArtifacts(manifest), async (artifact) => {
-      const fileKey = await findArtifactFileKey(store, artifact, identities, await headersOf(artifact))
+      const fileKey = await findArtifactFileKey(store, artifact, identities, await findHeaders(artifact))
       return { key: artifact.key, header: buildAgeHeader(fileKey, recipients).toString() }
     })
     await context.requireCurrent()

@@ -6,7 +6,7 @@ import type { WorkflowResult } from '../../src/contract/results.ts'
 import { errors } from '../../src/core/errors.ts'
 import { planNotifications } from '../../src/notify/plan-messages-and-pings.ts'
 import { sendPing, send } from '../../src/notify/send.ts'
-import { failureOf } from '../../src/temporal/runs/convert-failure.ts'
+import { toFailure } from '../../src/temporal/runs/convert-failure.ts'
 import { createOverviewCollector } from '../../src/status/collect.ts'
 import type { RunListing } from '../../src/temporal/runs/describe.ts'
 import type { Overview } from '../../src/status/health.ts'
@@ -25,7 +25,7 @@ export interface NotifyActivities {
   /** Sends one message. `problem` describes a partial failure, such as email recipients that the server rejected. */
   sendMessage(message: NotificationMessage): Promise<{ problem?: string }>
   /** Pings the external monitoring URL of a source. Without a source, pings the heartbeat URL, which shows that Holdfast is running. */
-  ping(about: Partial<BackupPing>): Promise<void>
+  ping(backup: Partial<BackupPing>): Promise<void>
 }
 
 /** Creates the activities of the notification workflow. */
@@ -43,7 +43,7 @@ export function createNotifyActivities(services: Services): NotifyActivities {
     async sendMessage(message) {
       return { problem: await send(config, message, Context.current().cancellationSignal) }
     },
-    ping: (about) => sendPing(config, about),
+    ping: (backup) => sendPing(config, backup),
   }
 }
 
@@ -83,6 +83,6 @@ async function describeRunResult({ workflowId }: RunListing, client: Client): Pr
     const { to, rtoSeconds, loss } = (await client.workflow.getHandle(workflowId).result()) as WorkflowResult<'failover'>
     return `${to} is the primary now, after ${Math.round(rtoSeconds)} s; ${loss.text}`
   } catch (error) {
-    return failureOf(error).message
+    return toFailure(error).message
   }
 }

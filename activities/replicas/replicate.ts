@@ -101,9 +101,9 @@ export function createReplicationActivities(services: Services) {
       }))
     },
 
-    async replicatePoint({ source, to, id, again = false }: ReplicationRoute & { id: string; again?: boolean }): Promise<ReplicatedPoint> {
+    async replicatePoint({ source, to, id, isRepair }: ReplicationRoute & { id: string; isRepair?: boolean }): Promise<ReplicatedPoint> {
       return withProgress(async ({ signal, onProgress, requireCurrent }) => {
-        const options = { signal, onProgress, requireCurrent, again, bandwidth: services.limits(to).bandwidth }
+        const options = { signal, onProgress, requireCurrent, isRepair, bandwidth: services.limits(to).bandwidth }
         return (await openSourceCatalog(source)).replicatePoint(await services.store(to), source, id, options)
       })
     },

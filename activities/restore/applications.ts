@@ -44,7 +44,7 @@ export function createApplicationActivities({ config }: Services) {
       const { signal, onProgress, attempt } = context
       const configured = getProjectionConfig(config, projection)
       const token = configured.token && (await resolveSecret(configured.token))
-      const request = { name: projection, config: configured, parameters, again: attempt > 1, token, signal, onProgress }
+      const request = { name: projection, config: configured, parameters, isRetry: attempt > 1, token, signal, onProgress }
       return { projection, response: await rebuildProjection(request) }
     }),
   }

@@ -26,7 +26,7 @@ interface FailedRestore {
 export async function markPointIfDamaged(services: Services, context: AttemptContext, error: unknown, restore: FailedRestore) {
   if (!(error instanceof HoldfastError)) return error
   const { manifest, kind } = restore
-  const isDamaged = isDamageOf(manifest, error)
+  const isDamaged = indicatesDamage(manifest, error)
   if (!isDamaged && !(kind === 'plain' && error.details['isDataAtFault'] === true)) return error
   const { source, id } = manifest
   const list = `holdfast point list ${source}`
@@ -63,5 +63,5 @@ async function recordFailure(services: Services, context: AttemptContext, restor
  * Returns true if the error reports damage to a stored object of this recovery point. The code INTEGRITY alone may also refer to a key or a
  * live server.
  */
-const isDamageOf = ({ artifacts, reference }: Manifest, { object, details }: HoldfastError): boolean =>
+const indicatesDamage = ({ artifacts, reference }: Manifest, { object, details }: HoldfastError): boolean =>
   details['isDamaged'] === true && (object === reference?.stanza || artifacts.some(({ key }) => key === object))

@@ -18,7 +18,7 @@ export interface AttemptContext extends DriverContext {
   /** The checkpoint that an earlier attempt of this activity saved. */
   readonly checkpoint: Artifact | undefined
   /** Saves a checkpoint from which the next attempt can resume. */
-  keep(checkpoint: Artifact): void
+  saveCheckpoint(checkpoint: Artifact): void
   /** Throws CANCELLED if Temporal no longer waits for this attempt. Call this method right before an action that must not happen twice. */
   requireCurrent(): Promise<void>
 }
@@ -39,7 +39,7 @@ export async function withProgress<T>(body: (context: AttemptContext) => Promise
     runId: activity.info.workflowExecution?.runId ?? '',
     host: getActivityHost(),
     checkpoint: loadCheckpoint(activity),
-    keep: (checkpoint) => saveCheckpoint(activity, checkpoint),
+    saveCheckpoint: (checkpoint) => saveCheckpoint(activity, checkpoint),
     requireCurrent: () => requireCurrentAttempt(activity),
   }
   return withHeartbeats(activity, () => body(context))

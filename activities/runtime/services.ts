@@ -60,7 +60,7 @@ export interface RecoveryPointRef {
 export async function openRecoveryPoint(services: Services, { source, id, repository }: RecoveryPointRef, signal: AbortSignal) {
   const { store, catalog } = await openSourceRepository(services, source, repository)
   const { manifest, digest } = await catalog.readManifest(source, id)
-  const readOptions = { store, identityFile: services.config.encryption.identityFile, headersOf: catalog.headers(), signal }
+  const readOptions = { store, identityFile: services.config.encryption.identityFile, findHeaders: catalog.headers(), signal }
   return { store, catalog, manifest, digest, readOptions, artifacts: createArtifactSource(readOptions) }
 }
 

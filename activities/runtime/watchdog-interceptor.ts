@@ -55,7 +55,7 @@ export async function withWatchdog<T>(
   }
   const watchdog = new Watchdog({
     timeoutMs: parseDurationSeconds(timeout) * 1000,
-    errorOf: ({ waitingFor, leftovers }) =>
+    createError: ({ waitingFor, leftovers }) =>
       stalledError([...(waitingFor.length > 0 ? [`It was waiting for: ${waitingFor.slice(0, 6).join(', ')}`] : []), ...leftovers]),
   })
   try {

@@ -46,7 +46,7 @@ export async function openBaselinePipe(
   await until(async () => (await readFile(logFile, 'utf8')).includes('ready'), {
     timeoutMs: 60_000,
     everyMs: 20,
-    what: 'the baseline S3 client',
+    label: 'the baseline S3 client',
     signal,
   })
   const redirect = verb === 'put' ? '>' : '<'

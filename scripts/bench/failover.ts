@@ -103,7 +103,7 @@ async function rejoinAsStandby(site: PairSite, primary: PairSite, slot: string):
   })
   const reply = await site.supervise('start')
   if (reply.exitCode !== 0) throw new Error(`Cannot start ${site.name}: ${reply.message}`)
-  await until(() => site.query('select 1').catch(() => false as const), { timeoutMs: 60_000, what: `${site.name} to answer` })
+  await until(() => site.query('select 1').catch(() => false as const), { timeoutMs: 60_000, label: `${site.name} to answer` })
   await site.query(`alter system set primary_conninfo = 'host=${address} port=${port} user=repl application_name=${site.name}'`)
   await site.query(`alter system set primary_slot_name = '${slot}'`)
   await site.query('select pg_reload_conf()')
@@ -126,6 +126,6 @@ async function awaitTimeline(site: PairSite, primary: PairSite): Promise<void> {
       await site.query('checkpoint')
       return (await readTimeline(site)) === timeline
     },
-    { timeoutMs: 60_000, everyMs: 250, what: `${site.name} to record timeline ${timeline}` },
+    { timeoutMs: 60_000, everyMs: 250, label: `${site.name} to record timeline ${timeline}` },
   )
 }

@@ -181,7 +181,7 @@ function physicalBaseline(bench: Bench, source: BenchSource, manifest: Manifest)
       await started.start()
       await until(async () => (await started.query('select pg_get_wal_replay_pause_state() as state'))[0]?.['state'] === 'paused', {
         timeoutMs: 600_000,
-        what: 'the baseline instance to reach its restore point',
+        label: 'the baseline instance to reach its restore point',
         signal: bench.signal,
       })
     },

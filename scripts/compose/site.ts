@@ -41,7 +41,7 @@ async function main(): Promise<number> {
   const supervisor = await startNodeDaemon('supervisor', ['scripts/toolbox/supervisor.ts', 'run', siteSettings.dir])
   await until(() => sendSupervisorCommand(siteSettings.dir, 'status').catch(() => false as const), {
     timeoutMs: 60_000,
-    what: 'the supervisor',
+    label: 'the supervisor',
   })
   // A fenced site refuses to start and stays down until the failback. The worker is started anyway, because the failback needs it.
   say(`${siteSettings.site}: ${(await sendSupervisorCommand(siteSettings.dir, 'start')).message}`)
@@ -122,7 +122,7 @@ async function cloneStandby(): Promise<void> {
         () => true,
         (error: Error) => void say(error.message),
       ),
-    { timeoutMs: 900_000, everyMs: 2_000, what: `a base backup of ${siteSettings.peer}` },
+    { timeoutMs: 900_000, everyMs: 2_000, label: `a base backup of ${siteSettings.peer}` },
   )
   const socket = await createPostgresDir(join(siteSettings.dir, 'socket'), 0o755)
   await appendFile(

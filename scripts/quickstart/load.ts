@@ -27,7 +27,7 @@ const PROCEDURE = `
 export async function prepareLoad({ primary, standby }: QuickstartSession): Promise<void> {
   await primary.query(PROCEDURE)
   const hasProcedure = async () => (await standby.query("select to_regproc('work_long') is not null as there"))[0]?.['there'] === true
-  await until(hasProcedure, { timeoutMs: 60_000, what: 'the standby to have the procedure' })
+  await until(hasProcedure, { timeoutMs: 60_000, label: 'the standby to have the procedure' })
 }
 
 /** Starts pgbench and the procedure on the primary. Both exit when that server stops. */

@@ -69,7 +69,7 @@ export async function awaitUnattendedResult<T>(handle: WorkflowHandle): Promise<
       if (awaiting) throw new Error(`the run waits for an operator: ${awaiting.subject}: ${awaiting.reason}`)
       return ended
     },
-    { timeoutMs: 1_800_000, everyMs: 500, what: 'the run to end' },
+    { timeoutMs: 1_800_000, everyMs: 500, label: 'the run to end' },
   )
   try {
     return await Promise.race([result, operatorWatch.then(() => result)])

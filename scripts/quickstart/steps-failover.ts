@@ -25,7 +25,7 @@ export async function crashAndFailOver(session: QuickstartSession): Promise<stri
   await standby.query('select pg_reload_conf()')
   await until(async () => (await primary.query('select 1 from pg_stat_replication')).length === 0, {
     timeoutMs: 30_000,
-    what: 'the standby to disconnect',
+    label: 'the standby to disconnect',
   })
   const load = await startLoad(session)
   await awaitWrites(session.writerLog, Date.now(), 400)
@@ -96,7 +96,7 @@ export async function approveAs(
       if (status.name !== 'RUNNING') await handle.result()
       return view.phase === 'approval' ? view.plan : false
     },
-    { timeoutMs: 600_000, everyMs: 150, what: 'the plan to approve' },
+    { timeoutMs: 600_000, everyMs: 150, label: 'the plan to approve' },
   )
   await ready()
   await handle.executeUpdate(approve, { args: [{ actor, reason, planHash: plan.hash }] })

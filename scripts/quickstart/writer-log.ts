@@ -29,7 +29,7 @@ export async function awaitWrites(file: string, since: number, count: number, ti
       const { acknowledged } = await readWriterLog(file, since)
       return acknowledged.size >= count ? acknowledged.size : false
     },
-    { timeoutMs, everyMs: 250, what: `${count} acknowledged writes` },
+    { timeoutMs, everyMs: 250, label: `${count} acknowledged writes` },
   )
 }
 

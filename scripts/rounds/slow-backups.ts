@@ -36,14 +36,14 @@ export async function startSlowBackups({ stack, primary }: QuickstartSession, ro
   const reading = "select count(*)::int as dumps from pg_stat_activity where query like 'COPY%ballast%'"
   await until(async () => Number((await primary.query(reading))[0]?.['dumps']) >= NAMES.length, {
     timeoutMs: 120_000,
-    what: 'four dumps to run',
+    label: 'four dumps to run',
   })
   return {
     async end() {
       for (const handle of handles) await handle.cancel().catch(() => {})
       for (const handle of handles) {
         const open = async () => (await handle.describe()).status.name === 'RUNNING'
-        await until(async () => !(await open()), { timeoutMs: 180_000, what: `${handle.workflowId} to end once it is cancelled` })
+        await until(async () => !(await open()), { timeoutMs: 180_000, label: `${handle.workflowId} to end once it is cancelled` })
       }
     },
   }

@@ -28,7 +28,7 @@ export async function awaitArchived(primary: PairSite): Promise<string> {
   const archiver = async () => (await primary.query('select last_archived_wal, last_failed_wal, failed_count from pg_stat_archiver'))[0]
   await until(async () => String((await archiver())?.['last_archived_wal'] ?? '').slice(0, 24) >= segment, {
     timeoutMs: 120_000,
-    what: `${segment} to be archived`,
+    label: `${segment} to be archived`,
   }).catch(async () => {
     throw new Error(`${primary.name} did not archive ${segment}: ${JSON.stringify(await archiver())}`)
   })

@@ -105,7 +105,7 @@ async function fillBuckets(js: JetStreamClient): Promise<void> {
   await files.delete('gone.bin')
 }
 
-const waitOptions = (what: string) => ({ timeoutMs: 30_000, what })
+const waitOptions = (label: string) => ({ timeoutMs: 30_000, label })
 const countMessages = async (jsm: JetStreamManager, stream: string): Promise<number> => (await jsm.streams.info(stream)).state.messages
 
 async function publish(js: JetStreamClient, subject: string, number: number): Promise<void> {

@@ -92,7 +92,7 @@ async function createNamespace({ connection: { workflowService, operatorService 
       () => true,
       () => false,
     )
-  await until(addAttributes, { timeoutMs: 30_000, what: 'the namespace of the sample' })
+  await until(addAttributes, { timeoutMs: 30_000, label: 'the namespace of the sample' })
 }
 
 let bundled: Promise<string> | undefined
@@ -129,11 +129,11 @@ async function createRuns(client: Client): Promise<void> {
   await dropped.terminate('dropped')
   for (const name of ['anna', 'boris']) await start('subscription', `subscription-${name}`, name, 7)
   const waits = () => client.workflow.getHandle('boris/reminder').describe()
-  await until(() => waits().catch(() => undefined), { timeoutMs: 60_000, what: 'the children of the sample' })
+  await until(() => waits().catch(() => undefined), { timeoutMs: 60_000, label: 'the children of the sample' })
   const { workflowService } = client.connection
   const open = async () =>
     (await workflowService.countWorkflowExecutions({ namespace: NAMESPACE, query: 'ExecutionStatus = "Running"' })).count
-  await until(async () => String(await open()) === '4', { timeoutMs: 60_000, what: 'the open runs of the sample' })
+  await until(async () => String(await open()) === '4', { timeoutMs: 60_000, label: 'the open runs of the sample' })
 }
 
 /** Creates three schedules, none of which is due during a test. */
@@ -161,7 +161,7 @@ async function createSchedules({ schedule }: Client): Promise<void> {
   })
   await until(async () => (await listScheduleIds(schedule)).length === SCHEDULES.length, {
     timeoutMs: 30_000,
-    what: 'the list of schedules',
+    label: 'the list of schedules',
   })
 }
 
@@ -201,13 +201,13 @@ const toCanonicalJson = (value: unknown): string => canonicalBytes(JSON.parse(JS
 async function change({ schedule }: Client): Promise<void> {
   await schedule.getHandle('report').update((previous) => ({ ...previous, spec: { intervals: [{ every: '900d' }] } }))
   await schedule.getHandle('campaign').delete()
-  await until(async () => !(await listScheduleIds(schedule)).includes('campaign'), { timeoutMs: 30_000, what: 'the schedule to be gone' })
+  await until(async () => !(await listScheduleIds(schedule)).includes('campaign'), { timeoutMs: 30_000, label: 'the schedule to be gone' })
 }
 
 /** Deletes all schedules, and a search attribute that one of them uses. */
 async function destroy({ schedule, connection: { operatorService } }: Client): Promise<void> {
   for (const id of await listScheduleIds(schedule)) await schedule.getHandle(id).delete()
-  await until(async () => (await listScheduleIds(schedule)).length === 0, { timeoutMs: 30_000, what: 'the schedules to be gone' })
+  await until(async () => (await listScheduleIds(schedule)).length === 0, { timeoutMs: 30_000, label: 'the schedules to be gone' })
   await operatorService.removeSearchAttributes({ namespace: NAMESPACE, searchAttributes: ['Amount'] })
 }
 

@@ -14,12 +14,12 @@ export function runMarkerEnv(run: string): Record<string, string> {
 export async function stopLeftovers(run: string, graceMs: number): Promise<string[]> {
   const haveExited = await until(() => listMarkedProcesses(run).length === 0, {
     timeoutMs: graceMs,
-    what: 'the processes of the tests to end',
+    label: 'the processes of the tests to end',
   }).catch(() => false)
   if (haveExited) return []
   const remaining = listMarkedProcesses(run)
   for (const { pid } of remaining) sendSignal(pid, 'SIGTERM')
-  await until(() => listMarkedProcesses(run).length === 0, { timeoutMs: KILL_AFTER_MS, what: 'leftovers to end' }).catch(() => {
+  await until(() => listMarkedProcesses(run).length === 0, { timeoutMs: KILL_AFTER_MS, label: 'leftovers to end' }).catch(() => {
     for (const { pid } of listMarkedProcesses(run)) sendSignal(pid, 'SIGKILL')
   })
   return remaining.map(({ pid, command }) => `process ${pid} was left behind: ${command}`)

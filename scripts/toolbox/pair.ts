@@ -149,7 +149,7 @@ async function superviseSite(name: string, dir: string, address: string, port: n
   )
   await until(() => sendSupervisorCommand(dir, 'status').catch(() => false as const), {
     timeoutMs: 30_000,
-    what: `the supervisor at ${controlSocketPath(dir)}`,
+    label: `the supervisor at ${controlSocketPath(dir)}`,
   })
   const command = (verb: SupervisorVerb) => [process.execPath, SUPERVISOR, verb, dir]
   const config: SiteConfig = {
@@ -191,6 +191,6 @@ export async function awaitStreaming(site: PairSite): Promise<void> {
       const rows = await site.query("select 1 from pg_stat_replication where state = 'streaming'").catch(() => [])
       return rows.length > 0
     },
-    { timeoutMs: 60_000, what: `a standby to stream from ${site.name}` },
+    { timeoutMs: 60_000, label: `a standby to stream from ${site.name}` },
   )
 }

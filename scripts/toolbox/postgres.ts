@@ -219,7 +219,7 @@ export function openCluster({ dir, address, port, binDir = POSTGRES_BIN }: Clust
         if (exit !== undefined) throw new Error(`postgres exited ${exit}: ${await logTail(logFile)}`)
         return query('select 1').catch(() => false as const)
       },
-      { timeoutMs: 60_000, what: `postgres on ${address}:${port}` },
+      { timeoutMs: 60_000, label: `postgres on ${address}:${port}` },
     )
   }
 
@@ -227,7 +227,7 @@ export function openCluster({ dir, address, port, binDir = POSTGRES_BIN }: Clust
     const running = daemon
     if (!running) return
     process.kill(running.pid, { smart: 'SIGTERM', fast: 'SIGINT', immediate: 'SIGQUIT' }[mode] as NodeJS.Signals)
-    await until(() => daemon !== running, { timeoutMs: 60_000, what: `postgres ${running.pid} to stop` })
+    await until(() => daemon !== running, { timeoutMs: 60_000, label: `postgres ${running.pid} to stop` })
   }
 
   return {

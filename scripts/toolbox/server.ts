@@ -38,7 +38,14 @@ export async function createServerDir(requestedDir: string | undefined, prefix: 
  *
  * @throws PROCESS_FAILED (or `code`), with the end of the log, if the server exits before it is ready.
  */
-export async function startServer({ what, command, logFile, isReady, code = 'PROCESS_FAILED', cleanUp }: ServerOptions): Promise<Server> {
+export async function startServer({
+  what: label,
+  command,
+  logFile,
+  isReady,
+  code = 'PROCESS_FAILED',
+  cleanUp,
+}: ServerOptions): Promise<Server> {
   const daemon = await startDaemon(command, { logFile }).catch(async (error: unknown) => {
     await cleanUp()
     throw error
@@ -52,8 +59,8 @@ export async function startServer({ what, command, logFile, isReady, code = 'PRO
     ended = true
   })
   try {
-    await until(async () => ended || (await isReady(daemon.pid)), { timeoutMs: 90_000, what })
-    if (ended) throw new HoldfastError(code, `${what} exited during start-up: ${await readLogTail(logFile)}`, { object: what })
+    await until(async () => ended || (await isReady(daemon.pid)), { timeoutMs: 90_000, label })
+    if (ended) throw new HoldfastError(code, `${label} exited during start-up: ${await readLogTail(logFile)}`, { object: label })
   } catch (error) {
     await stop()
     throw error

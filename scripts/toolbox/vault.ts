@@ -92,7 +92,7 @@ async function initAndUnseal(url: string, keysFile: string): Promise<VaultKeys> 
   }
   const keys = JSON.parse(await readFile(keysFile, 'utf8')) as VaultKeys
   for (const key of keys.unsealKeys) await callApi(url, '', 'PUT', 'sys/unseal', { key })
-  await until(async () => (await fetchHealthStatus(url)) === 200, { timeoutMs: 60_000, what: `Vault on ${url} to be active` })
+  await until(async () => (await fetchHealthStatus(url)) === 200, { timeoutMs: 60_000, label: `Vault on ${url} to be active` })
   return keys
 }
 

@@ -84,7 +84,7 @@ function kubernetesApplication({ workload, namespace, context, timeout }: Kubern
     async stop(signal) {
       await kubectl(signal, 'scale', workload, '--replicas', '0')
       const hasStopped = async () => (await getReplicas(signal)).running === 0
-      await until(hasStopped, { timeoutMs, everyMs: 500, what: `the last replica of ${workload} to stop`, signal })
+      await until(hasStopped, { timeoutMs, everyMs: 500, label: `the last replica of ${workload} to stop`, signal })
     },
     async start({ replicas = 0 }, signal) {
       if (replicas === 0) return
@@ -124,7 +124,7 @@ export interface ProjectionRebuild {
   /** Fields that override the configured JSON body of the rebuild request. */
   parameters: Readonly<Record<string, unknown>>
   /** True if this attempt is a retry. A retry waits for a rebuild that is still running, instead of requesting a new rebuild. */
-  again: boolean
+  isRetry: boolean
   token?: string
   signal: AbortSignal
   onProgress(progress: { phase: string }): void
@@ -143,8 +143,8 @@ const REQUEST_TIMEOUT_MS = 60_000
  * @throws PROCESS_TIMEOUT if the rebuild takes longer than `config.timeout`.
  */
 export async function rebuildProjection(rebuild: ProjectionRebuild): Promise<Record<string, unknown>> {
-  const { name, config, parameters, again } = rebuild
-  const before = again && config.status ? await fetchStatus(rebuild) : undefined
+  const { name, config, parameters, isRetry } = rebuild
+  const before = isRetry && config.status ? await fetchStatus(rebuild) : undefined
   const isRunning = before !== undefined && config.status?.running.includes(before.state)
   const result = isRunning ? {} : await callApi(rebuild, config.rebuild, { ...config.body, ...parameters })
   if (!config.status) return result

@@ -21,11 +21,11 @@ export function formatConfigPath(path: ConfigPath): string {
 /** Returns the line of the key, or of its nearest ancestor if the key is missing. */
 export function findLine(document: Document, path: ConfigPath, lines: LineCounter): number {
   let node: unknown = document.contents
-  let offset = startOf(node) ?? 0
+  let offset = getStartOffset(node) ?? 0
   for (const word of path) {
     const found = findChildNode(node, word)
     if (!found) break
-    offset = startOf(found.keyNode) ?? offset
+    offset = getStartOffset(found.keyNode) ?? offset
     node = found.value
   }
   return lines.linePos(offset).line
@@ -38,7 +38,7 @@ function findChildNode(node: unknown, word: string | number): { keyNode: unknown
   return pair && { keyNode: pair.key, value: pair.value }
 }
 
-function startOf(node: unknown): number | undefined {
+function getStartOffset(node: unknown): number | undefined {
   return isNode(node) ? (node as Node).range?.[0] : undefined
 }
 

@@ -246,7 +246,7 @@ export interface FailureParts {
   /** The value that the operator must pass with `--confirm`. Only set if the operation was refused for lack of confirmation. */
   fingerprint?: string
   /** The effect of confirming: the recovery point that would be restored, and a sentence that says what the operator agrees to. */
-  confirms?: { recoveryPoint: string; meaning: string }
+  confirms?: { recoveryPoint: string; condition: string }
 }
 
 /**

@@ -30,9 +30,9 @@ export function createOmissions(): OmissionCollector {
   return {
     add(given, names, count = names.length) {
       if (count === 0) return
-      const fits = groups.size < MAX_REASONS || groups.has(keyOf(given))
+      const fits = groups.size < MAX_REASONS || groups.has(toGroupKey(given))
       const { cause, reason, next }: OmissionReason = fits ? given : { cause: given.cause, reason: 'other reasons' }
-      const key = keyOf({ cause, reason })
+      const key = toGroupKey({ cause, reason })
       const group = groups.get(key) ?? { cause, reason: printable(reason), next, count: 0, names: [] }
       groups.set(key, group)
       group.count += count
@@ -42,7 +42,7 @@ export function createOmissions(): OmissionCollector {
   }
 }
 
-const keyOf = ({ cause, reason }: OmissionReason): string => `${cause} ${reason}`
+const toGroupKey = ({ cause, reason }: OmissionReason): string => `${cause} ${reason}`
 
 /**
  * Escapes control characters and shortens long text. Item names come from the source, and must not forge an output line or control a

@@ -21,10 +21,10 @@ export interface ReplicationRules {
 /** The recovery points to replicate in one run, and the skipped recovery points. */
 export interface ReplicationSelection {
   /**
-   * The recovery points to replicate, in transfer order. Repairs of damaged replicas (`again`) come first. The others follow from newest to
+   * The recovery points to replicate, in transfer order. Repairs of damaged replicas (`isRepair`) come first. The others follow from newest to
    * oldest, each preceded by its dependencies.
    */
-  points: { id: string; again?: true }[]
+  points: { id: string; isRepair?: true }[]
   /**
    * The recovery points that are not replicated because they failed verification or are in an archive storage class, newest first. Lists
    * only recovery points that the replica repository would retain.
@@ -33,7 +33,7 @@ export interface ReplicationSelection {
   /** Number of skipped recovery points that were left out of the `skipped` list to keep the result small. */
   unlistedSkips: number
   /** Number of recovery points that are left for the next replication run. */
-  left: number
+  remaining: number
 }
 
 /** The maximum number of skipped recovery points to list, which keeps the workflow history and the audit record small. */
@@ -59,7 +59,7 @@ export function selectPointsToReplicate(
   const missing = selectRetainedMissing(usable.slice(0, options.newest), replica, options.rules, now)
   const damaged = usable.filter(({ id }) => replica.some((other) => other.id === id && isDamaged(other)))
   const points = [
-    ...damaged.map(({ id }) => ({ id, again: true as const })),
+    ...damaged.map(({ id }) => ({ id, isRepair: true as const })),
     ...withParents(missing, primary, replica).map((id) => ({ id })),
   ]
   const retained = selectRetainedMissing(limitToNewest(candidates, usable, options.newest), replica, options.rules, now)
@@ -68,7 +68,7 @@ export function selectPointsToReplicate(
     points: points.slice(0, options.maxPoints),
     skipped: skipped.slice(0, MAX_LISTED_SKIPS),
     unlistedSkips: Math.max(0, skipped.length - MAX_LISTED_SKIPS),
-    left: Math.max(0, points.length - options.maxPoints),
+    remaining: Math.max(0, points.length - options.maxPoints),
   }
 }
 

@@ -169,8 +169,8 @@ export function listBranchTimelines(archive: WalArchiveListing): number[] {
 
 /** Returns the LSN at which the histories of two timelines diverge, or undefined if they have no common ancestor. */
 export function findDivergenceLsn(a: number, b: number, histories: WalArchiveListing['histories']): bigint | undefined {
-  const historyOf = (timeline: number) => [...(histories[timeline] ?? []), { timeline, lsn: undefined }]
-  const [left, right] = [historyOf(a), historyOf(b)]
+  const getTimelineHistory = (timeline: number) => [...(histories[timeline] ?? []), { timeline, lsn: undefined }]
+  const [left, right] = [getTimelineHistory(a), getTimelineHistory(b)]
   let index = 0
   while (left[index + 1] && left[index + 1]?.timeline === right[index + 1]?.timeline) index += 1
   if (left[index]?.timeline !== right[index]?.timeline) return undefined

@@ -154,10 +154,10 @@ export interface ImportScanResult {
   /** The backups that can be imported, oldest first, so that each backup follows its dependencies. */
   backups: ImportableBackup[]
   /** Number of backups that were imported earlier. */
-  already: number
+  alreadyImported: number
   /**
    * The files or backups that the scan skipped, each with the reason. `damaged` is true for a damaged backup, and false for an item that is
    * not a backup of this source.
    */
-  left: { from: string; reason: string; damaged: boolean }[]
+  skipped: { from: string; reason: string; damaged: boolean }[]
 }

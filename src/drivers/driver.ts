@@ -144,7 +144,7 @@ export interface LiveTarget {
   /** The name of the live system in messages, such as `the live server redis:6379`. */
   name: string
   /** The statement that the operator confirms, such as `this is the server to restore over`. */
-  meaning: string
+  condition: string
 }
 
 /** A step of a restore in place that has the operator's confirmation. */
@@ -191,5 +191,5 @@ export interface RestoreDiff {
   removed: number
   same: number
   /** The first few changed items, by name. The list may be incomplete. */
-  changes: { change: 'added' | 'changed' | 'removed'; name: string; why?: string }[]
+  changes: { change: 'added' | 'changed' | 'removed'; name: string; reason?: string }[]
 }

@@ -15,8 +15,8 @@ export interface SourceContext<C> {
   connection: string
   /** Returns the value of a secret, given its reference in the configuration. Call this only when the value is needed. */
   secret(reference: string): Promise<string>
-  /** Opens a WAL archive by name. With `together`, reads also use the archive's replicas, which may have older segments. */
-  archive?(name: string, options?: { together?: boolean }): Promise<FetchableWalArchive>
+  /** Opens a WAL archive by name. With `includeReplicas`, reads also use the archive's replicas, which may have older segments. */
+  archive?(name: string, options?: { includeReplicas?: boolean }): Promise<FetchableWalArchive>
   /** The Temporal server and namespace that Holdfast runs on, which a restore must never overwrite. */
   orchestrator: { address: string; namespace: string }
 }
@@ -96,7 +96,7 @@ export interface BackupRequest {
    * For engines with their own repository, such as pgBackRest: the labels of the backups that Holdfast has recorded as recovery points. An
    * incremental backup must be based on one of them, because retention may delete any other backup. If absent, any backup may be the base.
    */
-  known?: readonly string[]
+  recordedLabels?: readonly string[]
   /**
    * An earlier recovery point whose stored objects this backup may reuse. Absent if the driver does not share objects, or if no recovery
    * point is suitable, for example after a change of encryption keys.
@@ -106,10 +106,10 @@ export interface BackupRequest {
   baseSource?: ArtifactSource
   /** The snapshot to upload, as returned by `Snapshots.create`. Absent if the driver takes no snapshots. */
   snapshot?: SnapshotHandle
-  /** The last checkpoint that an earlier attempt of this backup saved with `keep`, and an artifact source for reading the checkpoint. */
-  kept?: { checkpoint: Artifact; source: ArtifactSource }
+  /** The last checkpoint that an earlier attempt of this backup saved with `saveCheckpoint`, and an artifact source for reading the checkpoint. */
+  previousCheckpoint?: { checkpoint: Artifact; source: ArtifactSource }
   /** Saves a checkpoint, which is a small artifact that lists the objects stored so far. The next attempt may reuse these objects. */
-  keep?(checkpoint: Artifact): void
+  saveCheckpoint?(checkpoint: Artifact): void
 }
 
 /** A driver-specific reference to a snapshot that is ready for upload. The reference is JSON-serializable and contains no secrets. */

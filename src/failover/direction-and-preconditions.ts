@@ -92,10 +92,10 @@ function noPrimaryError(group: string, facts: FailoverPlanInput['facts']): Holdf
   const reasons = silent.map(([name, { reason }]) => `${name} does not answer${reason === undefined ? '' : ` (${reason})`}`)
   const [alive] = silent.filter(([, { listenAddress }]) => listenAddress !== undefined)
   if (alive) {
-    const [name, { reason: why, listenAddress }] = alive
+    const [name, { reason, listenAddress }] = alive
     return notReadyError(
       group,
-      `the server of ${name} answers at ${listenAddress}, but the worker on its host does not${why === undefined ? '' : ` (${why})`}`,
+      `the server of ${name} answers at ${listenAddress}, but the worker on its host does not${reason === undefined ? '' : ` (${reason})`}`,
       `start or restart the worker on the host of ${name}, then try again: an unplanned failover is for a primary that is down`,
     )
   }

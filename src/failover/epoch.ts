@@ -227,7 +227,7 @@ async function killLockHolders(path: string): Promise<number[]> {
   const all = [...new Set([...(await listDescendants(holders)), ...holders])]
   for (const pid of all) sendSignal(pid, 'SIGKILL')
   const isReleased = async () => (await listLockHolders(path)).every((pid) => !holders.includes(pid))
-  await until(isReleased, { timeoutMs: 10_000, everyMs: 20, what: `the holders of ${path} to end` })
+  await until(isReleased, { timeoutMs: 10_000, everyMs: 20, label: `the holders of ${path} to end` })
   return all
 }
 

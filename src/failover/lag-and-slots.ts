@@ -23,7 +23,7 @@ export interface ReplicationLag {
   /** True if the standby's WAL receiver reports the status `streaming`. */
   streaming: boolean
   timeline?: number
-  why?: string
+  reason?: string
   /** Reason why replay is paused or delayed, with the SQL to fix it. */
   held?: string
 }
@@ -58,7 +58,7 @@ export async function measureLag(primary: Site | undefined, standby: Site): Prom
   try {
     row = await queryRow<StandbyRow>(siteConnectionString(standby), STANDBY_STATUS_SQL)
   } catch (error) {
-    return { known: false, streaming: false, why: `site ${standby.name} does not answer: ${messageOf(error)}` }
+    return { known: false, streaming: false, reason: `site ${standby.name} does not answer: ${messageOf(error)}` }
   }
   const { streaming, timeline, received, replayed } = row
   const status = {
@@ -68,7 +68,7 @@ export async function measureLag(primary: Site | undefined, standby: Site): Prom
     replayedLsn: replayed ?? undefined,
     held: explainReplayDelay(row),
   }
-  const unknown = (why: string, primaryLsn?: string): ReplicationLag => ({ ...status, known: false, primaryLsn, why })
+  const unknown = (reason: string, primaryLsn?: string): ReplicationLag => ({ ...status, known: false, primaryLsn, reason })
   if (!row.standby) return unknown(`site ${standby.name} is not a standby`)
   if (!replayed) return unknown(`site ${standby.name} has replayed nothing yet`)
   if (!primary) return unknown('the primary does not answer')
@@ -184,7 +184,7 @@ export async function ensureSlot(primary: Site): Promise<void> {
 export async function awaitSlotFree(primary: Site): Promise<void> {
   const name = primary.database.slot
   const free = async () => !(await listSlots(primary)).some((slot) => slot.name === name && slot.active)
-  await until(free, { timeoutMs: 90_000, everyMs: 200, what: `slot ${name} on site ${primary.name} to be free`, signal: primary.signal })
+  await until(free, { timeoutMs: 90_000, everyMs: 200, label: `slot ${name} on site ${primary.name} to be free`, signal: primary.signal })
 }
 
 /** Checks for inactive slots that are lost or retain more WAL than `max_wal_size`. */

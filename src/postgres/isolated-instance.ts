@@ -164,7 +164,7 @@ async function stopPostmaster(dataDir: string, graceMs: number): Promise<void> {
     for (const signal of ['SIGINT', 'SIGQUIT'] as const) {
       const timeoutMs = timeoutsBySignal[signal]
       sendSignal(running.pid, signal)
-      const stopped = await until(hasExited, { timeoutMs, what: `PostgreSQL in ${dataDir} to stop` }).catch(() => false)
+      const stopped = await until(hasExited, { timeoutMs, label: `PostgreSQL in ${dataDir} to stop` }).catch(() => false)
       if (stopped) break
     }
   }

@@ -115,8 +115,8 @@ export async function stopProcessesIn(folder: string, graceMs = 5_000): Promise<
   await stopProcesses(listTargets, graceMs, `the processes in ${folder} to exit`)
 }
 
-/** Stops the listed processes with SIGTERM, and with SIGKILL after `graceMs`. `what` describes the wait in a timeout error. */
-async function stopProcesses(listTargets: () => Promise<number[]>, graceMs: number, what: string): Promise<void> {
+/** Stops the listed processes with SIGTERM, and with SIGKILL after `graceMs`. `label` describes the wait in a timeout error. */
+async function stopProcesses(listTargets: () => Promise<number[]>, graceMs: number, label: string): Promise<void> {
   const signalTargets = async (signal: NodeJS.Signals) => {
     for (const pid of await listTargets()) sendSignal(pid, signal)
   }
@@ -124,7 +124,7 @@ async function stopProcesses(listTargets: () => Promise<number[]>, graceMs: numb
   // Signal on every poll, because a process may fork between the scan and the signal.
   const kill = () => signalTargets('SIGKILL').then(haveExited)
   await signalTargets('SIGTERM')
-  await until(haveExited, { timeoutMs: graceMs, what }).catch(() => until(kill, { timeoutMs: 30_000, what: `${what} after SIGKILL` }))
+  await until(haveExited, { timeoutMs: graceMs, label }).catch(() => until(kill, { timeoutMs: 30_000, label: `${label} after SIGKILL` }))
 }
 
 /** Returns the environment that marks a command and all its descendants, so that `stopMarked` can find them. */

@@ -165,8 +165,8 @@ export async function terminate(launched: LaunchedProgram, { graceMs = 10_000, s
 }
 
 async function waitForGroupExit(group: number, timeoutMs: number): Promise<boolean> {
-  const what = `process group ${group} to exit`
-  return until(() => !isGroupAlive(group), { timeoutMs, everyMs: 20, what }).catch(() => !isGroupAlive(group))
+  const label = `process group ${group} to exit`
+  return until(() => !isGroupAlive(group), { timeoutMs, everyMs: 20, label }).catch(() => !isGroupAlive(group))
 }
 
 export interface OsUser {

@@ -11,7 +11,7 @@ export interface UntilOptions {
   /** The polling interval. The default is 50 ms. */
   everyMs?: number
   /** A description of the awaited condition. It completes the timeout message "waited 5 s for …". */
-  what: string
+  label: string
   signal?: AbortSignal
 }
 
@@ -23,11 +23,11 @@ export interface UntilOptions {
  * @throws CANCELLED if the signal is aborted.
  */
 export async function until<T>(check: () => Promise<T | undefined | false> | T | undefined | false, options: UntilOptions): Promise<T> {
-  const { timeoutMs, everyMs = 50, what, signal } = options
+  const { timeoutMs, everyMs = 50, label, signal } = options
   const ended = new AbortController()
   const { promise: interrupted, reject } = Promise.withResolvers<never>()
-  const timer = setTimeout(() => reject(errors.processTimeout(`waited ${timeoutMs / 1000} s for ${what}`, { object: what })), timeoutMs)
-  const cancel = () => reject(errors.cancelled(`cancelled while waiting for ${what}`, { object: what, cause: signal?.reason }))
+  const timer = setTimeout(() => reject(errors.processTimeout(`waited ${timeoutMs / 1000} s for ${label}`, { object: label })), timeoutMs)
+  const cancel = () => reject(errors.cancelled(`cancelled while waiting for ${label}`, { object: label, cause: signal?.reason }))
   if (signal?.aborted) cancel()
   signal?.addEventListener('abort', cancel, { once: true })
   try {

@@ -35,7 +35,7 @@ export interface Stall {
 export interface WatchdogOptions {
   timeoutMs: number
   /** Builds the error that a stalled attempt throws. */
-  errorOf(stall: Stall): Error
+  createError(stall: Stall): Error
 }
 
 /** Timeout for checking or releasing a watched resource. Both calls may hang on the same dead connection as the stalled work. */
@@ -51,7 +51,7 @@ export class Watchdog {
   /** A random ID of the attempt, which is used to name its database sessions. */
   readonly id = randomBytes(4).toString('hex')
   readonly timeoutMs: number
-  readonly #errorOf: WatchdogOptions['errorOf']
+  readonly #createError: WatchdogOptions['createError']
   readonly #resources = new Map<unknown, WatchedResource>()
   readonly #probes = new Map<WatchedResource, Promise<void>>()
   readonly #stalled = new AbortController()
@@ -61,9 +61,9 @@ export class Watchdog {
   #silentMs = 0
   #exemptions = 0
 
-  constructor({ timeoutMs, errorOf }: WatchdogOptions) {
+  constructor({ timeoutMs, createError }: WatchdogOptions) {
     this.timeoutMs = timeoutMs
-    this.#errorOf = errorOf
+    this.#createError = createError
   }
 
   /** A signal that is aborted when the watchdog detects a stall. */
@@ -107,7 +107,7 @@ export class Watchdog {
   }
 
   /**
-   * Runs `body` under the watchdog. After a stall, throws the error that the option `errorOf` builds, even if `body` ignores the abort
+   * Runs `body` under the watchdog. After a stall, throws the error that the option `createError` builds, even if `body` ignores the abort
    * signal and never settles.
    */
   async run<T>(body: () => Promise<T>): Promise<T> {
@@ -118,11 +118,11 @@ export class Watchdog {
     )
     if (!(await this.#awaitStall(settled))) return work
     const waitingFor = [...new Set([...this.#resources.values()].flatMap(({ label }) => label ?? []))]
-    this.#stalled.abort(this.#errorOf({ waitingFor, leftovers: [] }))
+    this.#stalled.abort(this.#createError({ waitingFor, leftovers: [] }))
     const [leftovers, hasEnded] = await Promise.all([this.#stopAll(), raceTimeout(Math.min(this.timeoutMs, CLEANUP_MS), settled)])
     // The clean-up of the work may have opened connections that hang too.
     const stopErrors = hasEnded ? leftovers : await this.#stopAll()
-    const error = this.#errorOf({ waitingFor, leftovers: stopErrors })
+    const error = this.#createError({ waitingFor, leftovers: stopErrors })
     this.#abandoned.abort(error)
     throw error
   }

@@ -128,12 +128,12 @@ export async function searchRepositories<T extends { id: string }>(
 
 /**
  * Opens a WAL archive that `holdfast wal push` writes. Uses the archive's own repository, or else the first readable replica. With
- * `together`, segments that one repository lacks are read from the others. If no repository is readable, uses the archive's own repository,
+ * `includeReplicas`, segments that one repository lacks are read from the others. If no repository is readable, uses the archive's own repository,
  * so that reads report the error of that repository.
  *
  * @throws NOT_FOUND if the archive is not configured.
  */
-export async function openWalArchive(config: Config, archive: string, { together = false } = {}): Promise<FetchableWalArchive> {
+export async function openWalArchive(config: Config, archive: string, { includeReplicas = false } = {}): Promise<FetchableWalArchive> {
   const own = getConfigEntry('archive', config.archives, archive).repository
   const replicas = listArchiveRepositories(config, archive).slice(1)
   const open = async (repository: string) => ({
@@ -169,7 +169,7 @@ export async function openWalArchive(config: Config, archive: string, { together
     })
     return readable
   }
-  const readable = await openReadable({ all: together })
+  const readable = await openReadable({ all: includeReplicas })
   const [first] = readable
   if (!first) return open(own)
   const store = readable.length > 1 ? createUnionReader(readable.map((opened) => opened.store)) : first.store

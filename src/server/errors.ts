@@ -4,7 +4,7 @@ import { hasZodFastifySchemaValidationErrors } from 'fastify-type-provider-zod'
 import { html } from 'ghtml'
 import type { Principal } from './token-roles.ts'
 import { errors, EXIT } from '../core/errors.ts'
-import { type Failure, failureOf } from '../temporal/runs/convert-failure.ts'
+import { type Failure, toFailure } from '../temporal/runs/convert-failure.ts'
 import { renderNextStep, renderPage } from './pages/components.ts'
 
 /** An RFC 9457 problem document, extended with Holdfast's error code and hint. */
@@ -18,7 +18,7 @@ export interface HttpProblem extends Omit<Failure, 'exitCode'> {
 
 /** Converts any error to a problem document with a suitable HTTP status. */
 export function toHttpProblem(error: unknown): HttpProblem {
-  const { exitCode, ...failure } = failureOf(convertFastifyError(error))
+  const { exitCode, ...failure } = toFailure(convertFastifyError(error))
   const status = selectHttpStatus(failure.code, exitCode, error)
   return { type: `urn:holdfast:error:${failure.code}`, title: TITLES[status] ?? 'Failed', status, detail: failure.message, ...failure }
 }

@@ -69,10 +69,11 @@ export function createTemporalInspector(connect: () => Promise<Client>, config: 
     const groupRuns = runs.filter(({ subject }) => subject === group)
     const check = groupRuns.find(isCompletedReadinessCheck)
     const change = groupRuns.find(isEndedSwitch)
-    const resultOf = (id: string) => workflow.getHandle(id).result()
-    const plan = check && (await plans(group, check.workflowId, () => resultOf(check.workflowId) as Promise<Readiness>))
+    const getResult = (id: string) => workflow.getHandle(id).result()
+    const plan = check && (await plans(group, check.workflowId, () => getResult(check.workflowId) as Promise<Readiness>))
     // Cache by start time, because all failovers of a group share one workflow ID.
-    const report = change && (await reports(group, change.startedAt, () => resultOf(change.workflowId).then(sitesAndApprovals, () => ({}))))
+    const report =
+      change && (await reports(group, change.startedAt, () => getResult(change.workflowId).then(sitesAndApprovals, () => ({}))))
     return buildGroupOverview(group, runs, { plan, report })
   }
 

@@ -43,7 +43,7 @@ export async function registerSearchAttributes(client: Client, { dryRun = false 
   await until(async () => (await findMissingAttributes(client)).length === 0, {
     timeoutMs: 30_000,
     everyMs: 100,
-    what: `the search attributes of the namespace "${namespace}"`,
+    label: `the search attributes of the namespace "${namespace}"`,
   })
   return names
 }

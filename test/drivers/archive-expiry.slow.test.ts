@@ -56,7 +56,7 @@ async function moment(): Promise<Moment> {
 /** Waits for at least one full second, because backup and archive timestamps have one-second resolution. */
 async function nextSecond(): Promise<void> {
   const before = Math.floor(Date.now() / 1000)
-  await until(() => Math.floor(Date.now() / 1000) > before + 1, { timeoutMs: 60_000, what: 'the next second' })
+  await until(() => Math.floor(Date.now() / 1000) > before + 1, { timeoutMs: 60_000, label: 'the next second' })
 }
 
 beforeAll(async () => {

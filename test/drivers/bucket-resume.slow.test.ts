@@ -34,11 +34,11 @@ beforeEach(() => {
 /** Runs one attempt of the current backup. The attempt is cancelled after it has packed `stopAt` objects. */
 function runAttempt(attempt: number, stopAt = Number.POSITIVE_INFINITY, source: ArtifactSource = bench.source()): Promise<Manifest> {
   const context = contextFor(({ phase, parts = 0 }) => phase === 'objects' && parts >= stopAt)
-  const earlier = kept && { kept: { checkpoint: kept, source } }
+  const earlier = kept && { previousCheckpoint: { checkpoint: kept, source } }
   const keep = (checkpoint: Artifact) => {
     kept = checkpoint
   }
-  return takePoint(driver, bench.repository, { ...request, attempt, keep, ...earlier }, context)
+  return takePoint(driver, bench.repository, { ...request, attempt, saveCheckpoint: keep, ...earlier }, context)
 }
 
 /** Returns the attempt that wrote a key. Keys contain the number from the second attempt on. */

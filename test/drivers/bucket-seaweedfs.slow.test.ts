@@ -42,7 +42,7 @@ describe.skipIf(!lookUpProgram('weed'))('a SeaweedFS bucket', () => {
             () => true,
             () => false,
           ),
-        { timeoutMs: 60_000, what: key },
+        { timeoutMs: 60_000, label: key },
       )
     const flat = keys.filter((key) => key.startsWith('k'))
     for (let at = 0; at < flat.length; at += 8) await Promise.all(flat.slice(at, at + 8).map(write))

@@ -288,7 +288,7 @@ test('the secret is in no process list while an update runs, and a cancelled upd
     const running = () => commandLines().filter(({ line, parent }) => parent === process.pid && /(^|\/)nsupdate\0-v\0/.test(line))
     const [nsupdate] = await until(() => (running().length > 0 ? running() : false), {
       timeoutMs: 30_000,
-      what: 'nsupdate to run',
+      label: 'nsupdate to run',
       everyMs: 10,
     })
     expect(commandLines().filter(({ line }) => line.includes(dns.key.secret))).toEqual([])

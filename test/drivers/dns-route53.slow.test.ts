@@ -234,7 +234,7 @@ async function behindStub(pendingTimes: number | 'denied', use: (endpoint: strin
           ({ ok }) => ok,
           () => false,
         ),
-      { timeoutMs: 60_000, what: 'the stub' },
+      { timeoutMs: 60_000, label: 'the stub' },
     )
     await use(endpoint)
   } finally {
@@ -270,7 +270,7 @@ describe('a Route 53 change in status PENDING', () => {
       const failure = failureOf((await trafficFor(name, { endpoint })).move(WEST, { signal: cancelled.signal }))
       await until(async () => Object.keys((await (await fetch(`${endpoint}/asked`)).json()) as object).length > 0, {
         timeoutMs: 30_000,
-        what: 'the first question',
+        label: 'the first question',
       })
       cancelled.abort()
       expect(await failure).toMatchObject({ code: 'CANCELLED' })

@@ -152,7 +152,7 @@ test('rewinds right after a promotion, where plain pg_rewind does nothing, and r
     timeline.catch(() => {})
     const asked = async () =>
       (await east.place.query("select from pg_stat_activity where query = 'checkpoint' and state = 'active'")).length > 0
-    await until(asked, { timeoutMs: 30_000, what: 'the checkpoint that pg_rewind needs' })
+    await until(asked, { timeoutMs: 30_000, label: 'the checkpoint that pg_rewind needs' })
   } finally {
     process.kill(checkpointer, 'SIGCONT')
   }

@@ -129,10 +129,10 @@ test('a backend that outlives its postmaster fails a planned fence and is killed
   const writer = await procedure(place, 'survivor')
   await until(async () => (await pair.primary.query('select 1 from noise limit 1')).length > 0, {
     timeoutMs: 60_000,
-    what: 'the procedure to commit',
+    label: 'the procedure to commit',
   })
   await killPostmaster()
-  await until(async () => (await listSitePids(east)).length === 1, { timeoutMs: 60_000, what: 'all but the procedure to end' })
+  await until(async () => (await listSitePids(east)).length === 1, { timeoutMs: 60_000, label: 'all but the procedure to end' })
   await expect(fenceSite(east, { epoch: ++epoch, mode: 'planned', timeoutMs: 2_000 })).rejects.toMatchObject({
     code: 'FENCE_UNVERIFIED',
     next: expect.stringContaining('fail over without --planned'),

@@ -81,7 +81,7 @@ async function startSuspendedWorker(epoch: number) {
     { logFile },
   )
   const said = (pattern: RegExp) =>
-    until(async () => pattern.exec(await readFile(logFile, 'utf8'))?.[0], { timeoutMs: 60_000, what: String(pattern) })
+    until(async () => pattern.exec(await readFile(logFile, 'utf8'))?.[0], { timeoutMs: 60_000, label: String(pattern) })
   await said(/recorded/)
   process.kill(daemon.pid, 'SIGSTOP')
   return {
@@ -159,13 +159,13 @@ describe('a failover group, from streaming to a planned switch', () => {
       await pair.standby.query(hold)
       await pair.standby.query('select pg_reload_conf()')
       const found = { ok: false, detail: expect.stringContaining(word) }
-      await until(() => planFor('planned'), { timeoutMs: 60_000, what: 'the finding' })
+      await until(() => planFor('planned'), { timeoutMs: 60_000, label: 'the finding' })
       expect(await planFor('planned')).toMatchObject({ ...found, blocking: true })
       expect(await planFor('unplanned')).toMatchObject({ ...found, blocking: false })
       expect(await planFor('rebuild')).toBeUndefined()
       await pair.standby.query(release)
       await pair.standby.query('select pg_reload_conf()')
-      await until(async () => (await planFor('planned')) === undefined, { timeoutMs: 60_000, what: 'the finding to go' })
+      await until(async () => (await planFor('planned')) === undefined, { timeoutMs: 60_000, label: 'the finding to go' })
     })
 
     test('waits for the standby to catch up before a planned stop', async () => {
@@ -182,7 +182,7 @@ describe('a failover group, from streaming to a planned switch', () => {
             "select 1 from pg_stat_activity where query like '%pg_stat_replication%' and application_name = 'holdfast'",
           )
         ).length > 0
-      await until(checkpointed, { timeoutMs: 30_000, what: 'the look at the standby' })
+      await until(checkpointed, { timeoutMs: 30_000, label: 'the look at the standby' })
       expect(ended).toBe(false)
       await pair.standby.query('select pg_wal_replay_resume()')
       await preparing
@@ -193,7 +193,7 @@ describe('a failover group, from streaming to a planned switch', () => {
       const lag = () => measureLag(east, west)
       await awaitStreaming(pair.primary)
       await pair.primary.query('insert into writes values (1)')
-      await until(async () => (await lag()).seconds === 0, { timeoutMs: 60_000, what: 'the standby to replay all' })
+      await until(async () => (await lag()).seconds === 0, { timeoutMs: 60_000, label: 'the standby to replay all' })
       await pair.standby.query('select pg_wal_replay_pause()')
       await pair.primary.query('insert into writes values (2)')
       const behind = await lag()
@@ -223,7 +223,7 @@ describe('a failover group, from streaming to a planned switch', () => {
       expect(await first('alone')).toMatchObject({ epoch: 1, note: 'alone' })
       await pair.primary.query("alter system set synchronous_standby_names = 'nobody'")
       await pair.primary.query('select pg_reload_conf()')
-      await until(async () => (await inspectSite(east)).synchronousStandbyNames === 'nobody', { timeoutMs: 60_000, what: 'the setting' })
+      await until(async () => (await inspectSite(east)).synchronousStandbyNames === 'nobody', { timeoutMs: 60_000, label: 'the setting' })
       // Commits wait only after the checkpointer has read the setting.
       await pair.primary.query('checkpoint')
       await expect(first('waits', 1_000)).rejects.toMatchObject({
@@ -232,7 +232,7 @@ describe('a failover group, from streaming to a planned switch', () => {
         next: expect.stringContaining('alter system set synchronous_standby_names'),
       })
       const waiting = () => pair.primary.query("select 1 from pg_stat_activity where wait_event = 'SyncRep'")
-      await until(async () => (await waiting()).length === 0, { timeoutMs: 60_000, what: 'the waiting session to end' })
+      await until(async () => (await waiting()).length === 0, { timeoutMs: 60_000, label: 'the waiting session to end' })
       await pair.primary.query('alter system reset synchronous_standby_names')
       await pair.primary.query('select pg_reload_conf()')
       expect(await first('again')).toMatchObject({ note: 'again' })
@@ -253,7 +253,7 @@ describe('a failover group, from streaming to a planned switch', () => {
         await awaitStreaming(pair.primary)
         await until(async () => (await ids(pair.standby)).length === 1, {
           timeoutMs: 60_000,
-          what: 'the standby to follow the old primary',
+          label: 'the standby to follow the old primary',
         })
       } finally {
         await straggler.stop()
@@ -275,7 +275,7 @@ describe('a failover group, from streaming to a planned switch', () => {
       const pid = Number(
         await until(async () => (await readFile(frozen, 'utf8').catch(() => '')).trim() || undefined, {
           timeoutMs: 30_000,
-          what: 'psql to be frozen',
+          label: 'psql to be frozen',
         }),
       )
       const revoked = await revokePromotion(west, ++epoch, { patienceMs: 300 })
@@ -290,7 +290,7 @@ describe('a failover group, from streaming to a planned switch', () => {
       process.kill((await readPidFile(east))?.pid as number, 'SIGKILL')
       await fenceSite(east, { epoch: ++epoch, mode: 'unplanned', timeoutMs: 5_000 })
       await rename(join(east.dataDir, 'pg_wal'), join(work, 'lost-disk'))
-      expect(await drainArchive(east, push)).toMatchObject({ reachable: false, segments: [], why: expect.stringContaining('pg_wal') })
+      expect(await drainArchive(east, push)).toMatchObject({ reachable: false, segments: [], reason: expect.stringContaining('pg_wal') })
       expect(await awaitReplayEnd(west, { quietMs: 500 })).toMatchObject({ reached: true })
       await rename(join(work, 'lost-disk'), join(east.dataDir, 'pg_wal'))
       await unfenceSite(east, ++epoch)

@@ -99,7 +99,7 @@ async function churnWal(place: PairSite): Promise<void> {
 async function switchWalAndAwaitArchive(place: PairSite): Promise<void> {
   const [row] = await place.query("select pg_logical_emit_message(false, 'life', 'on'), pg_walfile_name(pg_switch_wal()) as name")
   const there = async () => (await readdir(archive)).includes(String(row?.['name']))
-  await until(there, { timeoutMs: 60_000, what: `${row?.['name']} to be archived` })
+  await until(there, { timeoutMs: 60_000, label: `${row?.['name']} to be archived` })
 }
 
 describe('planned switches', () => {
@@ -174,7 +174,7 @@ describe('crashes', () => {
     await writeFile(join(work, 'down'), '')
     await fillSegments(pair.primary, 3)
     const refused = async () => (await checkSiteArchiver(east)).ok === false
-    await until(refused, { timeoutMs: 30_000, what: 'the archiver to fail' })
+    await until(refused, { timeoutMs: 30_000, label: 'the archiver to fail' })
     const unsent = (await listUnarchivedWal(join(east.dataDir, 'pg_wal'))).filter((name) => name.length === 24)
     expect((await checkSiteArchiver(east)).detail).toContain(String(unsent[0]))
     await catchUp(sideOf(pair, pair.primary), sideOf(pair, pair.standby))
@@ -215,7 +215,7 @@ describe.skipIf(!lookUpProgram('postgres-17'))('with PostgreSQL 17', () => {
           expect(await consume(from)).toEqual([])
           return (await readSlotFiles(to.dataDir)).some(({ name, synced }) => name === 'cdc' && synced)
         },
-        { timeoutMs: 90_000, everyMs: 500, what: `the slot to be on ${to.name}` },
+        { timeoutMs: 90_000, everyMs: 500, label: `the slot to be on ${to.name}` },
       )
     await carried(pair.standby, east)
     await pair.standby.query('insert into t values (1)')
@@ -237,7 +237,7 @@ describe.skipIf(!lookUpProgram('postgres-18'))('with PostgreSQL 18', () => {
       await pair.primary.query('checkpoint')
       return (await checkIdleSlots(east)).detail.includes(`${pair.slot} is lost (idle_timeout)`)
     }
-    await until(givenUp, { timeoutMs: 60_000, everyMs: 500, what: 'the slot to be given up' })
+    await until(givenUp, { timeoutMs: 60_000, everyMs: 500, label: 'the slot to be given up' })
     // Otherwise a checkpoint could invalidate the new slot before the standby has started.
     await pair.primary.query('alter system reset idle_replication_slot_timeout')
     await pair.primary.query('select pg_reload_conf()')

@@ -230,10 +230,10 @@ describe('a promoted server whose timeline history is missing from the archive',
     const taking = takePoint(source.driver, source.repository, nextRequest(), { ...contextFor(), signal: cancel.signal })
     const isWaiting = async () =>
       (await source.cluster.query("select from pg_stat_progress_basebackup where phase like '%archiving%'")).length > 0
-    await until(isWaiting, { timeoutMs: 120_000, everyMs: 250, what: 'the backup to wait for the archive' })
+    await until(isWaiting, { timeoutMs: 120_000, everyMs: 250, label: 'the backup to wait for the archive' })
     cancel.abort()
     await expect(taking).rejects.toMatchObject({ code: 'CANCELLED' })
-    await until(async () => !(await isWaiting()), { timeoutMs: 60_000, everyMs: 250, what: 'the WAL sender to end' })
+    await until(async () => !(await isWaiting()), { timeoutMs: 60_000, everyMs: 250, label: 'the WAL sender to end' })
   })
 })
 
@@ -250,7 +250,7 @@ describe('a backup that waits for the archive', () => {
     await source.cluster.query('select pg_reload_conf()')
   }
   const untilRow = (sql: string) =>
-    until(async () => (await source.cluster.query(sql)).length > 0, { timeoutMs: 120_000, everyMs: 250, what: sql })
+    until(async () => (await source.cluster.query(sql)).length > 0, { timeoutMs: 120_000, everyMs: 250, label: sql })
 
   /** Makes the archiver fail and starts a backup with a fake worker clock. Returns once the backup is waiting. */
   async function startWaiting() {
@@ -264,7 +264,7 @@ describe('a backup that waits for the archive', () => {
     const ended = takePoint(source.driver, source.repository, nextRequest(), { ...contextFor(), onProgress }).catch((error) => error)
     const looked = (times: number) => {
       const wanted = looks + times
-      return until(() => looks >= wanted, { timeoutMs: 120_000, what: 'the backup to look at the archiver' })
+      return until(() => looks >= wanted, { timeoutMs: 120_000, label: 'the backup to look at the archiver' })
     }
     await looked(1)
     return { ended, looked }

@@ -93,9 +93,9 @@ describe('importing an event store dump', () => {
     await dump('parts', 'mnx-lens-rel.sql.gz', ['--schema=lens_rel', '--compress=9'])
     await dump('parts', 'mnx-schema.sql', ['--schema-only'])
     await dump('parts', 'other.sql', [], 'other')
-    const { backups, left } = await findIn(driver(), [join(root, 'parts')])
+    const { backups, skipped } = await findIn(driver(), [join(root, 'parts')])
     expect(backups).toEqual([])
-    expect(Object.fromEntries(left.map(({ from, reason }) => [from.slice(root.length + '/parts/'.length), reason]))).toEqual({
+    expect(Object.fromEntries(skipped.map(({ from, reason }) => [from.slice(root.length + '/parts/'.length), reason]))).toEqual({
       'mnx-eventlog.sql.gz': 'it has only rows, and no definitions',
       'mnx-lens-rel.sql.gz': expect.stringMatching(
         /not a dump of this source.* event_core\.event_log, event_core\.outbox, event_core\.projector_watermarks$/,

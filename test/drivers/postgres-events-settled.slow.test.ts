@@ -89,7 +89,7 @@ describe('the event log inventory of a recovery point', () => {
       {
         timeoutMs: 120_000,
         everyMs: 200,
-        what: 'the capture to look who holds a number',
+        label: 'the capture to look who holds a number',
       },
     )
     await late.query('commit')

@@ -193,7 +193,7 @@ describe('a failed dump', () => {
     } finally {
       await locker.end()
     }
-    await until(async () => (await sessions()).length === 0, { timeoutMs: 60_000, what: 'the sessions to end' })
+    await until(async () => (await sessions()).length === 0, { timeoutMs: 60_000, label: 'the sessions to end' })
     expect(await stored(request.id)).toEqual([])
   })
 
@@ -210,7 +210,7 @@ describe('a failed dump', () => {
         code: 'PROCESS_FAILED',
         message: expect.stringContaining('SIGKILL'),
       })
-      await until(async () => (await sessions()).length === 0, { timeoutMs: 60_000, what: 'the sessions to end' })
+      await until(async () => (await sessions()).length === 0, { timeoutMs: 60_000, label: 'the sessions to end' })
       expect(await stored(request.id)).toEqual([])
     } finally {
       await rm(binDir, { recursive: true })
@@ -312,12 +312,12 @@ describe('a restored instance', () => {
     await client.query('checkpoint')
     await client.end()
     process.kill((await findRunningInstance(join(dir, 'data')))?.pid ?? 0, 'SIGKILL')
-    await until(async () => !(await findRunningInstance(join(dir, 'data'))), { timeoutMs: 60_000, what: 'the server to be gone' })
+    await until(async () => !(await findRunningInstance(join(dir, 'data'))), { timeoutMs: 60_000, label: 'the server to be gone' })
     expect(failures(await verify())).toEqual([])
 
     const running = await findRunningInstance(join(dir, 'data'))
     process.kill(running?.pid ?? 0, 'SIGINT')
-    await until(async () => !(await findRunningInstance(join(dir, 'data'))), { timeoutMs: 60_000, what: 'the server to stop' })
+    await until(async () => !(await findRunningInstance(join(dir, 'data'))), { timeoutMs: 60_000, label: 'the server to stop' })
     const file = join(dir, 'data', String(index.file))
     const bytes = await readFile(file)
     bytes.copy(bytes, 8192 + 4000, 8192 + 6000, 8192 + 7000)

@@ -101,8 +101,11 @@ describe('importing a PostgreSQL dump', () => {
     await run({ program: 'cp', args: [join(folder, '2025-01-19T020000Z.sql'), join(folder, 'copy_20250119_020000.sql')] })
     await gzip(join(folder, 'copy_20250119_020000.sql'))
     const found = await findIn(driver(), [folder])
-    expect(found).toMatchObject({ already: 1, left: [], backups: [{ createdAt: '2025-01-19T02:00:00.000Z' }] })
-    expect(await findIn(driver(), [folder], new Set(found.backups.map(({ origin }) => origin)))).toMatchObject({ already: 2, backups: [] })
+    expect(found).toMatchObject({ alreadyImported: 1, skipped: [], backups: [{ createdAt: '2025-01-19T02:00:00.000Z' }] })
+    expect(await findIn(driver(), [folder], new Set(found.backups.map(({ origin }) => origin)))).toMatchObject({
+      alreadyImported: 2,
+      backups: [],
+    })
     const [manifest] = await importWithDriver(driver(), repository, [join(folder, 'copy_20250119_020000.sql.gz')])
     expect(manifest?.artifacts.map(({ part }) => part)).toEqual(['plain'])
     await withRestoredInstance(manifest as Manifest, async (ask, red) => {
@@ -157,15 +160,15 @@ describe('importing a PostgreSQL dump', () => {
     await gzip(packed)
     const whole = await readFile(`${packed}.gz`)
     await writeFile(`${packed}.gz`, whole.subarray(0, whole.length - 1000))
-    const { backups, left } = await findIn(driver(), [folder])
+    const { backups, skipped } = await findIn(driver(), [folder])
     expect(backups).toEqual([])
-    expect(left.map(({ from, damaged }) => [from.slice(folder.length + 1), damaged])).toEqual([
+    expect(skipped.map(({ from, damaged }) => [from.slice(folder.length + 1), damaged])).toEqual([
       ['cut-packed.sql.gz', true],
       ['cut.dump', true],
       ['cut.sql', true],
       ['flipped.dump', true],
     ])
-    expect(left.find(({ from }) => from.endsWith('cut.sql'))?.reason).toMatch(/is truncated/)
+    expect(skipped.find(({ from }) => from.endsWith('cut.sql'))?.reason).toMatch(/is truncated/)
   })
 
   it('skips dumps that cannot restore this database, and reports the reason', async () => {
@@ -181,9 +184,9 @@ describe('importing a PostgreSQL dump', () => {
       args: [`--file=${join(folder, 'server.sql')}`],
       env: pgEnvironment(cluster.connection('shop')),
     })
-    const { backups, left } = await findIn(driver(), [folder])
+    const { backups, skipped } = await findIn(driver(), [folder])
     expect(backups).toEqual([])
-    const reasons = Object.fromEntries(left.map(({ from, reason, damaged }) => [from.slice(folder.length + 1), damaged || reason]))
+    const reasons = Object.fromEntries(skipped.map(({ from, reason, damaged }) => [from.slice(folder.length + 1), damaged || reason]))
     expect(reasons).toEqual({
       README: expect.stringMatching(/neither a pg_dump archive nor an SQL script/),
       'connects.sql': expect.stringMatching(/may affect other databases: CREATE DATABASE shop/),
@@ -209,9 +212,9 @@ describe('importing a PostgreSQL dump', () => {
   it('reports an unreadable file and continues the search', async () => {
     await dump('backup.dump', '-Fc')
     // Reading /proc/self/mem fails even for root.
-    const { backups, left } = await findIn(driver(), ['/proc/self/mem', folder])
+    const { backups, skipped } = await findIn(driver(), ['/proc/self/mem', folder])
     expect(backups).toHaveLength(1)
-    expect(left).toEqual([{ from: '/proc/self/mem', reason: expect.stringMatching(/EIO/), damaged: true }])
+    expect(skipped).toEqual([{ from: '/proc/self/mem', reason: expect.stringMatching(/EIO/), damaged: true }])
   })
 
   it('rejects an empty path list, a relative path and a missing path', async () => {

@@ -203,7 +203,7 @@ describe('restoring a cluster in place', () => {
     await callService(service().start)
     // pg_ctl start returns before recovery has finished.
     const recovered = () => notes().catch(() => false as const)
-    expect(await until(recovered, { timeoutMs: 60_000, what: 'the recovery to end' })).toEqual(['before'])
+    expect(await until(recovered, { timeoutMs: 60_000, label: 'the recovery to end' })).toEqual(['before'])
   })
 
   it('warns and does not roll back if Holdfast cannot log in to the restored cluster', async () => {

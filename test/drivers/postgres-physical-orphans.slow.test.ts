@@ -18,9 +18,9 @@ const engine = () => openStanza({ pgbackrestConfig: source.configFile, stanza: S
 const labels = async () => (await engine().info()).backups.map(({ label }) => label)
 const labelOf = async (id: string) => (await engine().info()).backups.find(({ pointId }) => pointId === id)?.label as string
 
-const capture = (id: string, kind: PointKind, known: string[], context = quiet()) => {
+const capture = (id: string, kind: PointKind, recordedLabels: string[], context = quiet()) => {
   const sink = createArtifactSink({ store: source.store, prefix: `${id}/`, attempt: 1, recipients: [source.identity.recipient] })
-  return source.driver.backup(context, { id, kind, attempt: 1, known }, sink)
+  return source.driver.backup(context, { id, kind, attempt: 1, recordedLabels }, sink)
 }
 
 /** Runs a backup that fails right after pgBackRest has finished, and returns its label. */

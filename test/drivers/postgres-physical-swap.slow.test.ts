@@ -66,7 +66,7 @@ describe('between the two renames', () => {
     const server = await startDaemon({ program: 'sleep', args: ['600'], cwd: kept }, { logFile: join(root, 'log') })
     try {
       const works = async () => (await processesIn(kept)).some(({ name }) => name === 'sleep')
-      await until(works, { timeoutMs: 60_000, what: 'the process to work there' })
+      await until(works, { timeoutMs: 60_000, label: 'the process to work there' })
       await expect(swap(place)).rejects.toMatchObject({
         code: 'SOURCE_LOCKED',
         retryable: false,

@@ -76,10 +76,10 @@ describe.skipIf(!lookUpProgram('postgres-17') || !lookUpProgram('pgbackrest-newe
       before = withServerVersion(await source.take('20260101_000000_full', 'full'), '15.1')
       // Backup timestamps have a resolution of one second.
       const taken = Date.parse(before.completedAt)
-      await until(() => Date.now() > taken + 2000, { timeoutMs: 60_000, what: 'a moment that is surely after the backup' })
+      await until(() => Date.now() > taken + 2000, { timeoutMs: 60_000, label: 'a moment that is surely after the backup' })
       await source.cluster.query(`insert into orders values ('kept')`)
       moment = new Date(Date.now() + 1).toISOString()
-      await until(() => Date.now() > Date.parse(moment), { timeoutMs: 60_000, what: 'the moment to be over' })
+      await until(() => Date.now() > Date.parse(moment), { timeoutMs: 60_000, label: 'the moment to be over' })
       await source.cluster.query(`insert into orders values ('too late')`)
       await source.driver.pointInTime.switchWal()
       upgraded = await upgrade(source.cluster)

@@ -43,7 +43,7 @@ const backrestSessions = () => source.cluster.query(`select 1 from pg_stat_activ
 /** Resolves once a backup holds its lock and has completed a WAL segment, which the paused archiver leaves unarchived. */
 async function untilBackupIsUnderWay(): Promise<void> {
   const sql = `select from pg_ls_archive_statusdir(), pg_stat_activity where name like '%.ready' and application_name like 'pgBackRest%'`
-  await until(async () => (await source.cluster.query(sql)).length > 0, { timeoutMs: 120_000, everyMs: 200, what: 'the backup to begin' })
+  await until(async () => (await source.cluster.query(sql)).length > 0, { timeoutMs: 120_000, everyMs: 200, label: 'the backup to begin' })
 }
 
 describe('backup', () => {

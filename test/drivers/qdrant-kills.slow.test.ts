@@ -89,7 +89,7 @@ describe('snapshots of a killed worker', () => {
     const listings = () => proxy?.requests.filter((one) => one.startsWith('GET /collections/images/snapshots')).length ?? 0
     const before = listings()
     const removing = remove(request)
-    await until(() => listings() > before, { timeoutMs: 60_000, what: 'the removal to look for the snapshot' })
+    await until(() => listings() > before, { timeoutMs: 60_000, label: 'the removal to look for the snapshot' })
     await release()
     await removing
     // The removal had to wait for the snapshot, which did not exist when the worker was killed.
@@ -117,7 +117,7 @@ describe('snapshots of a killed worker', () => {
     const request = nextRequest()
     const release = await killWorkerDuringSnapshot(request, 'docs')
     await release()
-    await until(async () => (await names('docs')).length === 1, { timeoutMs: 60_000, what: 'the snapshot of the killed worker' })
+    await until(async () => (await names('docs')).length === 1, { timeoutMs: 60_000, label: 'the snapshot of the killed worker' })
     await writeForeignSnapshot()
     await expect(remove(request)).rejects.toMatchObject({
       code: 'SOURCE_UNFIT',

@@ -25,7 +25,7 @@ const waitForContentsOnAllNodes = async (contents: string) => {
     await until(async () => (await source.contents(node).catch(() => '')) === contents, {
       timeoutMs: 90_000,
       everyMs: 250,
-      what: `the contents of node ${node.id}`,
+      label: `the contents of node ${node.id}`,
     })
 }
 

@@ -25,7 +25,7 @@ let source: ClusterSource
 let driver: Source
 let scratch: string
 const cold = (): BackupRequest => ({ ...nextRequest(), kind: 'full' })
-const soon = (check: () => Promise<boolean>, what: string) => until(check, { timeoutMs: 90_000, what })
+const soon = (check: () => Promise<boolean>, label: string) => until(check, { timeoutMs: 90_000, label })
 const inProgress = async () => (await source.cluster.metric('neumann_snapshot_in_progress', await source.leader())) === 1
 const admin = (command: string) => source.cluster.admin([command])
 

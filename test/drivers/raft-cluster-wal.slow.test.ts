@@ -40,7 +40,7 @@ const scratch = () => join(root, 'scratch')
 const archivedThrough = async (index: number) =>
   until(async () => (await source.cluster.metric('neumann_wal_archived_index', await source.leader())) >= index, {
     timeoutMs: 60_000,
-    what: `entry ${index} to be archived`,
+    label: `entry ${index} to be archived`,
   })
 
 // One cluster writes the archive for all tests. Each test starts with a copy of that archive.
@@ -301,7 +301,7 @@ describe('point-in-time recovery', { timeout: 240_000 }, () => {
     await over.commit(request, confirm, (await over.stage(request)).staged)
     for (const node of source.cluster.nodes) expect(await source.contents(node)).toBe(wanted.contents)
     await put(await source.leader(), 'orders/1', 'life goes on')
-    await until(async () => (await readdir(next)).length > 0, { timeoutMs: 30_000, what: 'the new archive to get segments' })
+    await until(async () => (await readdir(next)).length > 0, { timeoutMs: 30_000, label: 'the new archive to get segments' })
     expect((await readdir(archive)).sort()).toEqual(held)
 
     // New recovery points belong to the new archive. A backup that is still configured with the old archive has a warning and cannot be

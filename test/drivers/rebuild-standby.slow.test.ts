@@ -85,7 +85,7 @@ const runRebuild = (): Promise<StandbyReport & RunCompletion> =>
       if (awaiting) await run.terminate(awaiting.reason)
       return (await run.describe()).status.name !== 'RUNNING'
     }
-    await until(asked, { timeoutMs: 200_000, everyMs: 1_000, what: 'the rebuild' })
+    await until(asked, { timeoutMs: 200_000, everyMs: 1_000, label: 'the rebuild' })
     return run.result() as Promise<StandbyReport & RunCompletion>
   })
 
@@ -122,7 +122,7 @@ async function rejectedFailback(epoch: number): Promise<string | undefined> {
           const view = (await run.query(viewQuery)) as RunView
           return check(view) && view
         },
-        { timeoutMs: 200_000, everyMs: 1_000, what: 'the view' },
+        { timeoutMs: 200_000, everyMs: 1_000, label: 'the view' },
       )
     const planned = ({ phase, plan }: RunView) => phase === 'approval' && plan !== undefined
     const { awaiting } = await viewed((view) => view.awaiting !== undefined || planned(view))
@@ -159,7 +159,7 @@ const exported = async () => {
   return keys
 }
 const slotIsFree = () =>
-  until(async () => (await listSlots(east.site)).every(({ active }) => !active), { timeoutMs: 60_000, what: 'the slot to be free' })
+  until(async () => (await listSlots(east.site)).every(({ active }) => !active), { timeoutMs: 60_000, label: 'the slot to be free' })
 const ids = async ({ place }: Side) => (await place.query('select id from t order by 1')).map(({ id }) => Number(id))
 
 test('does not restart a standby that is streaming', async () => {
@@ -258,7 +258,7 @@ test('rewinds a primary that was fenced without a crash, and drops its replicati
 
 test('is rejected and changes nothing if both sites accept writes', async () => {
   await east.place.query('select pg_promote()')
-  await until(async () => (await inspectSite(east.site)).role === 'primary', { timeoutMs: 30_000, what: 'the promotion' })
+  await until(async () => (await inspectSite(east.site)).role === 'primary', { timeoutMs: 30_000, label: 'the promotion' })
   const failed = await stage.play(activities(), async () => failureOf((await start()).result()))
   expect(failed).toMatchObject({ code: 'NOT_READY', message: expect.stringContaining('accept writes') })
   expect([(await inspectSite(east.site)).role, (await inspectSite(west.site)).role]).toEqual(['primary', 'primary'])
@@ -283,6 +283,6 @@ test('exports the lost writes of a manually promoted standby and does not follow
   await catchUp(west, east)
   expect(await ids(east)).toEqual([0, 1, 2, 3, 4])
   await failOver(west, east, await nextEpoch())
-  await until(async () => (await inspectSite(east.site)).role === 'primary', { timeoutMs: 30_000, what: 'the promotion' })
+  await until(async () => (await inspectSite(east.site)).role === 'primary', { timeoutMs: 30_000, label: 'the promotion' })
   expect((await inspectSite(east.site)).timeline, 'a number that nobody had').toBeGreaterThan(histories.length + 1)
 })

@@ -65,7 +65,10 @@ describe('redis', () => {
 
     it('waits for a rewrite of the append-only file', async () => {
       await ask(server.url, 'CONFIG', 'SET', 'appendonly', 'yes')
-      await until(async () => (await persistence()).includes('aof_rewrite_in_progress:0'), { timeoutMs: 90_000, what: 'the first rewrite' })
+      await until(async () => (await persistence()).includes('aof_rewrite_in_progress:0'), {
+        timeoutMs: 90_000,
+        label: 'the first rewrite',
+      })
       await slowly()
       // In one pipeline, so that the rewrite cannot end between the two commands.
       const replies = await withRedis(server.url, (client) => client.pipeline().bgrewriteaof().info('persistence').exec())
@@ -114,7 +117,7 @@ describe('redis', () => {
     await ask(server.url, 'SET', 'soon', 'gone', 'PX', '1500')
     const driver = over()
     const manifest = await take(driver)
-    await until(async () => (await ask(server.url, 'EXISTS', 'soon')) === 0, { timeoutMs: 60_000, what: 'the key to end' })
+    await until(async () => (await ask(server.url, 'EXISTS', 'soon')) === 0, { timeoutMs: 60_000, label: 'the key to end' })
     expect(manifest.inventory?.['db 0']).toMatchObject({ expires: 2 })
     expect(await restoreAndVerify(driver, manifest)).toEqual([])
   })

@@ -137,7 +137,7 @@ describe('a Redis server monitored by Sentinel', () => {
     replica = await startRedis({ args: [...quickly, '--replicaof', '127.0.0.1', String(master.port)] })
     sentinel = await startSentinel(dir, master.port)
     const known = async () => ((await ask(sentinel.url, 'SENTINEL', 'REPLICAS', 'shop')) as unknown[]).length === 1
-    await until(known, { timeoutMs: 120_000, everyMs: 500, what: 'Sentinel to know the replica' })
+    await until(known, { timeoutMs: 120_000, everyMs: 500, label: 'Sentinel to know the replica' })
   })
   afterAll(async () => {
     await Promise.all([sentinel?.stop(), replica?.stop(), master?.stop()])

@@ -279,7 +279,7 @@ describe('RocksDB import', () => {
       await writeLegacyBackup('a', { verified_at: '2025-10-19T00:00:00Z' })
       await writeLegacyBackup('b', { created_at: '2025-10-19T21:45:30Z' })
       const again = await findIn(store.driver(), [backups], known)
-      expect(again.already).toBe(1)
+      expect(again.alreadyImported).toBe(1)
       expect(again.backups.map(({ from }) => from)).toEqual([join(backups, 'b')])
     })
 
@@ -313,9 +313,9 @@ describe('RocksDB import', () => {
       await writeFile(join(await writeLegacyBackup('unreadable'), 'metadata.json'), '{ "id": 1')
       await writeLegacyBackup('tomorrow', { created_at: new Date(Date.now() + 86_400_000).toISOString() })
       await mkdir(join(backups, 'lost+found'))
-      const { backups: found, left } = await findIn(store.driver(), [backups])
+      const { backups: found, skipped } = await findIn(store.driver(), [backups])
       expect(found).toEqual([])
-      expect(Object.fromEntries(left.map(({ from, damaged, reason }) => [from.slice(backups.length + 1), [damaged, reason]]))).toEqual({
+      expect(Object.fromEntries(skipped.map(({ from, damaged, reason }) => [from.slice(backups.length + 1), [damaged, reason]]))).toEqual({
         holed: [true, expect.stringMatching(/Failed to open backup database/)],
         without: [true, expect.stringMatching(/no metadata.json/)],
         unreadable: [true, expect.stringMatching(/does not describe a backup/)],

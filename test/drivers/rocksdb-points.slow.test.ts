@@ -204,7 +204,7 @@ it('a restore downloads several files concurrently and is complete', async () =>
   const begun: string[] = []
   const toFile: typeof real.toFile = async (artifact, path) => {
     begun.push(artifact.part)
-    await until(() => begun.length > 1, { what: 'a second file beside the first', timeoutMs: 60_000 })
+    await until(() => begun.length > 1, { label: 'a second file beside the first', timeoutMs: 60_000 })
     await real.toFile(artifact, path)
   }
   const { target } = await store.driver().restore(contextFor(), full, { ...real, toFile }, { dir: join(scratch, 'copy') })

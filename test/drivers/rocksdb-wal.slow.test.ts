@@ -65,7 +65,7 @@ describe.each((['ldb', 'ldb-9'] as const).filter(lookUpProgram))('a backup with 
     onTestFinished(async () => void (writer.kill('SIGKILL') && (await exited)))
     writer.stdin.write('put b 2\ndelete a\n')
     const keys = async (db: string) => (await ldb(db, 'scan', '--no_value')).trim()
-    await until(async () => (await keys(path).catch(() => '')) === 'b', { timeoutMs: 60_000, what: 'the writes to reach the WAL' })
+    await until(async () => (await keys(path).catch(() => '')) === 'b', { timeoutMs: 60_000, label: 'the writes to reach the WAL' })
     expect(await keys((await backUpAndRestore()).copy)).toBe('b')
   })
 

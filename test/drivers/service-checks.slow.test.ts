@@ -156,7 +156,7 @@ describe('a SQL check', () => {
     const silent = await check({ sql: 'select true' }, { connection: `host=127.0.0.1 port=${mutePort} user=x`, timeoutMs: 500 })
     expect(silent.ok).toBe(false)
     const left = () => cluster.query("select pid from pg_stat_activity where application_name = 'holdfast check'")
-    await until(async () => (await left()).length === 0, { timeoutMs: 30_000, what: 'the slow query to be gone' })
+    await until(async () => (await left()).length === 0, { timeoutMs: 30_000, label: 'the slow query to be gone' })
   })
 
   test('fails if the server is down', async () => {

@@ -97,7 +97,7 @@ function connect(path: string) {
     async query(sql: string) {
       output = ''
       child.stdin.write(`${sql};\nSELECT 'done';\n`)
-      await until(() => output.endsWith('done\n'), { timeoutMs: 60_000, what: sql })
+      await until(() => output.endsWith('done\n'), { timeoutMs: 60_000, label: sql })
       return output.slice(0, -'done\n'.length).trim()
     },
   }
@@ -156,7 +156,7 @@ describe.each(['wal', 'delete'])('in journal mode %s', (journalMode) => {
     Readable.from(endlessTransfers()).pipe(child.stdin)
     const readBalance = () => querySqlite(path, 'SELECT balance FROM accounts WHERE id = 1')
     const waitForWrite = (previous: string) =>
-      until(async () => (await readBalance()) !== previous, { timeoutMs: 60_000, what: 'a commit' })
+      until(async () => (await readBalance()) !== previous, { timeoutMs: 60_000, label: 'a commit' })
     await waitForWrite('0')
     expect((await backupAndVerify()).inventory?.['table accounts']).toMatchObject({ rows: 2000 })
     await waitForWrite(await readBalance())

@@ -38,7 +38,7 @@ const order = async (workflowId: string): Promise<void> => {
     const query = `WorkflowId = "${workflowId}" AND ExecutionStatus = "Completed"`
     return String((await client.workflowService.countWorkflowExecutions({ namespace: NAMESPACE, query })).count) === '1'
   }
-  await until(closed, { timeoutMs: 90_000, everyMs: 250, what: 'the run to be listed' })
+  await until(closed, { timeoutMs: 90_000, everyMs: 250, label: 'the run to be listed' })
 }
 const uploadedParts = ({ id, artifacts }: Manifest) => artifacts.filter(({ key }) => key.includes(`/${id}/`)).map(({ part }) => part)
 /** Serializes canonically, because the API returns map entries in arbitrary order. */
@@ -86,7 +86,7 @@ describe('a Temporal recovery point', () => {
     const { client } = bench.sample
     const handle = await client.workflow.start('reminder', { workflowId: 'ends-meanwhile', taskQueue: 'shop', args: ['x'] })
     const listed = () => client.workflow.count('WorkflowId = "ends-meanwhile"')
-    await until(async () => (await listed()).count === 1, { timeoutMs: 90_000, everyMs: 250, what: 'the run to be listed' })
+    await until(async () => (await listed()).count === 1, { timeoutMs: 90_000, everyMs: 250, label: 'the run to be listed' })
     let ended: Promise<unknown> | undefined
     const context = contextFor(({ phase }) => {
       if (phase === 'open runs') ended ??= handle.terminate('meanwhile')
@@ -151,7 +151,7 @@ describe('an incremental Temporal backup', () => {
     const gone = async () =>
       String((await workflowService.countWorkflowExecutions({ namespace: NAMESPACE, query: 'WorkflowId = "order-3"' })).count) === '0'
     await workflowService.deleteWorkflowExecution({ namespace: NAMESPACE, workflowExecution: { workflowId: 'order-3' } })
-    await until(gone, { timeoutMs: 120_000, everyMs: 250, what: 'the run to be gone' })
+    await until(gone, { timeoutMs: 120_000, everyMs: 250, label: 'the run to be gone' })
     const holds = (manifest: Manifest) =>
       bench.withHistories(manifest, async ({ lines }) => lines.some(({ workflowId }) => workflowId === 'order-3'))
     expect(await holds(await bench.take(full))).toBe(true)

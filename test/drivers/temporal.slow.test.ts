@@ -37,7 +37,7 @@ const untilListed = ({ workflowService }: Connection, namespace: string, count: 
   until(async () => (await workflowService.listSchedules({ namespace, maximumPageSize: 100 })).schedules.length === count, {
     timeoutMs: 90_000,
     everyMs: 250,
-    what: `${count} schedules in the list`,
+    label: `${count} schedules in the list`,
   })
 
 /** Returns a tampering that modifies a schedule. */
@@ -231,7 +231,7 @@ const register = async (): Promise<void> => {
       () => true,
       () => false,
     )
-  await until(attributes, { timeoutMs: 90_000, everyMs: 250, what: 'the namespace' })
+  await until(attributes, { timeoutMs: 90_000, everyMs: 250, label: 'the namespace' })
 }
 const runs = async (query: string) => {
   const { executions } = await client.workflowService.listWorkflowExecutions({ namespace, query, pageSize: 100 })

@@ -67,7 +67,7 @@ async function onSsh(): Promise<ArchiveFixture> {
 
 async function waitForPromotion(cluster: Cluster): Promise<void> {
   const isPromoted = async () => (await cluster.query('select pg_is_in_recovery() as yes'))[0]?.['yes'] === false
-  await until(isPromoted, { timeoutMs: 120_000, everyMs: 250, what: 'the promotion' })
+  await until(isPromoted, { timeoutMs: 120_000, everyMs: 250, label: 'the promotion' })
 }
 
 describe('a server that archives its WAL to a folder', () => {

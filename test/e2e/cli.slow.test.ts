@@ -126,7 +126,7 @@ describe('doctor and apply', { timeout: 300_000 }, () => {
     await until(async () => (await runCli('doctor', ...local)).code === 0, {
       timeoutMs: 120_000,
       everyMs: 1_000,
-      what: 'doctor to be content',
+      label: 'doctor to be content',
     })
   })
 })
@@ -224,7 +224,7 @@ describe('in a terminal', { timeout: 300_000 }, () => {
       await client.query('begin; lock table writes in access exclusive mode')
       const started = inTerminal(on('backup', LOGICAL))
       // The progress line shows the current step, followed by the phase from the driver's heartbeat.
-      await until(() => /<replaced>backup: \w+: \w/.test(started.text()), { timeoutMs: 120_000, what: 'a live line with a heartbeat' })
+      await until(() => /<replaced>backup: \w+: \w/.test(started.text()), { timeoutMs: 120_000, label: 'a live line with a heartbeat' })
       await client.query('rollback')
       return started
     })
@@ -424,7 +424,7 @@ describe('without Temporal', { timeout: 400_000 }, () => {
       await until(async () => (await asked()).endsWith('|f'), {
         timeoutMs: 120_000,
         everyMs: 500,
-        what: 'the restored cluster to take writes',
+        label: 'the restored cluster to take writes',
       })
       expect(await asked()).toBe('1000|f')
     } finally {

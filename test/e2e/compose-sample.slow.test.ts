@@ -71,7 +71,7 @@ async function ask(site: 'east' | 'west', sql: string, database = 'shop'): Promi
 const answer = (site: 'east' | 'west', sql: string, wanted: unknown) =>
   until(async () => (await ask(site, sql).catch(() => [[]]))[0]?.[0] === wanted, {
     timeoutMs: 180_000,
-    what: `${site}: ${sql}`,
+    label: `${site}: ${sql}`,
     everyMs: 1_000,
   })
 

@@ -130,7 +130,7 @@ it('a backup exports one trace, with activity spans nested below the workflow sp
   const spans = () => all().flatMap(({ scopeSpans }) => scopeSpans.flatMap((one) => one.spans))
   const hasValue = ({ attributes }: Span, wanted: string) => attributes.some(({ value }) => value.stringValue === wanted)
   const waitForSpan = (name: string, matches: (span: Span) => boolean) =>
-    until(() => spans().find((span) => span.name === name && matches(span)), { timeoutMs: 60_000, everyMs: 200, what: `the span ${name}` })
+    until(() => spans().find((span) => span.name === name && matches(span)), { timeoutMs: 60_000, everyMs: 200, label: `the span ${name}` })
 
   const run = await waitForSpan('RunWorkflow:backup', (span) => hasValue(span, workflowId))
   const inTrace = ({ traceId }: Span) => traceId === run.traceId

@@ -74,7 +74,7 @@ it.skipIf(missing)('a BackupStale alert reaches the receiver, with the command t
       })
       running.push(prometheus)
       const isTold = () => receivedAlerts.some(({ labels }) => labels['alertname'] === 'BackupStale')
-      await until(isTold, { timeoutMs: 120_000, what: 'the receiver to be told that a backup is missing' })
+      await until(isTold, { timeoutMs: 120_000, label: 'the receiver to be told that a backup is missing' })
     },
   })
   expect(code).toBe(0)

@@ -63,7 +63,7 @@ it('the four commands of the README lead from a clone to a verified backup of a 
     })
   const ended = new Promise<number | null>((resolve) => server.once('close', resolve))
   try {
-    await until(() => said.includes('Ctrl-C') || server.exitCode !== null, { timeoutMs: 180_000, what: `${dev} to be ready` })
+    await until(() => said.includes('Ctrl-C') || server.exitCode !== null, { timeoutMs: 180_000, label: `${dev} to be ready` })
     expect(server.exitCode, said).toBeNull()
     const { stdout } = await shell(backup)
     expect(stdout).toMatch(/^Verification \(full\): passed$/m)

@@ -32,7 +32,7 @@ export async function record(stage: Stage, scenario: Scenario): Promise<string> 
         const { status } = await handle.describe()
         return status.name !== 'RUNNING' && status.name
       },
-      { timeoutMs: 120_000, what: `the end of ${workflowId}` },
+      { timeoutMs: 120_000, label: `the end of ${workflowId}` },
     )
     const wanted = scenario.ends ?? 'COMPLETED'
     if (ended !== wanted) throw new Error(`${scenario.name} ended as ${ended}, not as ${wanted}: ${why}`)

@@ -59,8 +59,8 @@ const homeFakes = (own: Fakes = {}): Fakes => ({
   ),
 })
 
-const viewed = (run: WorkflowHandle, what: string, check: (view: RunView) => boolean) =>
-  until(async () => check(await run.query(viewQuery)), { timeoutMs: 120_000, what })
+const viewed = (run: WorkflowHandle, label: string, check: (view: RunView) => boolean) =>
+  until(async () => check(await run.query(viewQuery)), { timeoutMs: 120_000, label })
 const parkedAt = (run: WorkflowHandle, step: string) => viewed(run, `${step} parked`, (view) => view.awaiting?.subject === step)
 const approval = async (run: WorkflowHandle) => {
   await viewed(run, 'the approval', (view) => view.phase === 'approval' && view.plan !== undefined)
@@ -304,7 +304,7 @@ function archived(): Scenario[] {
   const copiedLater = (): Fakes => {
     let plans = 0
     const toRetrieve = [{ id: POINT, archived: 'GLACIER' }]
-    const planned = { unverified: [], skipped: [], left: 0 }
+    const planned = { unverified: [], skipped: [], remaining: 0 }
     return {
       ...retrievalFakes(),
       planReplication: async () => (plans++ === 0 ? { ...planned, points: [], toRetrieve } : { ...planned, points: [{ id: POINT }] }),

@@ -34,7 +34,7 @@ const first = ({ nodes }: Neumann): NeumannNode => {
   return node
 }
 const waitForMetric = (cluster: Neumann, name: string, holds: (value: number) => boolean, node = first(cluster)) =>
-  until(async () => holds(await cluster.metric(name, node)), { timeoutMs: 60_000, everyMs: 200, what: name })
+  until(async () => holds(await cluster.metric(name, node)), { timeoutMs: 60_000, everyMs: 200, label: name })
 const archivedThrough = (cluster: Neumann, index: number, node?: NeumannNode) =>
   waitForMetric(cluster, 'neumann_wal_archived_index', (archived) => archived >= index, node)
 const snapshot = async (cluster: Neumann) => {
@@ -108,7 +108,7 @@ describe('point-in-time recovery', () => {
       await until(async () => (await cluster.get('c', each)) === 'the last one wanted', {
         timeoutMs: 60_000,
         everyMs: 200,
-        what: 'the data',
+        label: 'the data',
       })
       expect([await cluster.get('a', each), await cluster.get('b', each)]).toEqual(['in the snapshot', 'before'])
       expect((await cluster.admin(['stats'], each)).stdout).toMatch(/^total_entries 3$/m)
@@ -160,7 +160,7 @@ describe('total loss', () => {
     const status = await until(() => cluster.admin(['cluster-status']).catch(() => undefined), {
       timeoutMs: 60_000,
       everyMs: 200,
-      what: 'a healthy cluster',
+      label: 'a healthy cluster',
     })
     expect(status.stdout).toMatch(/^node 3 \S+ healthy index \d+$/m)
     expect(JSON.parse((await cluster.admin(['cluster-info'])).stdout)).toMatchObject({ initialized: true, total_entries: 5 })

@@ -24,7 +24,7 @@ const waitOnAllNodes = (key: string, value: string) =>
   until(async () => (await Promise.all(cluster.nodes.map((node) => cluster.get(key, node)))).every((found) => found === value), {
     timeoutMs: 60_000,
     everyMs: 200,
-    what: `${key} on every node`,
+    label: `${key} on every node`,
   })
 const snapshot = async () => {
   const leader = await cluster.leader()
@@ -32,7 +32,7 @@ const snapshot = async () => {
   await until(async () => (await cluster.metric('neumann_snapshot_in_progress', leader)) === 0, {
     timeoutMs: 60_000,
     everyMs: 200,
-    what: 'the snapshot',
+    label: 'the snapshot',
   })
   return leader
 }
@@ -64,7 +64,7 @@ describe('replication', () => {
     await until(async () => (await cluster.metric('neumann_raft_is_leader', on(0))) === 0, {
       timeoutMs: 60_000,
       everyMs: 200,
-      what: 'node 1 to lead no more',
+      label: 'node 1 to lead no more',
     })
     await Promise.all([on(1).start(), on(2).start()])
     await cluster.leader()
@@ -116,7 +116,7 @@ describe('snapshots', () => {
     await until(async () => (await cluster.metric('neumann_snapshot_in_progress', leader)) === 0, {
       timeoutMs: 60_000,
       everyMs: 200,
-      what: 'the end',
+      label: 'the end',
     })
     expect(await cluster.metric('neumann_snapshot_last_index', leader)).toBe(index)
   })
@@ -127,7 +127,7 @@ describe('snapshots', () => {
     await until(async () => (await cluster.metric('neumann_snapshot_last_index', on(0))) >= 5, {
       timeoutMs: 60_000,
       everyMs: 200,
-      what: 'a snapshot',
+      label: 'a snapshot',
     })
   })
 

@@ -99,7 +99,7 @@ it('streams a large upload to disk, and removes the temporary file of an interru
   expect(peak).toBeLessThan(300)
   await expect(sendFile(file, 1_000_000)).rejects.toThrow()
   const cleared = async () => (await readdir(join(dir, 'tmp'))).length === 0
-  await until(cleared, { timeoutMs: 30_000, what: 'the rest of the upload to be removed' })
+  await until(cleared, { timeoutMs: 30_000, label: 'the rest of the upload to be removed' })
 })
 
 /** Uploads the file as a multipart form. Aborts the request after `bytes` if that is less than the file size. */

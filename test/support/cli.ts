@@ -90,7 +90,7 @@ export async function interrupt(args: string[], word: RegExp, { signal = 'SIGINT
   })
   early.catch(() => {})
   try {
-    const spoken = until(() => word.test(said.stdout + said.stderr), { timeoutMs: 180_000, what: `${args.join(' ')} to say ${word}` })
+    const spoken = until(() => word.test(said.stdout + said.stderr), { timeoutMs: 180_000, label: `${args.join(' ')} to say ${word}` })
     await Promise.race([spoken, early])
     await meanwhile?.(said.stdout)
     child.kill(signal)

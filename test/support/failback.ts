@@ -48,7 +48,7 @@ export async function holdBack({ place }: Side): Promise<void> {
   await place.query('select pg_reload_conf()')
   await until(async () => (await place.query('select 1 from pg_stat_wal_receiver')).length === 0, {
     timeoutMs: 30_000,
-    what: 'the receiver to end',
+    label: 'the receiver to end',
   })
 }
 
@@ -57,7 +57,7 @@ export async function catchUp(primary: Side, standby: Side): Promise<void> {
   const end = (await primary.place.query('select pg_current_wal_flush_lsn()::text as lsn'))[0]?.['lsn']
   const there = async () =>
     (await standby.place.query(`select pg_last_wal_replay_lsn() >= '${String(end)}' as there`))[0]?.['there'] === true
-  await until(there, { timeoutMs: 60_000, what: 'the standby to replay' })
+  await until(there, { timeoutMs: 60_000, label: 'the standby to replay' })
 }
 
 export async function crash({ site }: Side): Promise<void> {
@@ -112,7 +112,7 @@ export async function killedAt(request: RewindRequest, reached: string, path = p
         if (child.exitCode !== null) throw new Error(`the worker ended by itself with ${child.exitCode}: ${said}`)
         return Number(await readFile(reached, 'utf8')) || false
       },
-      { timeoutMs: 60_000, what: `the worker to reach ${reached}` },
+      { timeoutMs: 60_000, label: `the worker to reach ${reached}` },
     )
   } finally {
     child.kill('SIGKILL')

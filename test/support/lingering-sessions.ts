@@ -6,6 +6,6 @@ import { becomesTrue } from '../../src/process/wait.ts'
 export async function lingeringSessions(cluster: Cluster): Promise<string[]> {
   const sql = `select application_name || ': ' || query as session from pg_stat_activity where application_name like 'holdfast%'`
   const sessions = async () => (await cluster.query(sql)).map(({ session }) => String(session))
-  const haveEnded = await becomesTrue(async () => (await sessions()).length === 0, { timeoutMs: 30_000, what: 'the sessions to end' })
+  const haveEnded = await becomesTrue(async () => (await sessions()).length === 0, { timeoutMs: 30_000, label: 'the sessions to end' })
   return haveEnded ? [] : sessions()
 }

@@ -110,7 +110,7 @@ async function openStage(server: QdrantStandIn, repository: Repository, options:
       await server.fail({ method, path, hold: true })
       return {
         arrived: async () =>
-          void (await until(async () => (await control('held')) > 0, { timeoutMs: 120_000, everyMs: 100, what: `${method} ${path}` })),
+          void (await until(async () => (await control('held')) > 0, { timeoutMs: 120_000, everyMs: 100, label: `${method} ${path}` })),
         release: async () => void (await control('release')),
       }
     },

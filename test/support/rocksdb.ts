@@ -70,7 +70,7 @@ export async function startWriter(path: string): Promise<{ child: ChildProcess; 
   const stop = await untilOpen(child, path)
   // A newly opened store may not have any SST files yet.
   const written = async () => (await readdir(path)).some((name) => name.endsWith('.sst'))
-  await until(written, { timeoutMs: 90_000, what: `${path} to be written to` })
+  await until(written, { timeoutMs: 90_000, label: `${path} to be written to` })
   return { child, stop }
 }
 
@@ -83,7 +83,7 @@ async function untilOpen(child: ChildProcess, path: string): Promise<() => Promi
   const ended = new Promise((done) => child.once('exit', done))
   await until(async () => (await findLockHolders(path)).some(({ pid }) => pid === child.pid), {
     timeoutMs: 90_000,
-    what: `${path} to be opened`,
+    label: `${path} to be opened`,
   })
   return async () => {
     child.kill('SIGKILL')

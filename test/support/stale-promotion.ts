@@ -19,7 +19,7 @@ async function recordNoReturn(): Promise<void> {
         () => true,
         () => false,
       ),
-    { timeoutMs: 120_000, everyMs: 10, what: go },
+    { timeoutMs: 120_000, everyMs: 10, label: go },
   )
 }
 

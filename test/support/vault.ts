@@ -36,7 +36,7 @@ export async function unseal(url: string, keys: readonly string[]): Promise<Repl
   if (last.body['sealed'] === false)
     await until(async () => (await requestVault(url, '', 'GET', 'sys/health')).status === 200, {
       timeoutMs: 30_000,
-      what: `${url} to be active`,
+      label: `${url} to be active`,
     })
   return last
 }
@@ -70,7 +70,7 @@ export async function fillVault({ url, rootToken }: InitializedVault): Promise<v
   await requestVault(url, rootToken, 'POST', 'sys/auth/approle', { type: 'approle' })
   // A newly mounted engine briefly rejects all requests.
   const write = (path: string, data: object) =>
-    until(async () => (await requestVault(url, rootToken, 'POST', path, { data })).status === 200, { timeoutMs: 30_000, what: path })
+    until(async () => (await requestVault(url, rootToken, 'POST', path, { data })).status === 200, { timeoutMs: 30_000, label: path })
   for (const name of ['db/orders', 'db/users', 'api']) await write(`secret/data/${name}`, { password: `of ${name}` })
   await write('team/apps/data/web', { token: 'of web' })
 }

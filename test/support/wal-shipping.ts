@@ -80,7 +80,7 @@ export async function switchWalAndAwaitArchive(cluster: Cluster): Promise<string
     async () => String((await cluster.query('select last_archived_wal from pg_stat_archiver'))[0]?.['last_archived_wal']) >= name,
     {
       timeoutMs: 60_000,
-      what: `${name} to be archived`,
+      label: `${name} to be archived`,
     },
   )
   return name
@@ -131,7 +131,7 @@ export async function runAndSignal(
   })
   const ended = new Promise<{ code: number | null; stderr: string }>((done) => child.once('close', (code) => done({ code, stderr })))
   try {
-    await until(when, { timeoutMs: 120_000, what: `${args.join(' ')} to be under way` })
+    await until(when, { timeoutMs: 120_000, label: `${args.join(' ')} to be under way` })
     child.kill(signal)
     return await ended
   } finally {

@@ -11,6 +11,6 @@ export async function waitForWorkers({ client, config }: Stack): Promise<void> {
   for (const { queue } of listRequiredQueues(config)) {
     const request = { namespace: 'default', taskQueue: { name: queue }, taskQueueType: ACTIVITY_QUEUE }
     const hasPoller = async () => (await client.workflowService.describeTaskQueue(request)).pollers.length > 0
-    await until(hasPoller, { timeoutMs: 120_000, everyMs: 500, what: `a worker on ${queue}` })
+    await until(hasPoller, { timeoutMs: 120_000, everyMs: 500, label: `a worker on ${queue}` })
   }
 }

@@ -22,7 +22,7 @@ it('sends the checkpoint with heartbeats, and the next attempt receives and forw
       withProgress(async (context) => {
         expect(context.checkpoint).toBeUndefined()
         context.onProgress({ phase: 'objects', parts: 7 })
-        context.keep(artifact('first'))
+        context.saveCheckpoint(artifact('first'))
       }),
     1,
     { heartbeat },

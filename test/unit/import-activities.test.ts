@@ -36,7 +36,7 @@ function activities(
       importer: {
         async scan(_context, _from, origins, own) {
           known?.(origins, own)
-          return { backups: [], already: 0, left: [], ...found }
+          return { backups: [], alreadyImported: 0, skipped: [], ...found }
         },
         import: async () => {
           throw new Error('nothing is stored in this test')
@@ -71,8 +71,8 @@ describe('findBackups', () => {
   })
 
   it('lists at most 50 skipped files, broken backups first, and counts all of them', async () => {
-    const left = Array.from({ length: 80 }, (_, n) => ({ from: `${n}`, reason: 'it is none', damaged: n >= 78 }))
-    const { findBackups } = activities({ left })
+    const skipped = Array.from({ length: 80 }, (_, n) => ({ from: `${n}`, reason: 'it is none', damaged: n >= 78 }))
+    const { findBackups } = activities({ skipped })
     const found = await inActivity(() => findBackups(input))
     expect(found).toMatchObject({ skippedCount: 80, damagedCount: 2 })
     expect(found.skipped.map(({ from }) => from)).toEqual(['78', '79', ...Array.from({ length: 48 }, (_, n) => `${n}`)])

@@ -31,16 +31,16 @@ beforeEach(async () => {
 })
 afterEach(() => void server.close())
 
-const rebuild = (more: { again?: boolean; status?: object | null; parameters?: Record<string, unknown> } = {}) => {
+const rebuild = (more: { isRetry?: boolean; status?: object | null; parameters?: Record<string, unknown> } = {}) => {
   const url = `http://127.0.0.1:${(server.address() as AddressInfo).port}/v1/admin/events/replay`
   const status = { url: `${url}/status`, field: 'replay.status', progress: 'replay.percent', ...more.status }
   const body = { from_sequence: 0, projections: ['causal_graph'] }
   const config = projectionSchema.parse({ rebuild: url, body, ...(more.status !== null && { status }) })
-  const { again = false, parameters = {} } = more
+  const { isRetry = false, parameters = {} } = more
   const seen: string[] = []
   const onProgress = ({ phase }: { phase: string }) => void seen.push(phase)
   const { signal } = new AbortController()
-  return { seen, done: rebuildProjection({ name: 'graph', config, parameters, again, token: 'a-token', signal, onProgress }) }
+  return { seen, done: rebuildProjection({ name: 'graph', config, parameters, isRetry, token: 'a-token', signal, onProgress }) }
 }
 const posts = () => asked.filter(({ method }) => method === 'POST')
 
@@ -61,10 +61,10 @@ it('requests a rebuild once, with token and parameters, and polls until it compl
 
 it('a retry polls the running rebuild, and requests a new one only if none is running', async () => {
   states = ['running', 'completed']
-  await rebuild({ again: true }).done
+  await rebuild({ isRetry: true }).done
   expect(posts()).toEqual([])
   states = ['idle', 'completed']
-  await rebuild({ again: true }).done
+  await rebuild({ isRetry: true }).done
   expect(posts()).toHaveLength(1)
 })
 
@@ -101,7 +101,7 @@ it('fails with SOURCE_UNREACHABLE if the API is down', async () => {
     name: 'graph',
     config: projectionSchema.parse({ rebuild: 'http://127.0.0.1:1/x' }),
     parameters: {},
-    again: false,
+    isRetry: false,
     signal: new AbortController().signal,
     onProgress: () => {},
   })

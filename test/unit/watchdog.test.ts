@@ -66,7 +66,7 @@ describe('with a simulated clock', () => {
   })
 
   test('does not count polling requests as progress', async () => {
-    const poll = () => until(() => void setInterval(noteProgress, MINUTE), { timeoutMs: 600 * MINUTE, everyMs: 600 * MINUTE, what: 'it' })
+    const poll = () => until(() => void setInterval(noteProgress, MINUTE), { timeoutMs: 600 * MINUTE, everyMs: 600 * MINUTE, label: 'it' })
     expect(await afterAnHour(poll)).toMatchObject({ code: 'STALLED' })
   })
 
@@ -126,7 +126,7 @@ test('detects the CPU usage of a silent program in its child process', async () 
   try {
     const isBusy = createUsageProbe('server')
     // Starting the shell also uses CPU time, so a single positive result is not enough.
-    for (let seen = 0; seen < 4; seen += 1) await until(() => isBusy(daemon.pid), { timeoutMs: 30_000, what: 'the work to be seen' })
+    for (let seen = 0; seen < 4; seen += 1) await until(() => isBusy(daemon.pid), { timeoutMs: 30_000, label: 'the work to be seen' })
   } finally {
     await daemon.stop()
   }

@@ -2,14 +2,14 @@
 import { ActivityFailure, ChildWorkflowFailure, TimeoutFailure, type TimeoutType } from '@temporalio/common'
 import { WorkflowFailedError } from '@temporalio/client'
 import { expect, test } from 'vitest'
-import { failureOf } from '../../src/temporal/runs/convert-failure.ts'
+import { toFailure } from '../../src/temporal/runs/convert-failure.ts'
 import { explainMissingWorker } from '../../workflows/lib/failure.ts'
 
 const timedOut = (type: TimeoutType) => {
   const cause = new TimeoutFailure(`activity ${type} timeout`, undefined, type)
   return new ActivityFailure('Activity task timed out', 'readTargetFingerprint', '7', 'TIMEOUT', 'worker', cause)
 }
-const shown = (error: unknown) => failureOf(new WorkflowFailedError('Workflow execution failed', error as Error, 'NON_RETRYABLE_FAILURE'))
+const shown = (error: unknown) => toFailure(new WorkflowFailedError('Workflow execution failed', error as Error, 'NON_RETRYABLE_FAILURE'))
 
 test('a schedule-to-start timeout names the host or source, and the command to start a worker', () => {
   expect(shown(explainMissingWorker(timedOut('SCHEDULE_TO_START'), 'shop', 'db-east'))).toEqual({

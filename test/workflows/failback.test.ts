@@ -56,7 +56,7 @@ const waitForView = (run: WorkflowHandle, check: (view: RunView) => boolean) =>
       const view = (await run.query(viewQuery)) as RunView
       return check(view) && view
     },
-    { timeoutMs: 60_000, everyMs: 50, what: 'the view' },
+    { timeoutMs: 60_000, everyMs: 50, label: 'the view' },
   )
 const waitUntilPaused = (run: WorkflowHandle) => waitForView(run, (view) => view.awaiting?.subject === STEP)
 const resultOf = (run: WorkflowHandle) => run.result() as Promise<FailbackReport & RunCompletion>

@@ -261,7 +261,7 @@ testWithWorkers('status shows a failed key check until a check of all sources su
     return until(async () => ((await found())?.workflowId === ended ? found() : undefined), {
       timeoutMs: 60_000,
       everyMs: 250,
-      what: ended,
+      label: ended,
     })
   }
   const look = async (identity: Identity, input: object = {}) => {
@@ -278,7 +278,7 @@ testWithWorkers('status shows a failed key check until a check of all sources su
     for await (const { closeTime } of stage.client.workflow.list({ query: `WorkflowId = '${one}'` })) if (closeTime) return true
     return false
   }
-  await until(listed, { timeoutMs: 60_000, everyMs: 250, what: one })
+  await until(listed, { timeoutMs: 60_000, everyMs: 250, label: one })
   expect(await findLastKeyCheck(stage.client)).toMatchObject({ workflowId: failed })
 
   expect(await seen(await look(old))).toMatchObject({ ok: true })

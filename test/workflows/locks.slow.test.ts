@@ -25,12 +25,12 @@ describe('locks', () => {
     until(async () => expect.objectContaining({ waiting }).asymmetricMatch(await lockOf(resource)), {
       timeoutMs: 60_000,
       everyMs: 200,
-      what: `${waiting} before ${resource}`,
+      label: `${waiting} before ${resource}`,
     })
   const waitUntilFree = (resource: string) =>
     until(async () => (await stage.client.workflow.getHandle(`lock/${resource}`).describe()).status.name === 'COMPLETED', {
       timeoutMs: 60_000,
-      what: `${resource} free`,
+      label: `${resource} free`,
     })
   const failoverOf = (source: string, own: Fakes = {}, others: string[] = []): Fakes =>
     failoverGroupFakes(
@@ -132,7 +132,10 @@ describe('locks', () => {
       await waitForQueue('source/live', ['restore of live'])
       expect(stage.ran).not.toContain('checkRestore')
       const waiting = async () => ((await restore.query(viewQuery)) as RunView).blockedBy
-      await until(async () => (await waiting()) === `backup of live (${held.workflowId})`, { timeoutMs: 60_000, what: 'whom it waits for' })
+      await until(async () => (await waiting()) === `backup of live (${held.workflowId})`, {
+        timeoutMs: 60_000,
+        label: 'whom it waits for',
+      })
       gate.open()
       await held.result()
       expect(await restore.result()).toMatchObject({ target: 'in-place', keptAs: 'shop_pre_restore', safetyBackup: expect.any(String) })
@@ -147,7 +150,7 @@ describe('locks', () => {
       const backup = await start('backup', { source: 'taken' })
       await gate.reached()
       const takes = await failover('taken')
-      await until(() => stage.ran.includes('inspect'), { timeoutMs: 60_000, what: 'the failover at work' })
+      await until(() => stage.ran.includes('inspect'), { timeoutMs: 60_000, label: 'the failover at work' })
       expect(await awaitFailureDetails(backup.result())).toMatchObject({
         code: 'PREEMPTED',
         object: 'failover of taken',
@@ -194,7 +197,7 @@ describe('locks', () => {
     })
     await stage.play({ ...fakes, ...failoverOf('left', {}, ['right']) }, async () => {
       const backups = await Promise.all([start('backup', { source: 'left' }), start('backup', { source: 'right' })])
-      await until(() => gate.waiting === 2, { timeoutMs: 60_000, what: 'both backups' })
+      await until(() => gate.waiting === 2, { timeoutMs: 60_000, label: 'both backups' })
       const takes = await failover('left')
       await takes.result().finally(deaf.open)
       expect(await takes.result()).toMatchObject({ outcome: 'success' })
@@ -283,7 +286,7 @@ describe('locks', () => {
         held = true
         const second = await start('backup', { source: 'later' })
         // The first backup's activity may have been cancelled by now, so both states are counted.
-        await until(() => gate.waiting + gate.cancelled > 1, { timeoutMs: 60_000, what: 'the second backup' })
+        await until(() => gate.waiting + gate.cancelled > 1, { timeoutMs: 60_000, label: 'the second backup' })
         held = false
         await second.terminate()
         expect(await (await start('backup', { source: 'later' })).result()).toMatchObject({ outcome: 'success' })
@@ -330,7 +333,7 @@ describe('locks', () => {
       expect(waiting).toEqual([])
       await until(async () => ((await lockOf('source/shown')).holder?.ageSeconds ?? 0) > (holder?.ageSeconds ?? 0), {
         timeoutMs: 60_000,
-        what: 'a greater age',
+        label: 'a greater age',
       })
       gate.open()
       await run.result()
@@ -396,7 +399,7 @@ describe('locks', () => {
       const first = await start('backup', { source: 'blind' })
       await gate.reached()
       const second = await start('backup', { source: 'blind' })
-      await until(() => asked > 6, { timeoutMs: 120_000, what: 'more tries than a step gets' })
+      await until(() => asked > 6, { timeoutMs: 120_000, label: 'more tries than a step gets' })
       expect((await stage.client.workflow.getHandle('lock/source/blind').describe()).status.name).toBe('RUNNING')
       gate.open()
       await first.result()

@@ -88,7 +88,7 @@ async function start(handle: ScheduleHandle): Promise<string> {
   await handle.trigger()
   const runs = await until(async () => (await started()).length > before.length && handle.describe(), {
     ...WAIT,
-    what: 'a run of the schedule',
+    label: 'a run of the schedule',
   })
   return runs.info.recentActions.at(-1)?.action.workflow.workflowId ?? ''
 }
@@ -130,7 +130,7 @@ test('an unreachable mail server degrades the run, does not block other channels
   await stage.play(activitiesOf(config), async () => {
     const handle = await schedule(config)
     const run = await start(handle)
-    await until(() => chat.received.length > 0, { ...WAIT, what: 'the other channel' })
+    await until(() => chat.received.length > 0, { ...WAIT, label: 'the other channel' })
     const result = (await stage.client.workflow.getHandle(run).result()) as WorkflowResult<'notify'>
     expect(result).toMatchObject({ outcome: 'degraded', deliveryFailures: [{ to: 'mail', code: 'RECEIVER_UNREACHABLE' }] })
     mail = await startMailServer({}, port)
@@ -162,7 +162,7 @@ test('sends each message once if the worker stops during a send and another work
   try {
     const run = await stage.play({ ...real, sendMessage }, async () => {
       const started = await start(await schedule(config))
-      await until(() => chat.received.length > 0 && mail.mails.length > 0, { ...WAIT, what: 'the other channels' })
+      await until(() => chat.received.length > 0 && mail.mails.length > 0, { ...WAIT, label: 'the other channels' })
       return started
     })
     await stage.play(real, async () => {

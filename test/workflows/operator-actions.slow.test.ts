@@ -15,7 +15,7 @@ import {
   viewQuery,
 } from '../../src/contract/updates-and-signals.ts'
 import { until } from '../../src/process/wait.ts'
-import { failureOf as shownBy } from '../../src/temporal/runs/convert-failure.ts'
+import { toFailure as shownBy } from '../../src/temporal/runs/convert-failure.ts'
 import { failoverGroupFakes, PLAN } from '../support/workflows/pair.ts'
 import { failureOf, openStage, type Stage } from '../support/workflows/stage.ts'
 
@@ -35,7 +35,7 @@ const start = (input: object = INPUT): Promise<WorkflowHandle> =>
   stage.client.workflow.start('failover', { taskQueue: 'holdfast', workflowId: `failover-${++count}`, args: [input] })
 const view = (handle: WorkflowHandle) => handle.query(viewQuery) as Promise<RunView>
 const awaitView = (handle: WorkflowHandle, check: (view: RunView) => boolean, everyMs = 250) =>
-  until(async () => check(await view(handle)) && view(handle), { timeoutMs: 120_000, everyMs, what: 'the view' })
+  until(async () => check(await view(handle)) && view(handle), { timeoutMs: 120_000, everyMs, label: 'the view' })
 const atApproval = (handle: WorkflowHandle) => awaitView(handle, (v) => v.phase === 'approval' && v.plan !== undefined)
 const rejectionMessage = async (refused: Promise<unknown>) => {
   const error = await refused.then(

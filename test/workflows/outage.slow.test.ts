@@ -44,7 +44,7 @@ test('four backups on the primary host block neither readiness checks nor recove
       waiting = said.filter((one) => one.includes('waiting for a free slot'))
       return said.length === 5 && waiting.length === 1
     }
-    await until(fifthWaits, { timeoutMs: 120_000, everyMs: 500, what: 'four backups at work and a fifth behind them' })
+    await until(fifthWaits, { timeoutMs: 120_000, everyMs: 500, label: 'four backups at work and a fifth behind them' })
     expect(JSON.parse(waiting[0] ?? '').behind).toHaveLength(4)
 
     expect(await source.run('evaluateReadiness', { group: 'shop' })).toMatchObject({ from: 'east', fromReachable: true })
@@ -93,7 +93,7 @@ describe('while both sites are down', () => {
   beforeAll(async () => {
     await source.pair.standby.supervise('stop')
     const down = async () => (await processesIn(source.pair.standby.config.dataDir)).length === 0
-    await until(down, { timeoutMs: 60_000, everyMs: 250, what: 'both sides to be down' })
+    await until(down, { timeoutMs: 60_000, everyMs: 250, label: 'both sides to be down' })
   })
 
   test('verifies physical and logical recovery points', async () => {
@@ -148,7 +148,7 @@ test('while both sites accept writes, a backup fails but verification still work
         ([row]) => row?.['standby'] === false,
         () => false,
       )
-    await until(writes, { timeoutMs: 60_000, what: `${site.name} to take writes` })
+    await until(writes, { timeoutMs: 60_000, label: `${site.name} to take writes` })
   }
   await source.served(ALL_ROLES, async () => {
     expect(await awaitFailureDetails(source.run('backup', { source: 'shop' }))).toMatchObject({

@@ -237,7 +237,7 @@ test('the error of a failed restore includes the cleanup steps that failed', asy
     expect(end).toMatchObject({ object: 'shop', next: 'look' })
   })
   const commitRestore = async () => {
-    const confirms = { recoveryPoint: POINT, meaning: 'so' }
+    const confirms = { recoveryPoint: POINT, condition: 'so' }
     throw nonRetryableFailure('CONFIRM_MISMATCH', 'it is another one by now', 'look', { fingerprint: FINGERPRINT, confirms })
   }
   await stage.play(sourceFakes({ commitRestore, rollBackRestore }), async () => {

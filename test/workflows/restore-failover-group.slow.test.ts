@@ -105,7 +105,7 @@ const waitForStandbyNotes = (wanted: string[]) =>
   until(async () => (await notes(west).catch(() => [])).join() === wanted.join(), {
     timeoutMs: 60_000,
     everyMs: 250,
-    what: 'the standby to have it',
+    label: 'the standby to have it',
   })
 const listLeftoverDataDirs = async ({ dir }: PairSite) => (await readdir(dir)).filter((name) => /^data\..*(rewind|rebuild)/.test(name))
 

@@ -118,6 +118,6 @@ test('a failed verification fails its run, lists the failed checks, and is recor
     expect(end).toMatchObject({ code: 'VERIFY_FAILED', object: POINT })
     expect(end.message).toContain('digest of orders: expected aa, found bb')
     expect(audit).toMatchObject([{ outcome: 'failed', workflow: 'verifyRestore' }])
-    await until(async () => (await outcomeOf(run)) === 'failed', { timeoutMs: 30_000, what: 'the outcome' })
+    await until(async () => (await outcomeOf(run)) === 'failed', { timeoutMs: 30_000, label: 'the outcome' })
   })
 })

@@ -72,7 +72,7 @@ const ids = async (): Promise<string[]> => {
   return found.sort()
 }
 const listed = (wanted: string[]): Promise<true> =>
-  until(async () => JSON.stringify(await ids()) === JSON.stringify(wanted), { timeoutMs: 60_000, what: `the listing of ${wanted}` })
+  until(async () => JSON.stringify(await ids()) === JSON.stringify(wanted), { timeoutMs: 60_000, label: `the listing of ${wanted}` })
 
 describe('planSchedules', () => {
   it('plans existing workflow types with valid input', () => {
@@ -268,7 +268,7 @@ describe('reconcileSchedules', { timeout: 300_000 }, () => {
     await client.schedule.getHandle('holdfast/orders/full').trigger()
     const workflowId = await until(
       async () => (await client.schedule.getHandle('holdfast/orders/full').describe()).info.recentActions[0]?.action.workflow.workflowId,
-      { timeoutMs: 60_000, what: 'the run' },
+      { timeoutMs: 60_000, label: 'the run' },
     )
     expect(workflowId).toMatch(/^backup\/orders\/full-\d{4}-/)
     const run = client.workflow.getHandle(workflowId)
@@ -278,7 +278,7 @@ describe('reconcileSchedules', { timeout: 300_000 }, () => {
           if (error instanceof WorkflowNotFoundError) return undefined
           throw error
         }),
-      { timeoutMs: 60_000, what: 'the run' },
+      { timeoutMs: 60_000, label: 'the run' },
     )
     expect([type, taskQueue]).toEqual(['backup', 'holdfast'])
     await run.terminate()

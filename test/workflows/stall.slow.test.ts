@@ -86,7 +86,7 @@ test('a dump whose connection stalls fails, and releases its table locks and its
     code: 'STALLED',
     message: expect.stringMatching(/dump of shop .* pg_dump/),
   })
-  await until(async () => (await locks()).length === 0, { timeoutMs: 30_000, what: 'the locks to be released' })
+  await until(async () => (await locks()).length === 0, { timeoutMs: 30_000, label: 'the locks to be released' })
   toPostgres.recover()
   expect(await backup('shop')).toMatchObject({ outcome: 'success' })
 })
@@ -97,7 +97,7 @@ test('if the whole server is cut off, the error gives the statement that release
   expect(code, message).toBe('STALLED')
   expect(await locks()).not.toEqual([])
   for (const [statement] of message.matchAll(/select pg_terminate_backend.*?%'/g)) await cluster.query(statement)
-  await until(async () => (await locks()).length === 0, { timeoutMs: 30_000, what: 'the locks to be released' })
+  await until(async () => (await locks()).length === 0, { timeoutMs: 30_000, label: 'the locks to be released' })
 })
 
 test('a backup whose repository stalls fails, although its clean-up stalls too', async () => {

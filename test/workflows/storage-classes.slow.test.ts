@@ -133,7 +133,7 @@ describe('storage classes', () => {
         const restore = await start('restore', { recoveryPoint: old, requestedBy: 'ana' })
         const waits = async () => (await restore.query(viewQuery)).steps.find(({ name }) => name === 'retrieve')?.detail
         await until(async () => (await waits()) !== undefined, {
-          what: 'the run to wait for the retrieve',
+          label: 'the run to wait for the retrieve',
           timeoutMs: 120_000,
           everyMs: 500,
         })
@@ -158,7 +158,7 @@ describe('storage classes', () => {
         const recovery = await start('pointInTimeRecovery', { target: { time: new Date(Date.now() - 50 * 86_400_000).toISOString() } })
         const waits = async () => (await recovery.query(viewQuery)).steps.find(({ name }) => name === 'retrieve')?.detail
         await until(async () => (await waits()) !== undefined, {
-          what: 'the run to wait for the retrieve',
+          label: 'the run to wait for the retrieve',
           timeoutMs: 120_000,
           everyMs: 500,
         })
@@ -197,7 +197,7 @@ describe('storage classes', () => {
         const copy = await start('replicate', { retrieve: true })
         const waits = async () => (await copy.query(viewQuery)).steps.find(({ name }) => name === 'retrieve')?.detail
         await until(async () => (await waits()) !== undefined, {
-          what: 'the run to wait for the retrieve',
+          label: 'the run to wait for the retrieve',
           timeoutMs: 120_000,
           everyMs: 500,
         })
@@ -227,7 +227,7 @@ describe('storage classes', () => {
         const copy = await start('replicate', { retrieve: true })
         const waits = async () => (await copy.query(viewQuery)).steps.find(({ name }) => name === 'retrieve')?.detail
         await until(async () => (await waits()) !== undefined, {
-          what: 'the run to wait for the retrieve',
+          label: 'the run to wait for the retrieve',
           timeoutMs: 120_000,
           everyMs: 500,
         })
@@ -285,13 +285,13 @@ describe('storage classes', () => {
         const copy = await start('replicate', { retrieve: true })
         const waits = async () => (await copy.query(viewQuery)).steps.find(({ name }) => name === 'retrieve')?.detail
         await until(async () => (await waits())?.includes(second), {
-          what: 'the run to wait for the retrieve',
+          label: 'the run to wait for the retrieve',
           timeoutMs: 120_000,
           everyMs: 500,
         })
         await run('deleteRecoveryPoint', { recoveryPoint: second, confirm: second })
         await until(async () => (await waits())?.includes(first), {
-          what: 'the run to wait for the other',
+          label: 'the run to wait for the other',
           timeoutMs: 120_000,
           everyMs: 500,
         })
@@ -335,7 +335,11 @@ describe('storage classes', () => {
     await stage.play(fakes, async () => {
       const rotation = await start('rotateKeys', { source: undefined, retrieve: true })
       const waits = async () => (await rotation.query(viewQuery)).steps.find(({ name }) => name === 'retrieve')?.detail
-      await until(async () => (await waits()) !== undefined, { what: 'the run to wait for the retrieve', timeoutMs: 120_000, everyMs: 500 })
+      await until(async () => (await waits()) !== undefined, {
+        label: 'the run to wait for the retrieve',
+        timeoutMs: 120_000,
+        everyMs: 500,
+      })
       expect(await run('verifyRestore', { depth: 'read' })).toMatchObject({ ok: true })
       left = 0
       const { sources } = await rotation.result()

@@ -25,7 +25,7 @@ async function startScheduledBackup() {
   await schedule.trigger()
   const started = await until(async () => (await schedule.describe()).info.recentActions[0], {
     timeoutMs: 60_000,
-    what: 'the schedule to act',
+    label: 'the schedule to act',
   })
   await schedule.delete()
   return stage.client.workflow.getHandle(started.action.workflow.workflowId)

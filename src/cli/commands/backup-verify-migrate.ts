@@ -12,7 +12,7 @@ import { doubleQuote } from '../../core/shell.ts'
 import { findArchiveClass } from '../../core/storage-classes.ts'
 import { listRecoveryPoints } from '../../status/list-points.ts'
 import { validateWorkflowInput } from '../../temporal/runs/control.ts'
-import { failureOf } from '../../temporal/runs/convert-failure.ts'
+import { toFailure } from '../../temporal/runs/convert-failure.ts'
 import { formatDiscardHint, formatWarnings, formatWorkflowResult } from '../../temporal/runs/format.ts'
 import type { CliCommand } from '../global-options-and-errors.ts'
 import { byOption, collectRepeated, type CommandContext, DETACH_OPTION, Detached, RETRIEVE_OPTION, withServices } from '../context.ts'
@@ -134,7 +134,7 @@ export async function verifyUnverifiedPoints(
     try {
       verified.push(await verifyPoint(id))
     } catch (error) {
-      const { code, message, next, exitCode: pointExitCode } = failureOf(error)
+      const { code, message, next, exitCode: pointExitCode } = toFailure(error)
       if (error instanceof Detached || code === 'TEMPORAL_UNREACHABLE') throw error
       failed.push({ id, code, message, next })
       // A failed verification takes precedence over a verification that could not run.

@@ -61,7 +61,12 @@ function previewRestore(context: CommandContext, options: DiffOptions, signal: A
       selected ??= await selectDiffPoint(catalog, source, recoveryPoint)
       const { manifest } = await catalog.readManifest(source, selected.id)
       const store = await services.store(repository)
-      const artifacts = createArtifactSource({ store, identityFile: config.encryption.identityFile, headersOf: catalog.headers(), signal })
+      const artifacts = createArtifactSource({
+        store,
+        identityFile: config.encryption.identityFile,
+        findHeaders: catalog.headers(),
+        signal,
+      })
       const options = { ...(parts && { parts }), ...(mode && { mode }) }
       return { ...(await diff({ context: createSilentContext(signal), manifest, artifacts, options })), id: manifest.id }
     })

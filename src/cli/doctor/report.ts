@@ -1,5 +1,5 @@
 /** Records and formats the results of the checks of `holdfast doctor`. */
-import { failureOf } from '../../temporal/runs/convert-failure.ts'
+import { toFailure } from '../../temporal/runs/convert-failure.ts'
 
 /** The groups of checks that `doctor --only` can select. */
 export const DOCTOR_AREAS = ['config', 'secrets', 'tools', 'repositories', 'temporal', 'sources', 'servers'] as const
@@ -39,7 +39,7 @@ export function createDoctorRecorder(area: DoctorArea) {
       try {
         await check()
       } catch (error) {
-        const { code, message, next } = failureOf(error)
+        const { code, message, next } = toFailure(error)
         fail(object, name, `${code}: ${message}`, next)
       }
     },

@@ -141,7 +141,7 @@ export interface DiscoveredServer {
 
 interface ServerFacts {
   version: string
-  replica: boolean
+  standby: boolean
   role: string
   superuser: boolean
   readsAll: boolean
@@ -189,7 +189,7 @@ async function withReadOnlySession<T>(server: ConnectionParams, dbname: string, 
 }
 
 const SERVER_FACTS_QUERY = `
-    select split_part(current_setting('server_version'), ' ', 1) as version, pg_is_in_recovery() as replica, current_user::text as role,
+    select split_part(current_setting('server_version'), ' ', 1) as version, pg_is_in_recovery() as standby, current_user::text as role,
       current_setting('is_superuser') = 'on' as superuser,
       exists (select from pg_roles where rolname = current_user and rolsuper)
         or exists (select from pg_roles where rolname = 'pg_read_all_data' and pg_has_role(oid, 'usage')) as "readsAll"`
@@ -229,8 +229,8 @@ function reasonToLeaveOut(database: DatabaseRow, { role, readsAll }: ServerFacts
 
 const grantReadStatement = (role: string) => `grant pg_read_all_data to ${quoteIdentifier(role)}`
 
-function listServerWarnings({ replica, role }: ServerFacts, unreadable: string[]): string[] {
-  const warnings = replica ? ['The server is a replica. Its backups have no rows of unlogged tables'] : []
+function listServerWarnings({ standby, role }: ServerFacts, unreadable: string[]): string[] {
+  const warnings = standby ? ['The server is a standby. Its backups have no rows of unlogged tables'] : []
   const tables = `${unreadable.slice(0, 5).join(', ')}${unreadable.length > 5 ? ', …' : ''}`
   if (unreadable.length > 0) warnings.push(`${role} may not read ${tables}. As a superuser: ${grantReadStatement(role)}`)
   return warnings

@@ -46,7 +46,7 @@ export async function restoreOffline(request: OfflineRequest) {
   try {
     const catalog = createCatalog({ store, verifier })
     const { manifest, warnings } = await selectManifest(catalog, request)
-    const artifacts = createArtifactSource({ store, identityFile, headersOf: catalog.headers(), signal })
+    const artifacts = createArtifactSource({ store, identityFile, findHeaders: catalog.headers(), signal })
     await mkdir(into, { mode: 0o700 }).catch((cause: NodeJS.ErrnoException) => {
       const reason = cause.code === 'EEXIST' ? 'it already exists' : cause.message
       throw errors.inputInvalid(`Cannot create ${into}: ${reason}`, { object: into, next: 'name a new folder with --into', cause })

@@ -20,20 +20,20 @@ interface Checkpoint {
 
 /**
  * Creates a writer that concatenates objects into pack artifacts of about `packBytes` each. Checkpoints for a retry are written only if the
- * request has a `keep` callback.
+ * request has a `saveCheckpoint` callback.
  *
  * @param resumedPacks - Number of packs from earlier attempts. Numbering continues after it.
  */
 export function createPackWriter({ request, sink }: BackupJob<unknown>, packBytes: number, resumedPacks: number) {
   const artifacts: Artifact[] = []
-  let previous = resumedPacks > 0 ? request.kept?.checkpoint : undefined
+  let previous = resumedPacks > 0 ? request.previousCheckpoint?.checkpoint : undefined
   let open: { name: string; bytes: number; data: PartWriter; entries?: PartWriter } | undefined
 
   const openPack = () => {
     const openPart = (part: string, role: string) => openPartWriter((stream) => sink.storeStream({ part, role, required: true, stream }))
     // The name contains the ID of the recovery point, because later recovery points list reused packs along with their own.
     const name = `pack-${request.id}-${String(resumedPacks + artifacts.length + 1).padStart(6, '0')}`
-    return { name, bytes: 0, data: openPart(name, 'pack'), entries: request.keep && openPart(`${name}.entries`, 'checkpoint') }
+    return { name, bytes: 0, data: openPart(name, 'pack'), entries: request.saveCheckpoint && openPart(`${name}.entries`, 'checkpoint') }
   }
   const closePack = async () => {
     if (!open) return
@@ -44,7 +44,7 @@ export function createPackWriter({ request, sink }: BackupJob<unknown>, packByte
     if (!entries) return
     const bytes = Buffer.from(JSON.stringify({ pack, entries, previous } satisfies Checkpoint))
     previous = await sink.storeBytes({ part: `${pack.part}.checkpoint`, role: 'checkpoint', required: false, bytes })
-    request.keep?.(previous)
+    request.saveCheckpoint?.(previous)
   }
 
   return {
@@ -73,12 +73,12 @@ export function createPackWriter({ request, sink }: BackupJob<unknown>, packByte
  * Returns the pack artifacts that earlier attempts of this backup completed. The result is empty if the checkpoints are missing or corrupt,
  * or if the worker has no age identity to decrypt them. In that case all objects are stored again.
  */
-export async function loadResumedPacks({ kept }: BackupRequest): Promise<{ packs: Artifact[]; entries?: AsyncIterable<PackedEntry> }> {
-  if (!kept) return { packs: [] }
-  const { source } = kept
+export async function loadResumedPacks(request: BackupRequest): Promise<{ packs: Artifact[]; entries?: AsyncIterable<PackedEntry> }> {
+  if (!request.previousCheckpoint) return { packs: [] }
+  const { source } = request.previousCheckpoint
   const checkpoints: Checkpoint[] = []
   try {
-    for (let next: Artifact | undefined = kept.checkpoint; next; next = checkpoints[0]?.previous)
+    for (let next: Artifact | undefined = request.previousCheckpoint.checkpoint; next; next = checkpoints[0]?.previous)
       checkpoints.unshift((await json(await source.read(next))) as Checkpoint)
   } catch (error) {
     if (hasErrorCode(error, 'KEY_MISSING', 'NOT_FOUND', 'INTEGRITY')) return { packs: [] }

@@ -46,7 +46,7 @@ export function identifyDestination(job: BucketJob, options: DriverRestoreOption
     return {
       fingerprint: `s3://${host}/${name}/${keyPrefix}${config.prefix}#${Owner?.ID ?? 'unknown'}`,
       name: `the live bucket ${name}${keyPrefix && ` below ${keyPrefix}`}`,
-      meaning: 'this is the bucket to replace',
+      condition: 'this is the bucket to replace',
     }
   })
 }

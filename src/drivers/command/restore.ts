@@ -69,7 +69,7 @@ export const inPlace: InPlace<CommandSourceConfig, undefined> = {
   async identify(job) {
     const { stdout } = await runCommand(job, job.config.commands.fingerprint ?? [], { target: 'source' })
     const [fingerprint] = stdout.trim().split('\n')
-    if (fingerprint) return { fingerprint, name: `the live store of ${job.source}`, meaning: 'this is the store to replace' }
+    if (fingerprint) return { fingerprint, name: `the live store of ${job.source}`, condition: 'this is the store to replace' }
     throw errors.sourceUnfit(`Cannot identify ${job.source}: its fingerprint command printed nothing`, {
       object: job.source,
       next: 'make the command print one line that identifies the store',

@@ -60,7 +60,7 @@ export const ABSENT_SUFFIX = ':absent'
 export const identifyDestination = ({ root, stat: found }: TreeDestination): LiveTarget => ({
   fingerprint: `${hostname()}:${root}${found ? `:${found.dev}-${found.ino}` : ABSENT_SUFFIX}`,
   name: `the live folder ${root}`,
-  meaning: 'this is the folder to replace',
+  condition: 'this is the folder to replace',
 })
 
 /**

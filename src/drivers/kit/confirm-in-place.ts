@@ -14,14 +14,14 @@ import type { LiveTarget, RestoreDiff } from '../driver.ts'
 export function confirmMismatch(
   { source, id, createdAt }: Manifest,
   confirm: string,
-  { fingerprint, name, meaning }: LiveTarget,
+  { fingerprint, name, condition }: LiveTarget,
 ): HoldfastError {
   const reason = confirm ? `The confirmation ${confirm} is wrong` : 'Nothing was changed yet. This restore in place needs a confirmation'
   const age = `The recovery point ${id} is ${formatDuration((Date.now() - Date.parse(createdAt)) / 1000)} old`
   return errors.confirmMismatch(`${reason}: ${name} has the fingerprint ${fingerprint}. ${age}`, {
     object: fingerprint,
-    next: `if ${meaning}: ${formatInPlaceCommand({ source, recoveryPoint: id, confirm: fingerprint })}`,
-    details: { fingerprint, confirms: { recoveryPoint: id, meaning } },
+    next: `if ${condition}: ${formatInPlaceCommand({ source, recoveryPoint: id, confirm: fingerprint })}`,
+    details: { fingerprint, confirms: { recoveryPoint: id, condition } },
   })
 }
 
@@ -60,13 +60,13 @@ export async function withDiff(error: unknown, getDiff: () => Promise<RestoreDif
 const MAX_LISTED_CHANGES = 20
 
 /** Adds one compared item to the totals of a restore preview. The first 20 changed items are also listed by name. */
-export function recordChange(diff: RestoreDiff, change: 'added' | 'changed' | 'removed' | 'same', name: string, why?: string): void {
+export function recordChange(diff: RestoreDiff, change: 'added' | 'changed' | 'removed' | 'same', name: string, reason?: string): void {
   diff[change] += 1
-  if (change !== 'same' && diff.changes.length < MAX_LISTED_CHANGES) diff.changes.push({ change, name, why })
+  if (change !== 'same' && diff.changes.length < MAX_LISTED_CHANGES) diff.changes.push({ change, name, reason })
 }
 
 const SIGNS = { added: '+', changed: '~', removed: '-' } as const
 
 /** Formats the changes that a restore in place would make, one line each, prefixed with `+`, `~` or `-`. */
 export const formatChangeLines = ({ changes }: RestoreDiff): string[] =>
-  changes.map(({ change, name, why }) => `${SIGNS[change]} ${name}${why === undefined ? '' : `  (${why})`}`)
+  changes.map(({ change, name, reason }) => `${SIGNS[change]} ${name}${reason === undefined ? '' : `  (${reason})`}`)

@@ -241,7 +241,7 @@ async function stopService(target: SwapTarget, signal: AbortSignal | undefined):
   await runServiceCommand(service.stop, service.cwd, signal)
   const isStopped = async () => (await target.findUsers(path)).length === 0 && !(pidFile && (await pathExists(pidFile)))
   try {
-    await until(isStopped, { timeoutMs: target.stopTimeoutMs, what: `the program that uses ${path} to exit`, signal })
+    await until(isStopped, { timeoutMs: target.stopTimeoutMs, label: `the program that uses ${path} to exit`, signal })
   } catch (error) {
     await requireUnused(target)
     throw error

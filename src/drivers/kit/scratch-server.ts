@@ -52,7 +52,7 @@ export async function ensureServer({ dir, signal }: ServerJob, server: ScratchSe
   }
   for (let attempt = 1; attempt <= attempts; attempt += 1) {
     if (!(await isRunning())) await server.start()
-    if ((await until(readOutcome, { timeoutMs, what: `the ${engine} server in ${dir}`, signal })) === 'ready') return
+    if ((await until(readOutcome, { timeoutMs, label: `the ${engine} server in ${dir}`, signal })) === 'ready') return
   }
   const log = await readFile(serverLogPath(dir), 'utf8').catch(messageOf)
   const tail = log.trimEnd().split('\n').slice(-6).join(' | ')

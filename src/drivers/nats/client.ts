@@ -175,7 +175,7 @@ async function listAllPages<T>(js: JetStream, subject: string, field: 'streams' 
       if (items.length === 0 || all.length >= page.total) return all
     }
   }
-  return until(readAllPages, { timeoutMs: LEADERLESS_MS, everyMs: 200, what: subject }).catch((cause: unknown) => {
+  return until(readAllPages, { timeoutMs: LEADERLESS_MS, everyMs: 200, label: subject }).catch((cause: unknown) => {
     if (missing.length === 0) throw cause
     const next = 'wait until the cluster has elected leaders for them'
     throw errors.sourceUnreachable(`${subject}: no response for ${missing.join(', ')}`, { object: missing[0], next, cause })

@@ -49,7 +49,7 @@ async function identifyStreams({ config }: NatsJob, js: JetStream): Promise<Live
   const account = user?.json<{ data?: { account?: string } }>().data?.account ?? '-'
   const streams = selectStreams(config, await listStreams(js)).map((info) => `${info.config.name} ${info.created}`)
   const fingerprint = [server, config.jsDomain ?? '-', account, digestJson(streams.sort()).slice(0, 16)].join('/')
-  return { fingerprint, name: 'the set of live streams', meaning: 'these are the streams to replace' }
+  return { fingerprint, name: 'the set of live streams', condition: 'these are the streams to replace' }
 }
 
 async function checkPreconditions(job: Omit<NatsRestoreJob, 'dir'>, js: JetStream): Promise<void> {

@@ -119,7 +119,7 @@ export async function recreateMissingConsumers(
     const present = new Set((await listConsumers(js, config.name)).map(({ name }) => name))
     return consumers.filter((consumer) => isPermanentConsumer(consumer) && !present.has(consumer.name))
   }
-  const wait = { timeoutMs: CONSUMERS_VISIBLE_MS, everyMs: 200, what: `the consumers of ${config.name}` }
+  const wait = { timeoutMs: CONSUMERS_VISIBLE_MS, everyMs: 200, label: `the consumers of ${config.name}` }
   if (js.cluster !== undefined && !withoutConsumers) await becomesTrue(async () => (await listMissing()).length === 0, wait)
   const missing = await listMissing()
   for (const consumer of missing) {

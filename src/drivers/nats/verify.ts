@@ -89,7 +89,7 @@ export async function compareStream(
     return recorded.map(([key, expected]) => checkConsumer(key, expected, consumers.get(key), recreated))
   }
   const haveSettled = async () => (await checkConsumers()).every(({ ok }) => ok)
-  await becomesTrue(haveSettled, { timeoutMs: settleMs, everyMs: 200, what: `the consumers of ${name}`, signal: job.signal })
+  await becomesTrue(haveSettled, { timeoutMs: settleMs, everyMs: 200, label: `the consumers of ${name}`, signal: job.signal })
   checks.push(...(await checkConsumers()))
 
   if (depth !== 'full' || facts['content'] === undefined) return checks

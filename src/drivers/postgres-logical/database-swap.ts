@@ -72,7 +72,7 @@ async function trySwap({ server, live, staging, oid, oldName, onProgress }: Data
     await terminator.query(sql, [live, staging])
     return hasEnded
   }
-  await until(terminateSessions, { timeoutMs: 120_000, everyMs: 50, what: `the names of ${live} and ${staging} to be swapped` })
+  await until(terminateSessions, { timeoutMs: 120_000, everyMs: 50, label: `the names of ${live} and ${staging} to be swapped` })
   return failure
 }
 
@@ -200,7 +200,7 @@ export async function dropSlots(server: string, oldName: string, live: string): 
     )
     return (await listLogicalSlots(server, oldName)).length === 0
   }
-  const isDropped = await becomesTrue(drop, { timeoutMs: 30_000, everyMs: 100, what: `the slots ${names} of ${oldName} to be free` })
+  const isDropped = await becomesTrue(drop, { timeoutMs: 30_000, everyMs: 100, label: `the slots ${names} of ${oldName} to be free` })
   return [
     isDropped
       ? `these logical slots were dropped with the old database: ${names}. Create them again in ${live}, and let each consumer (subscription, Debezium) read its tables again`

@@ -36,14 +36,14 @@ export const createDumpImporter = (rules: DumpImportRules = { tables: [], warnin
 type ImportJob = Job<LogicalSourceConfig>
 
 async function scanDumps(job: ImportJob, rules: DumpImportRules, from: readonly string[], known: ReadonlySet<string>) {
-  const found: ImportScanResult = { backups: [], already: 0, left: [] }
+  const found: ImportScanResult = { backups: [], alreadyImported: 0, skipped: [] }
   const seen = new Set(known)
   for (const file of await listImportFiles(from)) {
     job.onProgress({ phase: `check ${basename(file)}` })
     try {
       const dump = await inspectDumpFile(job, file, seen)
       if (dump === 'known') {
-        found.already += 1
+        found.alreadyImported += 1
         continue
       }
       seen.add(dump.origin)
@@ -52,7 +52,7 @@ async function scanDumps(job: ImportJob, rules: DumpImportRules, from: readonly 
       // A problem with one file skips that file. Any other error ends the scan.
       const isDamaged = isSystemCallError(error) || hasErrorCode(error, 'PROCESS_FAILED')
       if (job.signal.aborted || !(isDamaged || error instanceof NotImportableError)) throw error
-      found.left.push({ from: file, reason: messageOf(error), damaged: error instanceof NotImportableError ? error.damaged : true })
+      found.skipped.push({ from: file, reason: messageOf(error), damaged: error instanceof NotImportableError ? error.damaged : true })
     }
   }
   found.backups.sort((a, b) => Date.parse(a.createdAt) - Date.parse(b.createdAt))

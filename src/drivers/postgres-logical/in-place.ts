@@ -67,7 +67,7 @@ const identifyDatabase = async (connection: string): Promise<LiveTarget> => ({
     `select (select system_identifier from pg_control_system()) || '/' || datname || '/' || oid from pg_database where datname = current_database()`,
   ),
   name: `the live database ${describeConnection(connection)}`,
-  meaning: 'this is the database to replace',
+  condition: 'this is the database to replace',
 })
 
 /** Throws unless the user has confirmed the replacement of this database. The error describes the effects of the replacement. */
@@ -75,7 +75,7 @@ async function requireConfirmedReplacement(job: CheckJob): Promise<void> {
   const effects = ['it loses all writes since the backup', ...(await withClient(job.connection, {}, describeReplicationEffects))]
   if (hasCron(job.manifest)) effects.push('pg_cron is not restored, so its jobs stop until you restore them')
   const target = await identifyDatabase(job.connection)
-  await job.requireConfirmed({ ...target, meaning: `${target.meaning} (${effects.join('; ')})` })
+  await job.requireConfirmed({ ...target, condition: `${target.condition} (${effects.join('; ')})` })
 }
 
 const newInstanceHint = ({ source, id }: Manifest): string =>

@@ -138,7 +138,7 @@ export function switchWalAndAwaitArchive(job: DriverContext & { connection: stri
         throw notArchivedError(`archive_command failed ${newFailures} times, most recently on ${failedWal}`)
       return false
     }
-    if (await becomesTrue(isArchived, { timeoutMs: ARCHIVE_TIMEOUT_MS, everyMs: 200, what: `${wal} to be archived`, signal: job.signal }))
+    if (await becomesTrue(isArchived, { timeoutMs: ARCHIVE_TIMEOUT_MS, everyMs: 200, label: `${wal} to be archived`, signal: job.signal }))
       return wal
     throw notArchivedError(`timed out after ${ARCHIVE_TIMEOUT_MS / 1000} s`)
   })

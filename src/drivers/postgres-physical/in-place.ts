@@ -57,9 +57,9 @@ async function identify(job: Job<PhysicalSourceConfig>): Promise<LiveTarget> {
   const cluster = getLiveCluster(job)
   const fingerprint = await readClusterFingerprint(cluster)
   if (fingerprint.endsWith(':absent'))
-    return { fingerprint, name: 'the empty location of the cluster', meaning: 'this is the restore destination' }
+    return { fingerprint, name: 'the empty location of the cluster', condition: 'this is the restore destination' }
   const effects = ['it loses all writes after the recovery target', ...(await describeReplicationEffects(cluster.dataDir, job.connection))]
-  return { fingerprint, name: `the cluster in ${cluster.dataDir}`, meaning: `this is the cluster to replace (${effects.join('; ')})` }
+  return { fingerprint, name: `the cluster in ${cluster.dataDir}`, condition: `this is the cluster to replace (${effects.join('; ')})` }
 }
 
 async function check(engine: PhysicalEngine, job: Omit<InPlaceJob, 'dir'>): Promise<void> {

@@ -146,7 +146,7 @@ export async function startServer(cluster: LiveCluster, systemId: string | undef
       next: 'read the PostgreSQL log. The restore retries and then rolls back to the old cluster, unless the new cluster has finished recovery',
     })
   }
-  return until(probe, { timeoutMs: REPLAY_TIMEOUT_MS, everyMs: 250, what: `the server on ${dataDir} to accept writes`, signal })
+  return until(probe, { timeoutMs: REPLAY_TIMEOUT_MS, everyMs: 250, label: `the server on ${dataDir} to accept writes`, signal })
 }
 
 /** The reason why write access could not be confirmed. */

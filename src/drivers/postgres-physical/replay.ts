@@ -117,7 +117,7 @@ export function awaitReplayStop(
     // Replay also pauses if settings are too low, so a pause counts only after the log reports that the target was reached.
     return log.stopping !== undefined && readPausedPosition(connection, log.stopping)
   }
-  return until(probe, { timeoutMs: REPLAY_TIMEOUT_MS, everyMs: 100, what: `replay in ${dataDir} to stop`, signal })
+  return until(probe, { timeoutMs: REPLAY_TIMEOUT_MS, everyMs: 100, label: `replay in ${dataDir} to stop`, signal })
 }
 
 async function readPausedPosition(connection: string, reason: string): Promise<ReplayStopPosition | undefined> {
@@ -150,7 +150,7 @@ export async function promoteRestoredInstance(connection: string, signal: AbortS
     const isPromoted = async () => (await client.query('select 1 where not pg_is_in_recovery()')).rows.length > 0
     if (await isPromoted()) return
     await client.query('select pg_wal_replay_resume()')
-    await until(isPromoted, { timeoutMs: 600_000, what: 'the restored instance to finish its recovery', signal })
+    await until(isPromoted, { timeoutMs: 600_000, label: 'the restored instance to finish its recovery', signal })
   })
 }
 

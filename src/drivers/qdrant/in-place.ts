@@ -110,7 +110,7 @@ async function identify(job: QdrantJob): Promise<LiveTarget> {
   }
   const peers = (await Promise.all(nodes.map(readPeerId))).sort().join('+')
   const fingerprint = `${new URL(first.url).host}/${peers}/${digestJson({ collections, aliases }).slice(0, 12)}`
-  return { fingerprint, name: 'the live server', meaning: 'this is the server to restore to' }
+  return { fingerprint, name: 'the live server', condition: 'this is the server to restore to' }
 }
 
 /**

@@ -89,7 +89,7 @@ export async function waitForLeader(cluster: Cluster, timeoutMs = ELECTION_MS): 
     return leaders.length === 1 && leaders[0]
   }
   const addresses = nodes.map(({ addr }) => addr).join(', ')
-  const waiting = { timeoutMs, everyMs: 200, what: `one of ${addresses} to become leader`, signal: cluster.signal }
+  const waiting = { timeoutMs, everyMs: 200, label: `one of ${addresses} to become leader`, signal: cluster.signal }
   return until(findSingleLeader, waiting).catch((cause: unknown) => {
     if (!hasErrorCode(cause, 'PROCESS_TIMEOUT')) throw cause
     throw errors.sourceUnreachable(`the cluster has no leader: ${cause.message}`, {

@@ -47,7 +47,7 @@ export const inPlace: InPlace<RaftClusterConfig, StagedData> = {
     const readInode = sh`if [ -e ${first.dataDir}/raft ]; then stat -c %i ${first.dataDir}/raft; else echo absent; fi`
     const inode = (await awaitsProvisioning(first)) ? 'absent' : (await runOnNode(first, readInode)).trim()
     const name = `the cluster of ${Object.keys(job.config.nodes).join(', ')}`
-    return { fingerprint: `${first.name}:${first.dataDir}:${inode}`, name, meaning: 'this is the cluster to replace' }
+    return { fingerprint: `${first.name}:${first.dataDir}:${inode}`, name, condition: 'this is the cluster to replace' }
   },
 
   async check(job) {

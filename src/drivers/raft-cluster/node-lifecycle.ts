@@ -45,8 +45,8 @@ export async function stopAllNodes(cluster: Cluster): Promise<void> {
   await Promise.all(listNodes(cluster).map((node) => controlService(node, 'stop')))
   for (const node of listNodes(cluster)) {
     const isDown = async () => (await callAdminApi(node, 'GET', '/metrics')) === undefined
-    const what = `${node.name} to stop: its service.stop command finished, but the node still responds at ${node.url}`
-    await until(isDown, { timeoutMs: SERVICE_MS, everyMs: 200, what, signal: cluster.signal })
+    const label = `${node.name} to stop: its service.stop command finished, but the node still responds at ${node.url}`
+    await until(isDown, { timeoutMs: SERVICE_MS, everyMs: 200, label, signal: cluster.signal })
   }
 }
 
@@ -59,13 +59,13 @@ export async function startCluster(job: RaftRestoreJob, first: RaftNode): Promis
    * Waits for a condition of the cluster. `findProblem` returns the reason why the condition is not met yet, or undefined once it is met.
    * The timeout error includes the last reason.
    */
-  const waitFor = async (what: string, findProblem: () => Promise<string | undefined>) => {
+  const waitFor = async (label: string, findProblem: () => Promise<string | undefined>) => {
     let problem: string | undefined
     const isReady = async () => {
       problem = await findProblem()
       return problem === undefined
     }
-    await until(isReady, { timeoutMs, everyMs: 200, what, signal }).catch((error: unknown) => {
+    await until(isReady, { timeoutMs, everyMs: 200, label, signal }).catch((error: unknown) => {
       throw hasErrorCode(error, 'PROCESS_TIMEOUT') && problem ? amendError(error, { message: `${error.message}: ${problem}` }) : error
     })
   }

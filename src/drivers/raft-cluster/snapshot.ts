@@ -160,8 +160,8 @@ async function copyStore(node: RaftNode, to: string): Promise<void> {
 /** Signals that the snapshot must be requested again, for example because the leader changed or is unreachable. */
 class RetrySnapshotError extends Error {}
 
-const pollSnapshot = <T>({ config, signal }: RaftJob, what: string, check: () => Promise<T | undefined>) =>
-  until(check, { timeoutMs: parseDurationSeconds(config.snapshotTimeout) * 1000, everyMs: 200, what, signal })
+const pollSnapshot = <T>({ config, signal }: RaftJob, label: string, check: () => Promise<T | undefined>) =>
+  until(check, { timeoutMs: parseDurationSeconds(config.snapshotTimeout) * 1000, everyMs: 200, label, signal })
 
 /** Requests a snapshot from the leader and waits until its metrics report completion. Retries on the new leader after a leader change. */
 async function takeSnapshot(job: RaftJob) {

@@ -77,7 +77,7 @@ function requireCurrentArchive({ wal }: RaftClusterConfig): string {
  * Opens a WAL archive by the name recorded in a recovery point, even if the cluster now uses another archive. A name that starts with `/`
  * is a local directory.
  */
-async function openArchive(source: RaftSource, name: string, options?: { together?: boolean }): Promise<RaftWalArchive> {
+async function openArchive(source: RaftSource, name: string, options?: { includeReplicas?: boolean }): Promise<RaftWalArchive> {
   if (name.startsWith('/')) return openDirectoryArchive(name)
   if (!source.archive) throw errors.unexpected('the driver has no access to its WAL archive', { object: name })
   const archive = await source.archive(name, options)
@@ -190,7 +190,7 @@ async function findSegmentChain(source: RaftSource, manifest: Manifest): Promise
     })
   const index = Number(getInventoryValue(manifest, 'snapshot', 'index'))
   const primary = await openArchive(source, name)
-  const archive = buildSegmentChain(index, primary.segments).gap ? await openArchive(source, name, { together: true }) : primary
+  const archive = buildSegmentChain(index, primary.segments).gap ? await openArchive(source, name, { includeReplicas: true }) : primary
   return { ...buildSegmentChain(index, archive.segments), archive }
 }
 

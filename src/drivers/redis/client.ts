@@ -217,7 +217,7 @@ export async function inDatabase<T>(client: RedisClient, db: number, use: () => 
  */
 export async function identifyServer(client: RedisClient, address: string): Promise<LiveTarget> {
   const fingerprint = `${address}/${(await readInfo(client, 'server'))['run_id']}`
-  return { fingerprint, name: `the live server ${address}`, meaning: 'this is the server to overwrite' }
+  return { fingerprint, name: `the live server ${address}`, condition: 'this is the server to overwrite' }
 }
 
 /** Name of the FalkorDB module in `MODULE LIST`. */

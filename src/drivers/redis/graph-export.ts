@@ -187,5 +187,5 @@ async function waitForIndexesAndConstraints(client: RedisClient, graph: GraphNam
     if (states.includes('FAILED')) throw errors.verifyFailed(`a constraint of ${name} is violated`, { object: graph.name })
     return states.every((state) => state === 'OPERATIONAL')
   }
-  await until(isOperational, { timeoutMs: 3_600_000, what: `the indexes and constraints of ${name}`, signal })
+  await until(isOperational, { timeoutMs: 3_600_000, label: `the indexes and constraints of ${name}`, signal })
 }

@@ -104,8 +104,8 @@ export async function saveToFile(job: RedisJob, into: string): Promise<void> {
 
 /** Triggers `BGSAVE` and waits until it succeeds. A save that is already running may lack recent writes, so it must finish first. */
 async function saveAndWait({ signal, onProgress }: RedisJob, client: RedisClient, address: string): Promise<void> {
-  const wait = (what: string, check: () => Promise<boolean>) =>
-    until(check, { timeoutMs: TRANSFER_TIMEOUT_MS, everyMs: 100, what: `${what} on ${address}`, signal })
+  const wait = (event: string, check: () => Promise<boolean>) =>
+    until(check, { timeoutMs: TRANSFER_TIMEOUT_MS, everyMs: 100, label: `${event} on ${address}`, signal })
   const state = () => readInfo(client, 'persistence')
   let saves = 0
   let requestedAt = 0

@@ -246,7 +246,7 @@ async function awaitSynced({ dir, signal, onProgress }: RedisRestoreJob, live: R
     const isLinked = info['master_link_status'] === 'up' && info['master_replid'] === master.info['master_replid']
     return isLinked && Number(info['slave_repl_offset']) >= Number(master.info['master_repl_offset'])
   }
-  await until(isSynced, { timeoutMs: TRANSFER_TIMEOUT_MS, what: 'the live server to replicate the restored data', signal })
+  await until(isSynced, { timeoutMs: TRANSFER_TIMEOUT_MS, label: 'the live server to replicate the restored data', signal })
 }
 
 /** Verifies the live server, makes it accept writes again, and returns warnings. */
@@ -298,7 +298,7 @@ async function awaitAppendOnlyRewrite({ signal, onProgress }: RedisRestoreJob, l
     if (info['aof_enabled'] !== '1') return true
     return info['aof_rewrite_in_progress'] === '0' && info['aof_rewrite_scheduled'] === '0' && info['aof_last_bgrewrite_status'] === 'ok'
   }
-  await until(isWritten, { timeoutMs: TRANSFER_TIMEOUT_MS, everyMs: 100, what: 'the rewrite of the append-only file', signal })
+  await until(isWritten, { timeoutMs: TRANSFER_TIMEOUT_MS, everyMs: 100, label: 'the rewrite of the append-only file', signal })
 }
 
 /**

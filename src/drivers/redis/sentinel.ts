@@ -79,7 +79,7 @@ async function collectHelloMessages(job: RedisJob, count: number): Promise<Senti
       found.set(id, { host, port, master })
     })
     await client.subscribe(HELLO)
-    await becomesTrue(async () => found.size >= count, { timeoutMs: 10_000, what: 'the Sentinels of the live server' })
+    await becomesTrue(async () => found.size >= count, { timeoutMs: 10_000, label: 'the Sentinels of the live server' })
   })
   return [...found.values()]
 }

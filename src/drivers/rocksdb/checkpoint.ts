@@ -155,7 +155,7 @@ async function checkpointWithLdb(job: RocksdbJob, into: string): Promise<Pick<Ch
     isCompared = true
     return true
   }
-  const waiting = { timeoutMs, everyMs: 200, what: `a checkpoint of ${path} without a flush or compaction`, signal: job.signal }
+  const waiting = { timeoutMs, everyMs: 200, label: `a checkpoint of ${path} without a flush or compaction`, signal: job.signal }
   if (await becomesTrue(attemptCheckpoint, waiting).finally(() => rm(secondary, { recursive: true, force: true })))
     return isCompared ? {} : { isUncompared: true }
   throw errors.sourceLocked(`Cannot back up ${path}: it was flushed or compacted during every checkpoint for ${timeoutMs / 1000} s`, {

@@ -35,19 +35,19 @@ type Metadata = z.infer<typeof metadataSchema>
 export const importer: Importer<RocksdbSourceConfig> = { scan, import: importBackup }
 
 async function scan(job: RocksdbJob, from: readonly string[], known: ReadonlySet<string>): Promise<ImportScanResult> {
-  const found: ImportScanResult = { backups: [], already: 0, left: [] }
+  const found: ImportScanResult = { backups: [], alreadyImported: 0, skipped: [] }
   const seen = new Set(known)
   for (const folder of await listBackupDirs(from)) {
     try {
       const candidate = await inspectBackup(job, folder)
-      if (seen.has(candidate.origin)) found.already += 1
+      if (seen.has(candidate.origin)) found.alreadyImported += 1
       else found.backups.push(candidate)
       seen.add(candidate.origin)
     } catch (error) {
       // Cancellations and problems of the worker, such as a missing tool, end the scan.
       const isFolderProblem = isSystemCallError(error) || (error instanceof HoldfastError && error.code !== 'TOOL_MISSING')
       if (job.signal.aborted || !isFolderProblem) throw error
-      found.left.push({ from: folder, reason: messageOf(error), damaged: !hasErrorCode(error, 'INPUT_INVALID') })
+      found.skipped.push({ from: folder, reason: messageOf(error), damaged: !hasErrorCode(error, 'INPUT_INVALID') })
     }
   }
   found.backups.sort((a, b) => Date.parse(a.createdAt) - Date.parse(b.createdAt))

@@ -34,7 +34,7 @@ export const inPlace: InPlace<RocksdbSourceConfig, StagedDirectory> = {
   async identify({ config: { path } }) {
     const swap = await openSwapJournal(path).read()
     const store = (await statIfExists(path)) ?? (swap && (await statIfExists(swap.kept)))
-    return { fingerprint: `${path}:${store?.ino ?? 'absent'}`, name: `the live store ${path}`, meaning: 'this is the store to replace' }
+    return { fingerprint: `${path}:${store?.ino ?? 'absent'}`, name: `the live store ${path}`, condition: 'this is the store to replace' }
   },
 
   async check(job) {

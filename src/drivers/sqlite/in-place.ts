@@ -30,7 +30,7 @@ export const inPlace: InPlace<SqliteConfig, { restoreId: string }> = {
   async identify(job) {
     const location = `${hostname()}:${await resolveLivePath(job)}`
     const fingerprint = createHash('sha256').update(location).digest('hex').slice(0, 12)
-    return { fingerprint, name: `the database ${location}`, meaning: 'this is the database to overwrite' }
+    return { fingerprint, name: `the database ${location}`, condition: 'this is the database to overwrite' }
   },
 
   async check(job) {

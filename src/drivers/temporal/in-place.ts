@@ -49,7 +49,7 @@ async function identifyNamespace(session: NamespaceSession): Promise<LiveTarget>
   return {
     fingerprint: `${clusterId}/${(await findNamespace(session))?.namespaceInfo.id ?? '-'}`,
     name: `the namespace ${session.namespace} at ${session.address}`,
-    meaning: 'this is the namespace to restore into',
+    condition: 'this is the namespace to restore into',
   }
 }
 

@@ -96,7 +96,7 @@ export async function registerNamespace(session: NamespaceSession, record: Names
       },
     )
   }
-  await until(isUsable, { timeoutMs: 60_000, what: `the namespace ${session.namespace}`, signal })
+  await until(isUsable, { timeoutMs: 60_000, label: `the namespace ${session.namespace}`, signal })
 }
 
 /** Sets the description, owner, data and retention of an existing namespace to the backed-up values. */
@@ -133,5 +133,5 @@ export async function addMissingSearchAttributes(
   const searchAttributes = Object.fromEntries(missing.map(([name, type]) => [name, types[type] ?? 0]))
   await session.call(({ operatorService }) => operatorService.addSearchAttributes({ namespace: session.namespace, searchAttributes }))
   const areListed = async () => (await findMissingSearchAttributes(session, attributes)).length === 0
-  await until(areListed, { timeoutMs: 60_000, what: 'the search attributes', signal })
+  await until(areListed, { timeoutMs: 60_000, label: 'the search attributes', signal })
 }

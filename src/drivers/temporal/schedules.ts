@@ -142,5 +142,5 @@ async function updateSchedule({ signal }: RestoreJob<unknown>, session: Namespac
     const live = await findSchedule(session, record.id)
     return live !== undefined && live.schedule.state?.notes === record.schedule.state?.notes && isPaused(live) === isPaused(record)
   }
-  await until(isApplied, { timeoutMs: 60_000, what: `the schedule ${record.id} to show its restored state`, signal })
+  await until(isApplied, { timeoutMs: 60_000, label: `the schedule ${record.id} to show its restored state`, signal })
 }

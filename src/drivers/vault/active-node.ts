@@ -71,4 +71,4 @@ export async function sendForeignSnapshot(vault: VaultClient, file: string, onAc
  * restores, and may then reject all requests for several seconds.
  */
 const waitForRestore = ({ url, timeouts, signal }: VaultClient, isRestored: () => Promise<boolean>) =>
-  until(() => isRestored().catch(() => false), { timeoutMs: timeouts.snapshot, what: `${url} to restore the snapshot`, signal })
+  until(() => isRestored().catch(() => false), { timeoutMs: timeouts.snapshot, label: `${url} to restore the snapshot`, signal })

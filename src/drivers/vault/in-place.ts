@@ -67,7 +67,7 @@ const recordedClusterId = ({ inventory }: Manifest): string => String(inventory?
 const describeTarget = ({ url }: VaultSourceConfig, cluster: string): LiveTarget => ({
   fingerprint: `${new URL(url).host}/${cluster}`,
   name: 'the live server',
-  meaning: 'this is the server to restore to',
+  condition: 'this is the server to restore to',
 })
 
 const REPLACE_ADVICE = 'make sure that you have these keys, then repeat the command with --mode replace'
@@ -170,7 +170,7 @@ async function restoreWithMarker(vault: VaultClient, path: string, file: string)
     // The server may refuse requests while it restores.
     const isGone = async () => !(await hasMarker().catch(() => true))
     const hasFinished = async () => (await isGone()) || (await vault.readSealStatus().catch(() => undefined))?.sealed === true
-    await becomesTrue(hasFinished, { timeoutMs: timeouts.snapshot, everyMs: 200, what: `${url} to restore the snapshot`, signal })
+    await becomesTrue(hasFinished, { timeoutMs: timeouts.snapshot, everyMs: 200, label: `${url} to restore the snapshot`, signal })
     if (await isGone()) return true
     throw unconfirmedRestoreError(vault, `${marker}, which was written before the restore, still exists or cannot be read`)
   } catch (error) {

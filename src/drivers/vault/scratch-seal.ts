@@ -69,7 +69,7 @@ export async function sealAfterRestore(job: VaultJob, scratch: ScratchServerConf
       () => false,
     )
   const timeoutMs = parseDurationSeconds(job.config.timeouts.request) * 1000
-  if (!(await becomesTrue(trySeal, { timeoutMs, what: 'the server to be sealed', signal: job.signal }))) await sealScratch(job, scratch)
+  if (!(await becomesTrue(trySeal, { timeoutMs, label: 'the server to be sealed', signal: job.signal }))) await sealScratch(job, scratch)
 }
 
 /** Unseals the scratch server with `scratch.unsealKeys` if it is sealed, and waits until it is active. */
@@ -83,7 +83,7 @@ export async function ensureUnsealed(job: VaultJob, vault: VaultClient): Promise
     })
   if (sealed) await unseal(job, vault, threshold)
   const isActive = async () => (await vault.request('GET', 'sys/health', { accept: [429, 472, 473, 503] })).status === 200
-  await until(isActive, { timeoutMs: timeouts.request, what: `the scratch server ${url} to become active`, signal })
+  await until(isActive, { timeoutMs: timeouts.request, label: `the scratch server ${url} to become active`, signal })
 }
 
 /**

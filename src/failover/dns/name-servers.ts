@@ -71,7 +71,7 @@ export async function confirmOnNameServers(
     return [...pending].every(([server, { failures }]) => failures >= MAX_QUERY_FAILURES && !required.includes(server))
   }
 
-  const isSettled = await becomesTrue(pollAll, { timeoutMs, everyMs: 200, what: `${target.record} on its name servers`, signal })
+  const isSettled = await becomesTrue(pollAll, { timeoutMs, everyMs: 200, label: `${target.record} on its name servers`, signal })
   const confirmedBy = servers.filter((server) => !pending.has(server))
   if (isSettled) return { confirmedBy, silent: [...pending.keys()] }
   const problems = [...pending.values()].map(({ problem }) => problem).join('; ')

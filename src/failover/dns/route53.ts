@@ -240,7 +240,7 @@ async function submitAndAwaitInsync(client: Route53Client, { zone, record }: Rou
   const command = new ChangeResourceRecordSetsCommand({ HostedZoneId: zone, ChangeBatch: { Changes } })
   const Id = (await client.send(command, { abortSignal: signal })).ChangeInfo?.Id ?? ''
   const isInsync = async () => (await client.send(new GetChangeCommand({ Id }), { abortSignal: signal })).ChangeInfo?.Status === 'INSYNC'
-  if (await becomesTrue(isInsync, { timeoutMs, everyMs: 1_000, what: `change ${Id} of ${record} to be INSYNC`, signal })) return
+  if (await becomesTrue(isInsync, { timeoutMs, everyMs: 1_000, label: `change ${Id} of ${record} to be INSYNC`, signal })) return
   throw errors.trafficUnconfirmed(`the change of ${record} is still PENDING after ${timeoutMs / 1000} s`, {
     object: record,
     next: `aws route53 get-change --id ${Id}`,

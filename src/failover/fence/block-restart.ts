@@ -93,7 +93,7 @@ export async function fenceSite(site: Site, options: FenceOptions): Promise<Fenc
     const stopped = await step(
       'stop',
       () => stopSite(site, options),
-      ({ how, clean, killed }) => `${how}${clean ? ', clean' : ''}${killed.length > 0 ? `, killed ${killed.join(', ')}` : ''}`,
+      ({ method, clean, killed }) => `${method}${clean ? ', clean' : ''}${killed.length > 0 ? `, killed ${killed.join(', ')}` : ''}`,
     )
     await step(
       'verify',

@@ -48,7 +48,7 @@ export async function fenceByCommand(options: CommandFence): Promise<CommandFenc
       last = await readBack(options)
       return last.exitCode === 0 && last
     },
-    { timeoutMs, everyMs: 200, what: `${options.verify[0]} to confirm that the host is isolated`, signal: options.signal },
+    { timeoutMs, everyMs: 200, label: `${options.verify[0]} to confirm that the host is isolated`, signal: options.signal },
   ).catch((cause: unknown) => {
     if (options.signal?.aborted) throw cause
     throw errors.fenceUnverified(

@@ -21,7 +21,7 @@ export interface SiteStopResult {
    * precede the shutdown checkpoint.
    */
   clean: boolean
-  how: 'was down' | 'fast' | 'immediate' | 'killed'
+  method: 'was down' | 'fast' | 'immediate' | 'killed'
   killed: number[]
 }
 
@@ -38,7 +38,7 @@ const LINGER_MS = 5_000
 const SLOW_SHUTDOWN_TIMEOUT_MS = 180_000
 
 export async function stopSite(site: Site, options: SiteStopOptions): Promise<SiteStopResult> {
-  if ((await listSitePids(site)).length === 0) return { clean: await isCleanlyShutDown(site), how: 'was down', killed: [] }
+  if ((await listSitePids(site)).length === 0) return { clean: await isCleanlyShutDown(site), method: 'was down', killed: [] }
   const { epoch, mode, timeoutMs } = options
   const archiverStop = stopArchiverEarly(site, epoch)
   try {
@@ -50,11 +50,11 @@ export async function stopSite(site: Site, options: SiteStopOptions): Promise<Si
   } finally {
     await archiverStop.end()
   }
-  if ((await listSitePids(site)).length === 0) return { clean: await isCleanlyShutDown(site), how: 'fast', killed: [] }
+  if ((await listSitePids(site)).length === 0) return { clean: await isCleanlyShutDown(site), method: 'fast', killed: [] }
   if (mode === 'planned') throw await stopTimeoutError(site, timeoutMs)
   await pgCtlStop(site, epoch, 'immediate', LINGER_MS)
   const killed = await killSiteProcesses(site, epoch)
-  return { clean: false, how: killed.length > 0 ? 'killed' : 'immediate', killed }
+  return { clean: false, method: killed.length > 0 ? 'killed' : 'immediate', killed }
 }
 
 /**
@@ -82,7 +82,7 @@ export async function killSiteProcesses(site: Site, epoch: number): Promise<numb
       signalAll(remaining, 'SIGKILL')
       return false
     },
-    { timeoutMs: 30_000, everyMs: 20, what: `the killed processes of site ${site.name} to end`, signal: site.signal },
+    { timeoutMs: 30_000, everyMs: 20, label: `the killed processes of site ${site.name} to end`, signal: site.signal },
   )
   return [...killed]
 }
@@ -90,7 +90,7 @@ export async function killSiteProcesses(site: Site, epoch: number): Promise<numb
 /** Waits until no process uses the data directory. Throws PROCESS_TIMEOUT after `timeoutMs`. */
 export async function awaitNoProcesses(site: Site, timeoutMs: number, everyMs = 20): Promise<void> {
   const isStopped = async () => (await listSitePids(site)).length === 0
-  await until(isStopped, { timeoutMs, everyMs, what: `site ${site.name} to stop`, signal: site.signal })
+  await until(isStopped, { timeoutMs, everyMs, label: `site ${site.name} to stop`, signal: site.signal })
 }
 
 async function stopTimeoutError(site: Site, timeoutMs: number): Promise<HoldfastError> {
@@ -141,7 +141,7 @@ async function awaitServerExit(site: Site, timeoutMs: number): Promise<void> {
     previousTitles = titles
     return remaining.length === 0 || (others.length > 0 && Date.now() - since >= STALLED_AFTER_MS)
   }
-  await becomesTrue(settled, { timeoutMs, what: `site ${site.name} to end`, signal: site.signal })
+  await becomesTrue(settled, { timeoutMs, label: `site ${site.name} to end`, signal: site.signal })
 }
 
 /**

@@ -69,6 +69,6 @@ export async function unfenceSite(site: Site, epoch: number, { timeoutMs = 120_0
       const state = await inspectSite(site)
       return state.role !== 'down' && state
     },
-    { timeoutMs, everyMs: 100, what: `site ${site.name} to answer`, signal: site.signal },
+    { timeoutMs, everyMs: 100, label: `site ${site.name} to answer`, signal: site.signal },
   )
 }

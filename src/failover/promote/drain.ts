@@ -24,9 +24,9 @@ import {
 import { readTimelineBranchPoint } from './promote.ts'
 
 export interface DrainResult {
-  /** False if the pg_wal of the old primary cannot be read, with the reason in `why`. Only archived and streamed WAL is available then. */
+  /** False if the pg_wal of the old primary cannot be read, with the reason in `reason`. Only archived and streamed WAL is available then. */
   reachable: boolean
-  why?: string
+  reason?: string
   /** Files that this call archived, oldest first. */
   segments: string[]
   /**
@@ -63,8 +63,8 @@ export async function drainArchive(site: Site, push: ArchivePush, { arrived = fa
   const walDir = join(site.dataDir, 'pg_wal')
   const workDir = await mkdtemp(join(tmpdir(), 'holdfast-drain-'))
   try {
-    const found = await findRemainingWal(site, walDir, join(workDir, 'wal')).catch((error: unknown) => ({ why: messageOf(error) }))
-    if ('why' in found) return { reachable: false, why: `Cannot read ${walDir}: ${found.why}`, segments: [] }
+    const found = await findRemainingWal(site, walDir, join(workDir, 'wal')).catch((error: unknown) => ({ reason: messageOf(error) }))
+    if ('reason' in found) return { reachable: false, reason: `Cannot read ${walDir}: ${found.reason}`, segments: [] }
     const { partial, lastRecord, timeline } = found
     const names = found.names.filter((name) => !arrived || name !== partial)
     await archiveFiles(site, names, push)
@@ -168,7 +168,7 @@ export async function awaitReplayEnd(
     return mustPass === undefined && Date.now() - since >= quietMs && { ...now, reached: true }
   }
   try {
-    return await until(poll, { timeoutMs, everyMs: 50, what: `site ${standby.name} to replay all WAL`, signal: standby.signal })
+    return await until(poll, { timeoutMs, everyMs: 50, label: `site ${standby.name} to replay all WAL`, signal: standby.signal })
   } catch (error) {
     // After the timeout, the operator decides whether the missing WAL may be lost.
     if (last && hasErrorCode(error, 'PROCESS_TIMEOUT')) return last
@@ -240,12 +240,12 @@ const LAGGING_STANDBY_SQL = `select from pg_stat_replication r join pg_replicati
 export async function prepareSwitchover(site: Site, timeoutMs: number): Promise<{ waiting: number }> {
   const waiting = async () => (await listUnarchivedWal(join(site.dataDir, 'pg_wal'))).length
   const sent = async () => (await waiting()) <= ALLOWED_UNARCHIVED_SEGMENTS
-  await becomesTrue(sent, { timeoutMs, everyMs: 250, what: 'the archive', signal: site.signal })
+  await becomesTrue(sent, { timeoutMs, everyMs: 250, label: 'the archive', signal: site.signal })
   await withSite(site, async (client) => {
     await client.query('checkpoint')
     const lsn = await queryValue(client, 'select pg_current_wal_lsn()::text')
     const replayed = async () => (await client.query(LAGGING_STANDBY_SQL, [site.database.slot, lsn])).rows.length === 0
-    await becomesTrue(replayed, { timeoutMs, everyMs: 250, what: 'the standby', signal: site.signal })
+    await becomesTrue(replayed, { timeoutMs, everyMs: 250, label: 'the standby', signal: site.signal })
   })
   return { waiting: await waiting() }
 }

@@ -96,7 +96,7 @@ export async function promoteStandby(site: Site, options: PromoteOptions): Promi
       const position = await withSite(site, readPosition)
       return !position.standby && position
     },
-    { timeoutMs, what: `site ${site.name} to leave recovery`, signal: site.signal },
+    { timeoutMs, label: `site ${site.name} to leave recovery`, signal: site.signal },
   )
   const { fromTimeline, replayedLsn } = intent as PromotionIntent
   if (after.timeline <= fromTimeline)
@@ -173,7 +173,7 @@ export async function awaitReplayPast(
     latest = await withSite(site, readPosition)
     return parseLsn(latest.lsn ?? '0/0') > parseLsn(lsn)
   }
-  await until(hasPassed, { timeoutMs, what: `site ${site.name} to replay past ${lsn}`, signal: site.signal }).catch((error: unknown) => {
+  await until(hasPassed, { timeoutMs, label: `site ${site.name} to replay past ${lsn}`, signal: site.signal }).catch((error: unknown) => {
     if (site.signal?.aborted) throw error
     throw errors.lagTooLarge(`site ${site.name} has replayed the WAL up to ${latest.lsn}, but the old primary stopped at ${lsn}`, {
       object: site.name,

@@ -209,7 +209,7 @@ export async function awaitStreaming(primary: Site, standby: Site, { timeoutMs, 
       return answer === true
     }
     const remainingMs = Math.max(1_000, timeoutMs - (performance.now() - startedAt))
-    if (await becomesTrue(poll, { timeoutMs: remainingMs, everyMs: 100, what: 'the standby', signal: primary.signal })) return
+    if (await becomesTrue(poll, { timeoutMs: remainingMs, everyMs: 100, label: 'the standby', signal: primary.signal })) return
     throw errors.standbyUnhealthy(`${failure}: ${reason}`, { object: standby.name })
   }
 

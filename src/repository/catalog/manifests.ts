@@ -23,7 +23,7 @@ export interface PublishOptions {
    * Returns true if the backup run was abandoned. The result distinguishes the two reasons why the marker that reserves the recovery point
    * ID can be missing: the backup was discarded (true), or another attempt published it (false).
    */
-  givenUp?(): Promise<boolean>
+  isAbandoned?(): Promise<boolean>
 }
 
 /**
@@ -56,7 +56,7 @@ export async function publishManifest(context: CatalogContext, manifest: Manifes
  * @throws INTEGRITY if an artifact is missing or differs. A manifest that was already written is deleted again.
  */
 export async function writeManifest(store: Store, manifest: Manifest, bytes: Buffer, options: PublishOptions & { next: string }) {
-  const { requireCurrent, givenUp, next } = options
+  const { requireCurrent, isAbandoned, next } = options
   const key = manifestKey(manifest.source, manifest.id)
   const mismatches = await describeMismatches(store, manifest)
   if (mismatches) {
@@ -66,7 +66,7 @@ export async function writeManifest(store: Store, manifest: Manifest, bytes: Buf
   await requireCurrent?.()
   if ((await store.put(key, bytes, { ifAbsent: true })) === 'exists') return false
 
-  const damage = (await describeMismatches(store, manifest)) || (await describeLostReservation(store, manifest, givenUp))
+  const damage = (await describeMismatches(store, manifest)) || (await describeLostReservation(store, manifest, isAbandoned))
   if (!damage) return true
   const isLocked = (await store.delete(key)) === 'locked'
   const state = isLocked ? 'the manifest is locked and could not be deleted' : 'the manifest was deleted'
@@ -127,9 +127,9 @@ function fingerprintRun({ workflowId, runId, artifacts, reference }: Manifest): 
  * engine such as pgBackRest stores the data, because the backup then has no artifacts whose absence would reveal the discard. Returns a
  * description of the problem, or an empty string.
  */
-async function describeLostReservation(store: Store, { source, id, artifacts }: Manifest, givenUp: PublishOptions['givenUp']) {
+async function describeLostReservation(store: Store, { source, id, artifacts }: Manifest, isAbandoned: PublishOptions['isAbandoned']) {
   const reservation = reservationKey(source, id)
-  if (artifacts.length > 0 || (await store.head(reservation)) || !(await givenUp?.())) return ''
+  if (artifacts.length > 0 || (await store.head(reservation)) || !(await isAbandoned?.())) return ''
   return `${reservation} is missing, and its run is stale`
 }
 

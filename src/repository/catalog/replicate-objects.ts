@@ -17,7 +17,7 @@ export interface ReplicateObjectsOptions {
    * If true, downloads and verifies the objects that already exist at the destination. Metadata alone can miss damage, because a damaged
    * object can have the right size and stored checksum.
    */
-  again?: boolean
+  isRepair?: boolean
   /**
    * Returns true if the object belongs to a replica that is already published. Such an object is assumed to be intact, so a shared object
    * is not downloaded again for every recovery point.
@@ -112,11 +112,11 @@ async function keepIfIntact(to: Store, artifact: Artifact, options: ReplicateObj
 }
 
 async function matchesArtifact(to: Store, artifact: Artifact, found: ObjectInfo, options: ReplicateObjectsOptions): Promise<boolean> {
-  const { signal, again, isPublished } = options
+  const { signal, isRepair, isPublished } = options
   if (found.size !== artifact.storedBytes) return false
   const canCompareCrc = found.crc32 !== undefined && artifact.storeChecksum !== undefined
   if (canCompareCrc && found.crc32 !== artifact.storeChecksum?.value) return false
-  if (!again && (canCompareCrc || isPublished?.(artifact.key))) return true
+  if (!isRepair && (canCompareCrc || isPublished?.(artifact.key))) return true
   try {
     for await (const chunk of downloadArtifact(to, artifact, { signal }).stream) void chunk
     return true

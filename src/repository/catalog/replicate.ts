@@ -56,7 +56,7 @@ export async function replicatePoint(
     const missing = findMissingAnnotations(await listMetadata(from.store, prefix), await listMetadata(to, prefix))
     return (await copyAnnotations(from, to, { source, id, digest }, missing)).map(({ message }) => message)
   }
-  if ((await hasSameManifest(to, key, bytes)) && !options.again)
+  if ((await hasSameManifest(to, key, bytes)) && !options.isRepair)
     return { id, objects: 0, bytes: 0, problems: await replicateOwnAnnotations() }
   // Earlier attempts may have left multipart uploads.
   await abortPendingUploads(to, pointPrefix(source, id))

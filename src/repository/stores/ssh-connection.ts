@@ -120,8 +120,8 @@ async function openMaster(config: SshRepositoryConfig, name: string, onLost: () 
       onLost()
       if (ready) return removeSocketDir()
     })
-    const what = `ssh to ${config.host}`
-    await until(() => ended || existsSync(socket), { timeoutMs: 2 * CONNECT_SECONDS * 1000, everyMs: 10, what })
+    const label = `ssh to ${config.host}`
+    await until(() => ended || existsSync(socket), { timeoutMs: 2 * CONNECT_SECONDS * 1000, everyMs: 10, label })
     if (ended) throw connectionError(name, (await readFile(logFile, 'utf8')).trim())
     ready = true
     const { stop } = daemon

@@ -25,7 +25,7 @@ export interface ArtifactSourceOptions extends DownloadOptions {
   /** Path of the age identity file. Required for encrypted artifacts. */
   identityFile?: string
   /** Finds the age headers that key rotations added for an artifact. If absent, only the artifact's original keys can decrypt it. */
-  headersOf?: RotatedHeaderLookup
+  findHeaders?: RotatedHeaderLookup
 }
 
 /**
@@ -78,10 +78,10 @@ async function startReadPipeline(options: ArtifactSourceOptions, artifact: Artif
 
   if (stages.length === 0) return readOutput()
   try {
-    const { identityFile, headersOf, signal } = options
+    const { identityFile, findHeaders, signal } = options
     const stdin =
-      artifact.encryption === 'age' && identityFile && headersOf
-        ? await substituteDecryptableHeader(source.stream, await headersOf(artifact), { identityFile, signal })
+      artifact.encryption === 'age' && identityFile && findHeaders
+        ? await substituteDecryptableHeader(source.stream, await findHeaders(artifact), { identityFile, signal })
         : source.stream
     return readOutput(startChain(stages, { stdin, signal }))
   } catch (error) {

@@ -19,7 +19,7 @@ const requestFields = {
   run: z.string(),
   running: z.boolean().optional(),
   pending: z
-    .object({ why: z.string(), confirm_on_page: z.string().optional(), confirm_by_command: z.string() })
+    .object({ reason: z.string(), confirm_on_page: z.string().optional(), confirm_by_command: z.string() })
     .optional()
     .describe('a person must confirm the request first; tell the user'),
 }
@@ -34,7 +34,7 @@ export function addDestructiveTools(addTool: AddTool, context: McpContext): void
    */
   function toPendingRequest({ run, failure }: ToolRun<unknown>, command = failure?.next) {
     if (failure?.code !== 'CONFIRM_MISMATCH') return undefined
-    const pending = { why: failure.message, confirm_on_page: pageUrl && `${pageUrl}${runPagePath(run)}`, confirm_by_command: command }
+    const pending = { reason: failure.message, confirm_on_page: pageUrl && `${pageUrl}${runPagePath(run)}`, confirm_by_command: command }
     return { success: false, run, pending }
   }
 

@@ -5,7 +5,7 @@ import type { Config } from '../../config/schema.ts'
 import type { WorkflowInput, WorkflowType } from '../../contract/inputs.ts'
 import type { WorkflowResult } from '../../contract/results.ts'
 import { errors, HoldfastError } from '../../core/errors.ts'
-import { type Failure, failureOf } from '../../temporal/runs/convert-failure.ts'
+import { type Failure, toFailure } from '../../temporal/runs/convert-failure.ts'
 import { startRun } from '../../temporal/runs/control.ts'
 import { requireRole, type Principal } from '../token-roles.ts'
 import type { WebContext } from '../api.ts'
@@ -45,7 +45,7 @@ export function createToolRegistrar(server: McpServer, person: Principal): AddTo
         if (operatorAction) requireRole(person, 'operator', operatorAction)
         return { structuredContent: { ...(await handle(values as never)) } }
       } catch (error) {
-        const { code, message, next } = failureOf(error)
+        const { code, message, next } = toFailure(error)
         return { isError: true, content: [{ type: 'text', text: `${code}: ${message}\nNext: ${next}` }] }
       }
     })
@@ -93,7 +93,7 @@ export async function startAndWait<T extends WorkflowType>(
   try {
     return { run, result: await handle.client.connection.withAbortSignal(timeout, () => handle.result()) }
   } catch (error) {
-    return timeout.aborted ? { run } : { run, failure: failureOf(error) }
+    return timeout.aborted ? { run } : { run, failure: toFailure(error) }
   }
 }
 

@@ -12,7 +12,7 @@ const GRPC_DEADLINE_EXCEEDED = 4
 const GRPC_UNAVAILABLE = 14
 
 /** Returns the code, message, hint and exit code for an error. Unrecognized errors get the code UNEXPECTED. */
-export function failureOf(error: unknown): Failure {
+export function toFailure(error: unknown): Failure {
   if (error instanceof WorkflowNotFoundError) {
     const next = 'list the runs in progress: holdfast status'
     return failure('NOT_FOUND', `There is no run ${error.workflowId}, or it has ended`, { object: error.workflowId, next })
@@ -20,8 +20,8 @@ export function failureOf(error: unknown): Failure {
   const rootCause = missingNamespace(error) ?? findRootCause(error)
   if (rootCause instanceof HoldfastError) return failure(rootCause.code, rootCause.message, rootCause)
   if (rootCause instanceof ApplicationFailure && isErrorCode(rootCause.type)) {
-    const { reason, fingerprint, ...about } = readFailureParts(rootCause)
-    return { ...failure(rootCause.type, reason, about), ...(fingerprint !== undefined && { fingerprint }) }
+    const { reason, fingerprint, ...parts } = readFailureParts(rootCause)
+    return { ...failure(rootCause.type, reason, parts), ...(fingerprint !== undefined && { fingerprint }) }
   }
   if (rootCause instanceof CancelledFailure) return failure('CANCELLED', 'the run was cancelled')
   if (rootCause instanceof TerminatedFailure) return failure('CANCELLED', `the run was terminated: ${messageOf(rootCause)}`)

@@ -5,7 +5,7 @@ import { type RunView, viewQuery } from '../../contract/updates-and-signals.ts'
 import { formatBytes } from '../../core/format.ts'
 import { messageOf } from '../../core/errors.ts'
 import type { Progress } from '../../core/progress.ts'
-import { type Failure, failureOf } from './convert-failure.ts'
+import { type Failure, toFailure } from './convert-failure.ts'
 import { requireHoldfastRun } from './control.ts'
 
 /** A run as Temporal lists it. */
@@ -77,7 +77,7 @@ async function readOutcome(handle: WorkflowHandle): Promise<Pick<RunDescription,
   try {
     return { result: await handle.result() }
   } catch (error) {
-    return { failure: failureOf(error) }
+    return { failure: toFailure(error) }
   }
 }
 

@@ -184,8 +184,8 @@ class CrashRun {
     return daemon
   }
 
-  #wait<T>(what: string, check: () => T | undefined | false | Promise<T | undefined | false>): Promise<T> {
-    return until(check, { timeoutMs: Math.max(1, this.#deadline - Date.now()), everyMs: 200, what, signal: this.#options.signal })
+  #wait<T>(label: string, check: () => T | undefined | false | Promise<T | undefined | false>): Promise<T> {
+    return until(check, { timeoutMs: Math.max(1, this.#deadline - Date.now()), everyMs: 200, label, signal: this.#options.signal })
   }
 
   #record(file: string): CrashedAttempt & { outcome?: 'resolved' | 'rejected' } {

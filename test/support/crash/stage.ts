@@ -181,7 +181,7 @@ async function openNamespace({ temporal }: Stack, namespace: string): Promise<Cl
         () => true,
         () => false,
       ),
-    { timeoutMs: 60_000, everyMs: 200, what: `the namespace ${namespace}` },
+    { timeoutMs: 60_000, everyMs: 200, label: `the namespace ${namespace}` },
   )
   return client
 }
@@ -190,7 +190,7 @@ async function openNamespace({ temporal }: Stack, namespace: string): Promise<Cl
  * Waits up to a minute for all workflows to end. Call it while a worker is running, because released lock workflows need one to complete.
  */
 async function awaitNoOpenRuns(client: Client): Promise<void> {
-  await until(async () => (await openRuns(client)).length === 0, { timeoutMs: 60_000, everyMs: 300, what: 'all runs to end' }).catch(
+  await until(async () => (await openRuns(client)).length === 0, { timeoutMs: 60_000, everyMs: 300, label: 'all runs to end' }).catch(
     () => {},
   )
 }

@@ -28,7 +28,7 @@ export function sourceFakes(own: Fakes = {}): Fakes {
     resolvePoint: async () => ({ id: POINT }),
     findNextReplica: async () => ({}),
     listReplicaTargets: async () => ({ targets: [{ to: 'dr', verify: 'read' }] }),
-    planReplication: async () => ({ points: [{ id: POINT }], unverified: [], skipped: [], left: 0 }),
+    planReplication: async () => ({ points: [{ id: POINT }], unverified: [], skipped: [], remaining: 0 }),
     replicatePoint: async ({ id }) => ({ id, objects: 1, bytes: 400, problems: [] }),
     replicateAnnotations: async () => ({ problems: [] }),
     removeIncompleteReplicas: async () => ({ removed: 0 }),
@@ -56,7 +56,7 @@ export function sourceFakes(own: Fakes = {}): Fakes {
           `if so: ${CONFIRMED}`,
           {
             fingerprint: FINGERPRINT,
-            confirms: { recoveryPoint: POINT, meaning: 'so' },
+            confirms: { recoveryPoint: POINT, condition: 'so' },
           },
         )
       return { fingerprint: target === 'in-place' ? FINGERPRINT : '' }
@@ -120,7 +120,7 @@ export function createGate(): Gate {
     get cancelled() {
       return cancelled
     },
-    reached: async () => void (await until(() => seen > 0, { timeoutMs: 60_000, what: 'an activity before the gate' })),
+    reached: async () => void (await until(() => seen > 0, { timeoutMs: 60_000, label: 'an activity before the gate' })),
     open: () => opened.resolve(),
     wait:
       (answer, { deaf = false } = {}) =>

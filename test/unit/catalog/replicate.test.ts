@@ -123,7 +123,7 @@ describe('replicating a recovery point', () => {
     await takePoint()
     await addPoint(there, ID)
     const before = await contentOf(there)
-    for (const again of [false, true]) await expect(copy(ID, { again })).rejects.toMatchObject({ code: 'STORE_CONFLICT' })
+    for (const isRepair of [false, true]) await expect(copy(ID, { isRepair })).rejects.toMatchObject({ code: 'STORE_CONFLICT' })
     expect(await contentOf(there)).toEqual(before)
   })
 
@@ -201,7 +201,7 @@ describe('repeating a replication', () => {
     bad[5] = 0
     await writeFile(path('there', key), bad)
     expect(await copy()).toMatchObject({ objects: 0 })
-    expect(await copy(ID, { again: true })).toMatchObject({ objects: 1 })
+    expect(await copy(ID, { isRepair: true })).toMatchObject({ objects: 1 })
     expect(await contentOf(there)).toEqual(await contentOf(here))
   })
 
@@ -211,7 +211,7 @@ describe('repeating a replication', () => {
     const key = artifacts[0]?.key ?? ''
     await writeFile(path('there', key), 'damage!')
     const locked: Store = { ...there, delete: async () => 'locked' }
-    await expect(copy(ID, { again: true }, locked)).rejects.toMatchObject({ code: 'OBJECT_LOCKED', object: key })
+    await expect(copy(ID, { isRepair: true }, locked)).rejects.toMatchObject({ code: 'OBJECT_LOCKED', object: key })
   })
 })
 

@@ -55,7 +55,7 @@ async function noteFor(recipients: string[], at = '2026-01-02T03:04:05.678Z', fr
 
 /** Returns the artifact's content, decrypted with this identity. */
 async function readBy({ file }: Identity, wanted = artifact): Promise<string> {
-  const source = createArtifactSource({ store, identityFile: file, headersOf: catalog.headers() })
+  const source = createArtifactSource({ store, identityFile: file, findHeaders: catalog.headers() })
   const chunks: Buffer[] = []
   for await (const chunk of await source.read(wanted)) chunks.push(chunk as Buffer)
   return Buffer.concat(chunks).toString()
@@ -94,12 +94,12 @@ describe('a key rotation record', () => {
 
   it('does not bypass the integrity check against the manifest', async () => {
     await catalog.addKeyRotation(await noteFor([next.recipient]))
-    await readAndDiscardArtifact(store, artifact, { identityFile: next.file, headersOf: catalog.headers() })
+    await readAndDiscardArtifact(store, artifact, { identityFile: next.file, findHeaders: catalog.headers() })
     const body = Buffer.from(await readObject(store, artifact.key))
     body[body.length - 20] = (body[body.length - 20] as number) ^ 1
     store.overwrite(artifact.key, body)
     const unseen = { ...store, head: async (key: string) => ({ key, size: artifact.storedBytes, modified: new Date() }) }
-    const reading = readAndDiscardArtifact(unseen, artifact, { identityFile: next.file, headersOf: catalog.headers() })
+    const reading = readAndDiscardArtifact(unseen, artifact, { identityFile: next.file, findHeaders: catalog.headers() })
     await expect(reading).rejects.toMatchObject({ code: 'INTEGRITY', object: artifact.key })
   })
 
@@ -111,12 +111,12 @@ describe('a key rotation record', () => {
       return store.get(key, options)
     }
     const counting = { ...store, get: log }
-    const headersOf = catalogOn(counting).headers()
+    const findHeaders = catalogOn(counting).headers()
     const notes = () => asked.filter((key) => key.startsWith(rotationsPrefix('orders', ID))).length
-    await readAndDiscardArtifact(store, artifact, { identityFile: old.file, headersOf })
+    await readAndDiscardArtifact(store, artifact, { identityFile: old.file, findHeaders })
     expect(notes()).toBe(0)
-    await readAndDiscardArtifact(store, artifact, { identityFile: next.file, headersOf })
-    await readAndDiscardArtifact(store, artifact, { identityFile: next.file, headersOf })
+    await readAndDiscardArtifact(store, artifact, { identityFile: next.file, findHeaders })
+    await readAndDiscardArtifact(store, artifact, { identityFile: next.file, findHeaders })
     expect(notes()).toBe(1)
   })
 

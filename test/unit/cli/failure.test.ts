@@ -1,7 +1,7 @@
 import { ApplicationFailure, CancelledFailure, WorkflowFailedError, WorkflowNotFoundError } from '@temporalio/client'
 import { NamespaceNotFoundError } from '@temporalio/common'
 import { describe, expect, it } from 'vitest'
-import { failureOf } from '../../../src/temporal/runs/convert-failure.ts'
+import { toFailure } from '../../../src/temporal/runs/convert-failure.ts'
 import { createOutput } from '../../../src/cli/output.ts'
 import { asFailure, ERRORS, type ErrorCode, HoldfastError } from '../../../src/core/errors.ts'
 import { catchStreams, holdfast } from './support.ts'
@@ -10,20 +10,20 @@ const failed = (cause: Error) => new WorkflowFailedError('Workflow execution fai
 
 describe('an error reported by the CLI', () => {
   it.each(Object.keys(ERRORS) as ErrorCode[])('%s has its registered exit code, whether thrown locally or in a workflow', (code) => {
-    const here = failureOf(new HoldfastError(code, 'what and where', { object: 'it' }))
+    const here = toFailure(new HoldfastError(code, 'what and where', { object: 'it' }))
     const carried = asFailure('what and where', { object: 'it', next: ERRORS[code].next })
-    const inRun = failureOf(failed(ApplicationFailure.create({ type: code, ...carried })))
+    const inRun = toFailure(failed(ApplicationFailure.create({ type: code, ...carried })))
     expect(here).toEqual({ code, message: 'what and where', next: ERRORS[code].next, object: 'it', exitCode: ERRORS[code].exitCode })
     expect(inRun).toEqual(here)
   })
 
   it('is found in a chain of nested causes', () => {
     const cause = new HoldfastError('SPACE_SHORT', 'no space left')
-    expect(failureOf(new Error('outer', { cause: new Error('inner', { cause }) })).code).toBe('SPACE_SHORT')
+    expect(toFailure(new Error('outer', { cause: new Error('inner', { cause }) })).code).toBe('SPACE_SHORT')
   })
 
   it('is NOT_FOUND if the run does not exist', () => {
-    expect(failureOf(new WorkflowNotFoundError('gone', 'backup/x', undefined))).toMatchObject({
+    expect(toFailure(new WorkflowNotFoundError('gone', 'backup/x', undefined))).toMatchObject({
       code: 'NOT_FOUND',
       object: 'backup/x',
       exitCode: 6,
@@ -31,16 +31,16 @@ describe('an error reported by the CLI', () => {
   })
 
   it('is CANCELLED if the run was cancelled', () => {
-    expect(failureOf(failed(new CancelledFailure('cancelled')))).toMatchObject({ code: 'CANCELLED', exitCode: 130 })
+    expect(toFailure(failed(new CancelledFailure('cancelled')))).toMatchObject({ code: 'CANCELLED', exitCode: 130 })
   })
 
   it('is TEMPORAL_UNREACHABLE if the connection to the server is lost', () => {
     const grpc = Object.assign(new Error('14 UNAVAILABLE: connection lost'), { code: 14 })
-    expect(failureOf(new Error('failed', { cause: grpc }))).toMatchObject({ code: 'TEMPORAL_UNREACHABLE', exitCode: 8 })
+    expect(toFailure(new Error('failed', { cause: grpc }))).toMatchObject({ code: 'TEMPORAL_UNREACHABLE', exitCode: 8 })
   })
 
   it('is CONFIG_INVALID if the namespace does not exist, with the command to create it', () => {
-    expect(failureOf(new NamespaceNotFoundError('defalt'))).toMatchObject({
+    expect(toFailure(new NamespaceNotFoundError('defalt'))).toMatchObject({
       code: 'CONFIG_INVALID',
       object: 'temporal.namespace',
       next: expect.stringContaining('temporal operator namespace create --namespace defalt'),
@@ -49,11 +49,11 @@ describe('an error reported by the CLI', () => {
 
   it('is INPUT_INVALID if Temporal rejects an argument', () => {
     const grpc = Object.assign(new Error('3 INVALID_ARGUMENT: WorkflowId is not set on request.'), { code: 3 })
-    expect(failureOf(new Error('failed', { cause: grpc }))).toMatchObject({ code: 'INPUT_INVALID', exitCode: 2 })
+    expect(toFailure(new Error('failed', { cause: grpc }))).toMatchObject({ code: 'INPUT_INVALID', exitCode: 2 })
   })
 
   it('is UNEXPECTED with the original message for an unknown error', () => {
-    expect(failureOf(new TypeError('x is not a function'))).toMatchObject({
+    expect(toFailure(new TypeError('x is not a function'))).toMatchObject({
       code: 'UNEXPECTED',
       message: 'x is not a function',
       exitCode: 1,
@@ -61,17 +61,17 @@ describe('an error reported by the CLI', () => {
   })
 
   it('has a registered code even for an unknown error', () => {
-    expect(Object.keys(ERRORS)).toContain(failureOf(new TypeError('x is not a function')).code)
+    expect(Object.keys(ERRORS)).toContain(toFailure(new TypeError('x is not a function')).code)
   })
 
   it('for TARGET_OUT_OF_RANGE suggests the status option that shows the recoverable window', async () => {
     const { stdout } = await holdfast('status', '--help')
-    const [, option = 'none'] = /holdfast status (--\S+)/.exec(failureOf(new HoldfastError('TARGET_OUT_OF_RANGE', 'too early')).next) ?? []
+    const [, option = 'none'] = /holdfast status (--\S+)/.exec(toFailure(new HoldfastError('TARGET_OUT_OF_RANGE', 'too early')).next) ?? []
     expect(stdout).toMatch(new RegExp(`${option} .*recoverable window`))
   })
 
   it('is one document on stderr with --json, and two lines without', () => {
-    const failure = failureOf(new HoldfastError('BUSY', 'it runs', { next: 'wait' }))
+    const failure = toFailure(new HoldfastError('BUSY', 'it runs', { next: 'wait' }))
     const [json, plain] = [catchStreams(), catchStreams()]
     createOutput(true, json).failure(failure)
     createOutput(false, plain).failure(failure)

@@ -13,7 +13,7 @@ describe('selecting recovery points to replicate', () => {
     const here = [3, 2, 1].map((days) => point(days))
     expect(idsOf(here)).toEqual([here[2]?.id, here[1]?.id, here[0]?.id])
     expect(idsOf(here, [point(2)])).toEqual([here[2]?.id, here[0]?.id])
-    expect(choose(here, here)).toEqual({ points: [], skipped: [], unlistedSkips: 0, left: 0 })
+    expect(choose(here, here)).toEqual({ points: [], skipped: [], unlistedSkips: 0, remaining: 0 })
   })
 
   it('returns the configured kinds, and by default all except pre_restore', () => {
@@ -63,7 +63,7 @@ describe('selecting recovery points to replicate', () => {
         { id: broken.id, reason: expect.stringContaining('verification (full) FAILED') },
       ],
       unlistedSkips: 0,
-      left: 0,
+      remaining: 0,
     })
   })
 
@@ -82,12 +82,12 @@ describe('selecting recovery points to replicate', () => {
   it('selects a recovery point again if its replica failed read verification', () => {
     const [good, bad] = [point(1), point(2)]
     const damaged = { ...bad, verification: { depth: 'read' as const, at: NOW.toISOString(), ok: false } }
-    expect(choose([good, bad], [good, damaged]).points).toEqual([{ id: bad.id, again: true }])
+    expect(choose([good, bad], [good, damaged]).points).toEqual([{ id: bad.id, isRepair: true }])
     expect(choose([good, bad], [good, { ...bad, ...failed }]).points).toEqual([])
   })
 
   it('respects the limit per run and counts the remainder', () => {
     const here = [1, 2, 3, 4].map((days) => point(days))
-    expect(choose(here, [], { maxPoints: 3 })).toMatchObject({ points: here.slice(0, 3).map(({ id }) => ({ id })), left: 1 })
+    expect(choose(here, [], { maxPoints: 3 })).toMatchObject({ points: here.slice(0, 3).map(({ id }) => ({ id })), remaining: 1 })
   })
 })

@@ -25,7 +25,11 @@ it('removes directories abandoned for a day, but not those in use or with anothe
   await folder('holdfast-restore-other')
   const used = await folder('holdfast-dump-alive')
   const done = keepDirAlive(used, 5)
-  await until(async () => (await stat(used)).mtimeMs > LONG_AGO.getTime() + 1000, { timeoutMs: 10_000, everyMs: 5, what: 'a sign of life' })
+  await until(async () => (await stat(used)).mtimeMs > LONG_AGO.getTime() + 1000, {
+    timeoutMs: 10_000,
+    everyMs: 5,
+    label: 'a sign of life',
+  })
   done()
   const kept = ['holdfast-dump-alive', 'holdfast-restore-other']
   if (process.getuid?.() === 0) {

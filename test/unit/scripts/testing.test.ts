@@ -76,7 +76,7 @@ describe('a process left behind by tests', () => {
     if (parent.exitCode === null) await new Promise((resolve) => parent.once('exit', resolve))
     // Between fork and exec, the process still has the shell's command line.
     const becameSleep = () => readFileSync(`/proc/${pid}/cmdline`, 'utf8').startsWith('sleep')
-    await until(becameSleep, { timeoutMs: 10_000, what: 'the shell to become sleep' })
+    await until(becameSleep, { timeoutMs: 10_000, label: 'the shell to become sleep' })
     expect(await stopLeftovers(run, 0)).toEqual([`process ${pid} was left behind: sleep 301 `])
     expect(await stopLeftovers(run, 0)).toEqual([])
   })

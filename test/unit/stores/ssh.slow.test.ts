@@ -118,7 +118,7 @@ it('reconnects after the connection was lost', () =>
       await put(store, 'before')
       await server.stop()
       await expect(put(store, 'while it is down')).rejects.toMatchObject({ code: 'STORE_UNREACHABLE', retryable: true })
-      await until(async () => (await connections()) === 0, { timeoutMs: 60_000, what: 'the first connection to be gone' })
+      await until(async () => (await connections()) === 0, { timeoutMs: 60_000, label: 'the first connection to be gone' })
       server = await startServer(server.port)
       expect(await put(store, 'after')).toBe('created')
       expect(await keysIn(store)).toEqual(['after', 'before'])
@@ -132,7 +132,7 @@ it('leaves no ssh process or temporary file behind after close', () =>
       await put(store)
       expect(await connections()).toBe(1)
     })
-    await until(async () => (await connections()) === 0, { timeoutMs: 60_000, what: 'the connection to be gone' })
+    await until(async () => (await connections()) === 0, { timeoutMs: 60_000, label: 'the connection to be gone' })
     const running = spawnSync('ps', ['-eo', 'args'], { encoding: 'utf8' }).stdout
     expect(running.split('\n').filter((line) => line.includes(root) && line.startsWith('ssh '))).toEqual([])
   }))

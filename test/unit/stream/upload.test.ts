@@ -141,7 +141,7 @@ describe('an upload', () => {
       { firstPartBytes: 64 * 1024 },
     ).store(part([shell(`echo $$ > ${pidFile}; head -c 40M /dev/urandom; sleep 60`)]))
     slow.catch(() => {})
-    await until(() => parts > 2, { timeoutMs: 30_000, what: 'the first parts' })
+    await until(() => parts > 2, { timeoutMs: 30_000, label: 'the first parts' })
     await run(shell(`kill -9 $(cat ${pidFile})`))
     await expect(slow).rejects.toMatchObject({ code: 'PROCESS_FAILED', details: { signal: 'SIGKILL' } })
     expect(await leftIn(store)).toEqual({ objects: [], uploads: [] })

@@ -115,7 +115,7 @@ export function startDirectoryDump(job: DumpJob): RunningDump {
   const locked = async () => {
     // pg_dump creates the first data file only after it has locked every table.
     const hasBegun = async () => hasEnded || (await readdir(folder).catch(() => [])).some((name) => /^\d+\.dat$/.test(name))
-    await until(hasBegun, { timeoutMs: TOC_TIMEOUT_MS, everyMs: 20, what: 'pg_dump to start dumping table data', signal })
+    await until(hasBegun, { timeoutMs: TOC_TIMEOUT_MS, everyMs: 20, label: 'pg_dump to start dumping table data', signal })
     const tables = await listLockedTables(job.connection, job.applicationName, { isGranted: true })
     const userTables = tables.map(({ oid }) => oid).filter((oid) => oid >= FIRST_USER_OID)
     return hasEnded || userTables.length === 0 ? waitForToc(file, signal) : userTables

@@ -62,12 +62,12 @@ export async function backup(job: PgbackrestJob): Promise<BackupOutput> {
  * reuses that backup.
  */
 async function takeOrReuseBackup(job: PgbackrestJob, stanza: Stanza) {
-  const { id, kind, attempt, known } = job.request
+  const { id, kind, attempt, recordedLabels } = job.request
   if (attempt > 1) await awaitIdle(stanza, job, EARLIER_ATTEMPT_TIMEOUT_MS)
   const { backups } = await stanza.info()
   const requested: BackupType = kind === 'incremental' || kind === 'differential' ? kind : 'full'
   const earlier = backups.find(({ pointId, isOrphan }) => pointId === id && !isOrphan)
-  const unprotected = earlier ? undefined : findUnprotectedBase(backups, requested, known)
+  const unprotected = earlier ? undefined : findUnprotectedBase(backups, requested, recordedLabels)
   const taken = earlier ?? (await stanza.backup(unprotected === undefined ? requested : 'full', id, job))
   const reason =
     unprotected === undefined
@@ -92,7 +92,7 @@ async function awaitIdle(stanza: Stanza, { signal, onProgress }: DriverContext, 
     onProgress({ phase: 'wait for pgBackRest' })
     return !(await stanza.info()).busy
   }
-  await until(isIdle, { timeoutMs, everyMs: 500, what: `the running backup of the stanza ${stanza.name}`, signal })
+  await until(isIdle, { timeoutMs, everyMs: 500, label: `the running backup of the stanza ${stanza.name}`, signal })
 }
 
 /** Returns a warning if pgBackRest found pages with a wrong checksum. */

@@ -38,14 +38,14 @@ export const importer: Importer<PgbackrestConfig> = {
  */
 export function classifyBackups(stanza: string, info: StanzaInfo, known: ReadonlySet<string>, own: ReadonlySet<string>): ImportScanResult {
   const unknown = info.backups.filter(({ label }) => !known.has(label))
-  const result: ImportScanResult = { backups: [], already: info.backups.length - unknown.length, left: [] }
+  const result: ImportScanResult = { backups: [], alreadyImported: info.backups.length - unknown.length, skipped: [] }
   const available = new Set(own)
   for (const backup of unknown) {
     const from = `stanza ${stanza}, ${backup.label}`
     const missingBases = backup.needs.filter((label) => !available.has(label))
     const skip = findSkipReason(backup, info, missingBases, known)
     if (skip) {
-      result.left.push({ from, ...skip })
+      result.skipped.push({ from, ...skip })
       continue
     }
     result.backups.push(toImportableBackup(backup, from))

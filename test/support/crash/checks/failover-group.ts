@@ -110,7 +110,7 @@ async function streamingProblems(stack: Stack, primary: PairSite, standby: PairS
     )
     return rows.length === 1
   }
-  const streaming = await until(streams, { timeoutMs: 60_000, everyMs: 200, what: `${standby.name} to stream` }).catch(() => false)
+  const streaming = await until(streams, { timeoutMs: 60_000, everyMs: 200, label: `${standby.name} to stream` }).catch(() => false)
   const own = (await serverProblems(standby)).map((problem) => `${standby.name}: ${problem}`)
   return streaming ? own : [`${standby.name} does not stream from ${primary.name} through ${stack.pair.slot}`, ...own]
 }

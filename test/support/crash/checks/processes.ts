@@ -14,7 +14,7 @@ export async function markedProcesses(mark: string, except: string): Promise<str
       remaining = await marked(mark, except)
       return remaining.length === 0
     },
-    { timeoutMs: 30_000, everyMs: 500, what: 'the processes of the workers to end' },
+    { timeoutMs: 30_000, everyMs: 500, label: 'the processes of the workers to end' },
   ).catch(() => {})
   return remaining
 }

@@ -25,7 +25,7 @@ export async function serverProblems(server: Server, { slots = [], databases = [
       sessions = (await server.query(SESSIONS)).map(({ session }) => `session ${String(session)}`)
       return sessions.length === 0
     },
-    { timeoutMs: 30_000, everyMs: 200, what: 'the sessions to end' },
+    { timeoutMs: 30_000, everyMs: 200, label: 'the sessions to end' },
   ).catch(() => {})
   const others = await server.query(OTHERS.replace('$slots', sqlTextArray(slots)).replace('$databases', sqlTextArray(databases)))
   return [...sessions, ...others.map(({ found }) => String(found))]

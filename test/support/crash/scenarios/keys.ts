@@ -53,7 +53,7 @@ async function decryptionProblems(
   const counted = rotations.length === 1 ? [] : [`${id} has ${rotations.length} rotation records for the new recipient`]
   const { manifest } = await catalog.readManifest(source, id)
   const opened = listOwnEncryptedArtifacts(manifest).map((artifact) =>
-    checkDecryptable(artifact, { store, identityFile: file, headersOf: catalog.headers() }).then(
+    checkDecryptable(artifact, { store, identityFile: file, findHeaders: catalog.headers() }).then(
       () => [],
       (error: unknown) => [`${artifact.key} cannot be decrypted: ${messageOf(error)}`],
     ),

@@ -41,7 +41,7 @@ export function createNode(id: number, addr: string, dir: string): NeumannNode {
         () => false,
       )
     try {
-      await until(async () => ended || (await answers()), { timeoutMs: 60_000, what: `node ${id} of Neumann on ${url}` })
+      await until(async () => ended || (await answers()), { timeoutMs: 60_000, label: `node ${id} of Neumann on ${url}` })
     } catch (error) {
       await started.stop()
       throw error

@@ -100,7 +100,7 @@ function clusterOf(dir: string, nodes: NeumannNode[], remove: boolean, everyMs: 
       const env = { NEUMANN_ADDR: anyOf(node).url.replace('http://', '') }
       return run({ program: join(NEUMANN_BIN, 'neumann-admin'), args, env }, { timeoutMs: 60_000, accept: [exitCode] })
     },
-    leader: () => until(agreed, { timeoutMs: 60_000, everyMs, what: 'the nodes to agree on a leader' }),
+    leader: () => until(agreed, { timeoutMs: 60_000, everyMs, label: 'the nodes to agree on a leader' }),
     put: async (key, value) => {
       const reply = await fetch(`${anyOf().url}/kv`, { method: 'POST', body: JSON.stringify({ key, value }) })
       const body = (await reply.json()) as { index: number; term: number; time: string; error?: string }
