@@ -158,7 +158,7 @@ async function keepRequiredBaseBackups(
   const bases = await findBases({ window, points })
   // Engines with their own repository identify backups by label instead of id.
   const isBase = ({ id, label = id }: { id: string; label?: string }) => bases.includes(label)
-  const kept = report.delete.filter(isBase).map(({ id }) => ({ id, reasons: [`recovery to any moment of the last ${window} needs it`] }))
+  const kept = report.delete.filter(isBase).map(({ id }) => ({ id, reasons: [`needed for the ${window} point-in-time recovery window`] }))
   return { ...report, keep: [...report.keep, ...kept], delete: report.delete.filter((point) => !isBase(point)) }
 }
 

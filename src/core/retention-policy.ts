@@ -110,7 +110,7 @@ function collectKeepReasons(all: PointSummary[], rules: RetentionRules, now: Dat
   if (rules.keepDeclineReference) keep(findDeclineReference(points), 'largest recent backup, and the source is smaller now')
   if (rules.pitrWindow)
     for (const point of selectWindowBases(points, rules.pitrWindow, now))
-      keep(point, `recovery to any moment of the last ${rules.pitrWindow} needs it`)
+      keep(point, `needed for the ${rules.pitrWindow} point-in-time recovery window`)
   for (const point of points)
     if (point.kind === 'pre_restore' && ageSeconds(point.createdAt, now) <= SAFETY_BACKUP_DAYS * 86_400)
       keep(point, `safety backup of the last ${SAFETY_BACKUP_DAYS} days`)

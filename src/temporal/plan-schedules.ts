@@ -88,7 +88,7 @@ function* draftSourceSchedules(source: string, config: SourceConfig): Generator<
       yield { subject, name: `verify-${depth}`, workflowType: 'verifyRestore', input: { source, depth }, calendar }
   }
   for (const { to, schedule } of listReplicaTargets(config))
-    if (schedule) yield { subject, name: `copy-${to}`, workflowType: 'replicate', input: { source, to }, ...schedule }
+    if (schedule) yield { subject, name: `replicate-${to}`, workflowType: 'replicate', input: { source, to }, ...schedule }
 }
 
 function selectWorkflow(name: string, source: string): Pick<ScheduleDraft, 'workflowType' | 'input'> {

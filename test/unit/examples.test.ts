@@ -40,7 +40,7 @@ const SCHEDULES: Record<string, [string, string, string][]> = {
     ]),
   ],
   'neumann/holdfast.yaml': [
-    ['neumann/copy-offsite', 'Sun 04:00', 'replicate offsite'],
+    ['neumann/replicate-offsite', 'Sun 04:00', 'replicate offsite'],
     ['neumann/entries', 'every 1m', 'backupWhenDue snapshot'],
     ['neumann/full', 'daily 02:00', 'backup full'],
     ['neumann/retention', 'daily 03:00', 'retention'],

@@ -33,7 +33,7 @@ describe('retention keeps', () => {
     const all = [point(0), point(8, failed)]
     expect(plan(all, { pitrWindow: '7d' }).keep[1]).toMatchObject({
       id: all[1]?.id,
-      reasons: ['recovery to any moment of the last 7d needs it'],
+      reasons: ['needed for the 7d point-in-time recovery window'],
     })
   })
 

@@ -73,7 +73,7 @@ export function listDumpLoadCommands(manifest: Pick<Manifest, 'artifacts' | 'con
 }
 
 /** The heading of the manual restore section in every driver's README. */
-export const MANUAL_RESTORE_HEADING = 'By hand, with Holdfast gone'
+export const MANUAL_RESTORE_HEADING = 'Manual restore without Holdfast'
 const TAR = "tar --extract --numeric-owner --same-permissions --acls --xattrs --xattrs-include='*'"
 
 /** Returns the commands that extract a backup of the `files` driver. Only root can restore file ownership. */

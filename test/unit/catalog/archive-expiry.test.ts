@@ -123,7 +123,7 @@ it('keeps a recovery point that the archive reports as needed for the PITR windo
   const planned = { source: 'orders', keep: [], delete: [{ id: OLD, reason: 'no rule keeps it', label: '20250101-120000F' }] }
   const report = { ...planned, locked: [], held: [], pitrWindow: '7d' }
   const done = await inActivity(() => createRetentionActivities(services as unknown as Services).deletePoints(report))
-  expect(done).toMatchObject({ keep: [{ id: OLD, reasons: ['recovery to any moment of the last 7d needs it'] }], delete: [], held: [] })
+  expect(done).toMatchObject({ keep: [{ id: OLD, reasons: ['needed for the 7d point-in-time recovery window'] }], delete: [], held: [] })
   expect(asked).toMatchObject([{ window: '7d' }])
   expect((await catalogOn(store).listPoints('orders')).map(({ id }) => id)).toContain(OLD)
 })

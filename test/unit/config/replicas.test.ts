@@ -65,7 +65,7 @@ describe('the replica targets of a source', () => {
     const replicas = planSchedules(parseConfig(text, 'holdfast.yaml')).filter(({ workflowType }) => workflowType === 'replicate')
     expect(replicas).toMatchObject([
       {
-        id: 'holdfast/store/copy-offsite',
+        id: 'holdfast/store/replicate-offsite',
         input: { source: 'store', to: 'offsite' },
         timezone: 'Europe/Berlin',
         calendar: parseCalendar('Sun 04:00'),
