@@ -8,16 +8,7 @@ import { pipeline } from 'node:stream/promises'
 import { errors, type HoldfastError, messageOf } from '../core/errors.ts'
 import { type Command, describeCommand, requireProgram } from './command.ts'
 import { type Exit, launch, type LaunchedProgram, terminate } from './launch.ts'
-import {
-  cancelledError,
-  type CapturedOutput,
-  describeExit,
-  drainStreams,
-  formatStderrTail,
-  keepTail,
-  processFailedError,
-  waitAtMost,
-} from './output.ts'
+import { cancelledError, type CapturedOutput, drainStreams, formatStderrTail, keepTail, processFailedError, waitAtMost } from './output.ts'
 
 export interface ChainOptions {
   /** Input of the first program. An error on this stream fails the chain. The default is the first command's own `stdin`. */
@@ -188,7 +179,7 @@ function findRootCause(stages: Stage[]): HoldfastError {
   if (!culprit) throw new Error('the pipeline failed, but none of its stages did')
   const all = stages.map((stage) => ({
     command: describeCommand(stage.command),
-    ended: describeExit(stage.ended?.exit ?? { code: null, signal: null }),
+    exit: stage.ended?.exit ?? { code: null, signal: null },
     stderr: formatStderrTail(stage.stderr.text(), stage.command),
   }))
   return processFailedError(culprit.command, culprit.ended.exit, culprit.stderr.text(), { stages: all })

@@ -6,6 +6,8 @@ import { errors, HoldfastError, messageOf, hasErrorCode } from '../../core/error
 import type { Artifact } from '../../core/records.ts'
 import { type Chain, startChain } from '../../process/pipeline.ts'
 import type { Command } from '../../process/command.ts'
+import type { Exit } from '../../process/launch.ts'
+import { describeExit } from '../../process/output.ts'
 import type { StoreReader } from '../stores/store.ts'
 import { downloadArtifact, requireStoredObject, type DownloadOptions } from './download.ts'
 import { type RotatedHeaderLookup, substituteDecryptableHeader, WRONG_KEY_PATTERN } from './rotated-header.ts'
@@ -126,7 +128,7 @@ async function findCorruption(options: ArtifactSourceOptions, artifact: Artifact
 
 interface StageExit {
   command: string
-  ended: string
+  exit: Exit
   stderr: string
 }
 
@@ -150,26 +152,26 @@ function classifyStageErrors(artifact: Artifact, error: HoldfastError): Holdfast
   if (/No space left on device/.test(allStderr)) return errors.spaceShort(`the disk is full: ${artifact.key} could not be written`, context)
   const decodeStages = stages.filter(({ command }) => /^(age|zstd) -/.test(command))
   // A process that was killed from outside does not indicate corruption.
-  if (decodeStages.some(({ ended }) => /was ended by (?!SIGPIPE|SIGTERM)/.test(ended))) return error
+  if (decodeStages.some(({ exit: { signal } }) => signal && signal !== 'SIGPIPE' && signal !== 'SIGTERM')) return error
   const broken = decodeStages.find(isPrimaryFailure)
   if (!broken) return attributeToFailedStage(stages, error)
   const details = { isDamaged: DAMAGED_PAYLOAD.test(broken.stderr) }
   return errors.integrity(`Cannot decrypt or unpack ${artifact.key}: ${broken.stderr}`, { ...context, details })
 }
 
-function isPrimaryFailure({ ended, stderr }: StageExit): boolean {
-  return /^exited with [1-9]/.test(ended) && !BROKEN_PIPE.test(stderr)
+function isPrimaryFailure({ exit, stderr }: StageExit): boolean {
+  return (exit.code ?? 0) > 0 && !BROKEN_PIPE.test(stderr)
 }
 
 /** Returns an error that names the last program in the pipeline that failed for a reason other than a broken pipe. */
 function attributeToFailedStage(stages: StageExit[], error: HoldfastError): HoldfastError {
   const culprit = stages.findLast(isPrimaryFailure)
   if (!culprit) return error
-  const { command, ended, stderr } = culprit
-  return errors.processFailed(`${command} ${ended}${stderr ? `: ${stderr}` : ''}`, {
+  const { command, exit, stderr } = culprit
+  return errors.processFailed(`${command} ${describeExit(exit)}${stderr ? `: ${stderr}` : ''}`, {
     object: command.split(' ')[0] ?? command,
     cause: error,
-    details: { ...error.details, command, stderr, exitCode: Number(ended.replace(/\D/g, '')) },
+    details: { ...error.details, command, stderr, exitCode: exit.code },
   })
 }
 
