@@ -84,7 +84,7 @@ tests:
         exp_alerts:
           - exp_labels: { severity: critical }
             exp_annotations:
-              summary: "Nothing is known of the backups: holdfast serve does not answer, or is not scraped"
+              summary: "Backup metrics are missing: holdfast serve is down or is not scraped"
               action: holdfast serve
   - name: everything else that goes wrong
     interval: 5m
@@ -115,21 +115,21 @@ tests:
         exp_alerts:
           - exp_labels: { severity: critical, source: orders }
             exp_annotations:
-              summary: "The archived log of orders has 2 gaps: moments in them cannot be recovered"
+              summary: "The archived WAL of orders has 2 gaps: point-in-time recovery into a gap is not possible"
               action: holdfast status --window
       - eval_time: 2h
         alertname: RpoMissed
         exp_alerts:
           - exp_labels: { severity: critical, source: orders }
             exp_annotations:
-              summary: "40m 0s of orders would be lost now, more than its objective allows"
+              summary: "40m 0s of orders would be lost now, more than its RPO allows"
               action: holdfast status
       - eval_time: 2h
         alertname: RtoMissed
         exp_alerts:
           - exp_labels: { severity: warning, source: orders }
             exp_annotations:
-              summary: "A restore of orders takes 2h 0m 0s, longer than its objective allows"
+              summary: "A restore of orders takes 2h 0m 0s, longer than its RTO allows"
               action: holdfast status
       - eval_time: 2h
         alertname: ScheduleMissed
@@ -164,18 +164,18 @@ tests:
         exp_alerts:
           - exp_labels: { severity: warning, file: /etc/ssl/s3.pem }
             exp_annotations:
-              summary: "The certificate /etc/ssl/s3.pem ends in 10d 0h 0m 0s"
+              summary: "The certificate /etc/ssl/s3.pem expires in 10d 0h 0m 0s"
               action: openssl x509 -enddate -noout -in /etc/ssl/s3.pem
       - eval_time: 2h
         alertname: RecordsNotTrusted
         exp_alerts:
           - exp_labels: { severity: critical }
-            exp_annotations: { summary: "3 records cannot be trusted, or repositories do not answer", action: holdfast status }
+            exp_annotations: { summary: "3 records cannot be trusted, or repositories are unreachable", action: holdfast status }
       - eval_time: 2h
         alertname: TemporalUnreachable
         exp_alerts:
           - exp_labels: { severity: critical }
-            exp_annotations: { summary: "Temporal does not answer: no backup is started", action: holdfast doctor }
+            exp_annotations: { summary: "Temporal is unreachable, so no backups can start", action: holdfast doctor }
       - eval_time: 2h
         alertname: BackupMissing
         exp_alerts:
@@ -195,12 +195,12 @@ tests:
         alertname: FailoverNotReady
         exp_alerts:
           - exp_labels: { severity: warning, group: shop }
-            exp_annotations: { summary: "The failover group shop could not be switched now", action: holdfast standby check shop }
+            exp_annotations: { summary: "The failover group shop is not ready for a failover", action: holdfast standby check shop }
       - eval_time: 2h
         alertname: RunAwaitingOperator
         exp_alerts:
           - exp_labels: { severity: critical }
-            exp_annotations: { summary: 2 runs wait for a person, action: holdfast status }
+            exp_annotations: { summary: 2 runs are waiting for an operator, action: holdfast status }
   - name: a reason of the health verdict
     interval: 5m
     input_series:

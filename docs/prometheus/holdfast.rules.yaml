@@ -1,4 +1,4 @@
-# Alerts on the metrics of `holdfast serve`. Prometheus loads this file by rule_files.
+# Alerts on the metrics of `holdfast serve`. Add this file to rule_files in the Prometheus configuration.
 groups:
   - name: holdfast
     rules:
@@ -11,7 +11,7 @@ groups:
           action: "holdfast status"
       - alert: BackupFailed
         expr: time() - backup_last_success_timestamp_seconds > 24 * 3600
-        for: 1h # a daily backup takes its time
+        for: 1h # allows for the duration of a daily backup
         labels: { severity: warning }
         annotations:
           summary: "No backup of {{ $labels.source }} for {{ $value | humanizeDuration }}"
@@ -59,19 +59,19 @@ groups:
         for: 5m
         labels: { severity: critical }
         annotations:
-          summary: "{{ $value | humanizeDuration }} of {{ $labels.source }} would be lost now, more than its objective allows"
+          summary: "{{ $value | humanizeDuration }} of {{ $labels.source }} would be lost now, more than its RPO allows"
           action: "holdfast status"
       - alert: RtoMissed
         expr: holdfast_restore_seconds > holdfast_rto_seconds
         labels: { severity: warning }
         annotations:
-          summary: "A restore of {{ $labels.source }} takes {{ $value | humanizeDuration }}, longer than its objective allows"
+          summary: "A restore of {{ $labels.source }} takes {{ $value | humanizeDuration }}, longer than its RTO allows"
           action: "holdfast status"
       - alert: WalGap
         expr: holdfast_wal_gaps > 0
         labels: { severity: critical }
         annotations:
-          summary: "The archived log of {{ $labels.source }} has {{ $value }} gaps: moments in them cannot be recovered"
+          summary: "The archived WAL of {{ $labels.source }} has {{ $value }} gaps: point-in-time recovery into a gap is not possible"
           action: "holdfast status --window"
       - alert: ScheduleMissed
         expr: holdfast_schedule_missed == 1
@@ -91,14 +91,14 @@ groups:
         for: 10m
         labels: { severity: critical }
         annotations:
-          summary: "{{ $value }} records cannot be trusted, or repositories do not answer"
+          summary: "{{ $value }} records cannot be trusted, or repositories are unreachable"
           action: "holdfast status"
       - alert: FailoverNotReady
         expr: holdfast_failover_group_ready == 0
         for: 1h
         labels: { severity: warning }
         annotations:
-          summary: "The failover group {{ $labels.group }} could not be switched now"
+          summary: "The failover group {{ $labels.group }} is not ready for a failover"
           action: "holdfast standby check {{ $labels.group }}"
       - alert: ReplicationLag
         expr: holdfast_replication_lag_bytes > holdfast_replication_lag_limit_bytes
@@ -118,26 +118,26 @@ groups:
         expr: holdfast_certificate_expiry_timestamp_seconds - time() < 14 * 24 * 3600
         labels: { severity: warning }
         annotations:
-          summary: "The certificate {{ $labels.file }} ends in {{ $value | humanizeDuration }}"
+          summary: "The certificate {{ $labels.file }} expires in {{ $value | humanizeDuration }}"
           action: "openssl x509 -enddate -noout -in {{ $labels.file }}"
       - alert: RunAwaitingOperator
         expr: holdfast_runs_waiting > 0
         for: 5m
         labels: { severity: critical }
         annotations:
-          summary: "{{ $value }} runs wait for a person"
+          summary: "{{ $value }} runs are waiting for an operator"
           action: "holdfast status"
       - alert: TemporalUnreachable
         expr: holdfast_temporal_up == 0
         for: 10m
         labels: { severity: critical }
         annotations:
-          summary: "Temporal does not answer: no backup is started"
+          summary: "Temporal is unreachable, so no backups can start"
           action: "holdfast doctor"
       - alert: HoldfastUnknown
         expr: absent(holdfast_recovery_points)
         for: 15m
         labels: { severity: critical }
         annotations:
-          summary: "Nothing is known of the backups: holdfast serve does not answer, or is not scraped"
+          summary: "Backup metrics are missing: holdfast serve is down or is not scraped"
           action: "holdfast serve"
