@@ -207,7 +207,7 @@ describe('retries and concurrent changes', () => {
     })
   })
 
-  test('a move reports a conflict and does not overwrite an external change', async () => {
+  test('a DNS switch reports a conflict and does not overwrite an external change', async () => {
     const name = await record(plain('A', ['10.0.0.2']))
     const traffic = await trafficFor(name)
     const previous = await traffic.current({ signal })

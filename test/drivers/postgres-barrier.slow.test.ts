@@ -8,7 +8,7 @@ import { closeLogicalCases, cluster, openLogicalCases, programsWith, root } from
 beforeAll(() => openLogicalCases())
 afterAll(closeLogicalCases)
 
-it('the barrier yields and retries if a TRUNCATE queues between its reader and its pg_dump', async () => {
+it('a backup releases its locks and retries if a TRUNCATE queues between its first read and pg_dump', async () => {
   await cluster.query('create table stage as select 1 as n')
   const psql = `${POSTGRES_BIN}/psql -XAtc`
   const binDir = await programsWith(`if mkdir ${join(root, 'once')} 2>/dev/null; then

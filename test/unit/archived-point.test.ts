@@ -62,7 +62,7 @@ describe('resolving an archived recovery point', () => {
     expect(found).not.toHaveProperty('instead')
   })
 
-  it('prefers readable recovery points for latest and random if readable is set and any exist', async () => {
+  it('with the readable option, resolves latest and random to a recovery point that is not archived, if one exists', async () => {
     for (const wanted of ['latest', 'random'])
       expect(await find([old, cold(young)], [])(wanted, { readable: true })).toMatchObject({ id: old.id })
     expect(await find([old, cold(young)], [])('latest')).toMatchObject({ id: young.id, archived: 'GLACIER' })

@@ -95,7 +95,7 @@ sources: { orders: { driver: files, root: /srv, repository: hot, replicas: [dr] 
 const notesIn = async (repository: 'hot' | 'dr', id: string) => (await catalogOn(stores[repository]).listKeyRotations('orders', id)).length
 
 describe('a recovery point that exists only as a replica', () => {
-  it('is rotated in the replica repository, while others are rotated only in the primary repository', async () => {
+  it('has its key rotated in the replica repository, and other recovery points only in the primary repository', async () => {
     await take(OLD, 'dr')
     await take(YOUNG, 'hot', 'dr')
     const expected = { points: 2, rotated: 2, ids: [YOUNG, OLD], problems: [], formerRecipients: { [old.recipient]: 2 } }

@@ -96,7 +96,7 @@ describe('with a simulated clock', () => {
     expect(outcome).toBe('done')
   })
 
-  test('allows silence only up to its limit', async () => {
+  test('allowSilence suspends stall detection only up to its time limit', async () => {
     expect(await afterAnHour(() => allowSilence(never(), 50 * MINUTE))).toBe('still running')
     expect(await afterAnHour(() => allowSilence(never(), 30 * MINUTE))).toMatchObject({ code: 'STALLED' })
   })

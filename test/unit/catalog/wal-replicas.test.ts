@@ -95,7 +95,7 @@ describe('WAL replication', () => {
     expect(await plan()).toMatchObject({ segments: 3 })
   })
 
-  it('copies across a gap, and reports the gap while an older replica exists', async () => {
+  it('replicates the segments after a gap, and reports the gap while an older recovery point needs the missing WAL', async () => {
     await removeFrom('logs', '11-20.wal')
     await point('dr', OLD, 5)
     const gap = `entries 11 to 20 of pages-2 are missing: later targets cannot be recovered from ${OLD}`

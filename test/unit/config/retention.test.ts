@@ -53,7 +53,7 @@ describe('retention rules', () => {
     expect(rules).toMatchObject({ keepLast: 3, kinds: { full: { keepWithin: '90d', yearly: 7 }, incremental: { keepLast: 10 } } })
   })
 
-  it('are marked byDefault if keepLast is not set', () => {
+  it('use the default keepLast if it is not set, and report that with byDefault', () => {
     expect(rulesOf('hot', 'retention: { weekly: 4 }')).toMatchObject({ keepLast: 7, weekly: 4, byDefault: true })
     expect(rulesOf('hot', 'retention: { keepLast: 7 }')).not.toHaveProperty('byDefault')
     const there = rulesOf('dr', 'retention: { keepLast: 3, repositories: { dr: { yearly: 7 } } }')

@@ -15,7 +15,7 @@ function plan(segments: EntrySegment[], through: number, before: Date) {
   return { prunable, needed: needed?.segments ?? 0 }
 }
 
-it('expires the oldest segments up to the entry of the recovery point, and none with a later entry', () => {
+it('prunes only Raft WAL segments whose entries are all included in the recovery point', () => {
   expect(plan(log, 20, at(9))).toEqual({ prunable: ['1-10', '11-20'], needed: 2 })
   expect(plan(log, 19, at(9))).toEqual({ prunable: ['1-10'], needed: 3 })
   expect(plan(log, 0, at(9))).toEqual({ prunable: [], needed: 4 })

@@ -88,7 +88,7 @@ describe('a failover group', () => {
 describe('a primary whose worker is unreachable but whose server responds', () => {
   const east = { ...GONE, listenAddress: '127.0.0.2:5432' }
 
-  it('leads to advice to restart the worker instead of an unplanned failover', () => {
+  it('causes an error that recommends restarting the worker instead of an unplanned failover', () => {
     for (const mode of ['planned', 'failback'] as const)
       expect(refusal(mode, east, facts('standby'))).toMatchObject({
         message: expect.stringContaining('the server of east answers at 127.0.0.2:5432'),

@@ -69,7 +69,7 @@ it('keeps the segment if a push is overwritten before it finishes', async () => 
   await expectArchived()
 })
 
-it('fails the push whose record was overwritten by one for different content', async () => {
+it('fails a WAL push if a concurrent push of different content overwrote its record', async () => {
   const other = await archive.file(NAME)
   const slow = await pausePush('before', other)
   const overwritten = await pausePush('after')
