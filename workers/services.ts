@@ -86,8 +86,8 @@ async function createDriver(config: Config, name: string, host: string | undefin
 }
 
 /**
- * Opens a source's driver for work that needs only the repository. Only the role and database name of the configured connection are used,
- * because the server at that address may be down or replaced.
+ * Opens a source's driver for operations that read only the backup repository, and so work while the source's server is down. The
+ * configured connection string only supplies the role and database name.
  */
 export async function createRepositoryDriver(config: Config, name: string, host: string | undefined): Promise<RepositoryDriver> {
   const source = getSourceConfigOnHost(config, name, host ?? (await resolveRepositoryHost(config, name)))
@@ -119,8 +119,8 @@ const resolveSiteConnection = async ({ address, port }: SiteConfig, source: Sour
   formatConnection({ ...parseConnection(await resolveConfiguredConnection(source)), host: address, port: String(port) })
 
 /**
- * Number of backups that may exceed a repository's concurrency limit if they precede a restore in place. Applications are stopped during
- * such a backup, so it must not wait.
+ * Extra slots, beyond a repository's `concurrentBackups` limit, for the safety backup that is taken before a restore overwrites live data.
+ * Applications are down during that backup, so it must not queue behind other backups.
  */
 const SAFETY_BACKUP_SLOTS = 1
 

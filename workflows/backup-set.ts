@@ -47,7 +47,10 @@ export const backupSet = defineWorkflow('backupSet', {
   },
 })
 
-/** Records the current position of one source before the backups of its set start. If this fails, the source is not backed up. */
+/**
+ * Records the barrier of one source: its current position, such as a WAL location, before any backup of the recovery set starts. A failure
+ * is returned in `problem`, and the source is then not backed up.
+ */
 function markBarrier({ name: source, host }: PlannedSetMember, label: string): Promise<SetMemberBackup> {
   const marking = dataWorker(host, 'backup').markBarrier({ source, label }, source)
   return marking.then((barrier) => ({ source, barrier })).catch(tolerate(({ message }) => ({ source, barrier: {}, problem: message })))

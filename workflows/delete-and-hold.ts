@@ -31,8 +31,8 @@ export const deleteRecoveryPoint = defineWorkflow('deleteRecoveryPoint', {
 })
 
 /**
- * Places or releases a hold, which protects a recovery point from deletion. A sudden drop in a source's size causes an automatic hold.
- * `acceptShrink` confirms that the drop was intended, which ends that hold.
+ * Places or releases a hold, which protects a recovery point from deletion. Holdfast also places a hold automatically when a source
+ * suddenly shrinks, in case data was lost. `acceptShrink` confirms that the shrinkage was intended and releases that hold.
  */
 export const holdRecoveryPoint = defineWorkflow('holdRecoveryPoint', {
   kind: 'hold',

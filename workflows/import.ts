@@ -7,10 +7,10 @@ import { defineWorkflow } from './lib/define-workflow.ts'
 import type { Run } from './lib/run-state.ts'
 
 /**
- * Imports existing backups as recovery points with their original timestamps. The originals are not changed. The outcome is degraded if
- * some backups are broken or wait for the next run.
+ * Imports backups that were taken without Holdfast, and keeps their original timestamps. The originals are not changed. One run imports a
+ * limited number of backups. The run ends as degraded (completed with problems) if more backups remain or some are damaged.
  *
- * @throws BUSY if another run holds the source.
+ * @throws BUSY if another run has locked the source.
  */
 export const importBackups = defineWorkflow('importBackups', {
   kind: 'import',

@@ -53,7 +53,10 @@ async function rotateSource(run: Run, request: { source: string; dryRun: boolean
   throw workflowFailure(toErrorCode(first.code, 'UNEXPECTED'), message, { object: first.id, details: { report } })
 }
 
-/** Merges a source's two key rotation reports: from before and after its archived recovery points were retrieved. */
+/**
+ * Merges the reports of the two passes of a source's key rotation. The second pass handles recovery points that first had to be retrieved
+ * from a storage class such as GLACIER.
+ */
 function mergeRotationReports({ toRetrieve: _, ...first }: RotationReport, later: readonly RotationReport[]): RotationReport {
   const second = later.find(({ source }) => source === first.source)
   return second ? { ...second, rotated: first.rotated + second.rotated, ids: [...first.ids, ...second.ids] } : first

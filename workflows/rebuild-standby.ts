@@ -41,7 +41,8 @@ type RebuildOutcome = Pick<StandbyReport, 'method' | 'methodReason' | 'lostWrite
 /**
  * Rebuilds the standby site, unless the standby is healthy or only needs a restart.
  *
- * @param hasStreamed - True if the site streamed until it was fenced, so all its data came from the primary.
+ * @param hasStreamed - The workflow's `discardOldData` option. If true, the standby is assumed to have no writes of its own, and its data
+ *   is discarded without a check or an export.
  */
 async function rebuildIfNeeded(job: GroupJob, hasStreamed: boolean): Promise<RebuildOutcome> {
   const { run, steps, plan } = job

@@ -9,10 +9,11 @@ import { explainMissingWorker, tolerate, workflowFailure } from './lib/failure.t
 import type { Run } from './lib/run-state.ts'
 
 /**
- * Restores all members of a recovery set in dependency order. Needs only the configuration, the keys and the repositories.
+ * Restores all sources of a recovery set (a group of sources that were backed up together) in dependency order. Needs only the
+ * configuration, the keys and the repositories.
  *
- * @throws CONFIRM_MISMATCH until `confirm` matches the digest of the target systems.
- * @throws SET_INCOMPLETE if a required member could not be restored.
+ * @throws CONFIRM_MISMATCH if `confirm` is missing or wrong. The error lists the systems to be overwritten and the value to pass.
+ * @throws SET_INCOMPLETE if a required source could not be restored.
  */
 export const recoverSite = defineWorkflow('recoverSite', {
   kind: 'recoverSite',
@@ -60,8 +61,8 @@ export const recoverSite = defineWorkflow('recoverSite', {
 })
 
 /**
- * Reads the fingerprint that identifies the system that a restore will overwrite. This also detects an unreachable system before anything
- * changes.
+ * Returns an identifier (fingerprint) of the live system that restoring `source` will overwrite, for the operator to confirm. Throws if the
+ * system is unreachable, before the recovery has changed anything.
  */
 async function identifyTarget(source: string, planned: PlannedSetMember | undefined): Promise<{ source: string; fingerprint: string }> {
   try {

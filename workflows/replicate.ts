@@ -78,7 +78,10 @@ export const replicate = defineWorkflow('replicate', {
   },
 })
 
-/** Replicates the readable recovery points to one repository. With `retrieve`, returns the recovery points that must be retrieved first. */
+/**
+ * Copies backups to one target repository, except for backups in cold storage, which cannot be read immediately. If the job's `retrieve`
+ * option is set, returns those backups, so that the caller can request them from cold storage and copy them later.
+ */
 async function replicateTo({ run, worker, source, retrieve, summaries }: ReplicationJob, target: ReplicaTarget): Promise<ArchivedPoint[]> {
   const { to } = target
   const warn = (...warnings: (string | undefined)[]) => run.warn(...warnings.map((warning) => warning && `${to}: ${warning}`))

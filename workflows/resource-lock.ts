@@ -26,8 +26,8 @@ import { controlWith } from './lib/activity-options.ts'
  */
 const { isRunOpen } = controlWith({ retry: { initialInterval: '500ms', maximumInterval: '2s' } })
 /**
- * How long a run may keep its lock after a failover has told it to stop. A failover must get the lock within ten seconds, which leaves two
- * seconds for timer rounding and signal delivery.
+ * Time that a lock holder has to stop after a failover requests its lock. After that, the lock is taken away. A failover must get the lock
+ * within ten seconds, so this value leaves two seconds for timer rounding and signal delivery.
  */
 const PREEMPT_GRACE_MS = 8_000
 /**

@@ -24,11 +24,13 @@ interface RestoreJob extends ResolvedSource {
 }
 
 /**
- * Checks a recovery point and restores it. A restore in place stops the dependent applications, takes a safety backup, stages the data and
- * commits it. A failure before the commit is rolled back.
+ * Checks a backup (recovery point) and restores it, either to a new instance or in place, over the live data.
  *
- * @throws CONFIRM_MISMATCH if a restore in place is not confirmed with the fingerprint of the live system.
- * @throws INTEGRITY if no repository has the recovery point intact.
+ * A restore in place stops the applications that use the data, backs up the live data, and prepares the restored data. Its last major step,
+ * the commit step, replaces the live data. A failure before that step is rolled back.
+ *
+ * @throws CONFIRM_MISMATCH if, for a restore in place, `confirm` is not the identifier (fingerprint) of the system to be overwritten.
+ * @throws INTEGRITY if no repository has an intact copy of the recovery point.
  */
 export const restore = defineWorkflow('restore', {
   kind: ({ target }) => `restore ${target}`,
@@ -121,8 +123,9 @@ async function selectAndCheckPoint({ run, input, options, host }: RestoreJob) {
 }
 
 /**
- * Restores a recovery point to a new instance or a staging area, and falls back to a replica if necessary. All data is read and compared
- * with its digests, so damage is found before live data is replaced.
+ * Restores a backup without replacing live data: to a new instance, or to a temporary location in preparation for a restore in place.
+ * Checksums are verified during the restore, so corruption is found while the live data is unchanged. If the repository fails, uses the
+ * other repositories that have a copy of the backup.
  */
 async function stageRestore({ run, input: { source, target }, options, host }: RestoreJob, point: PointLocation) {
   const { id } = point
@@ -153,9 +156,10 @@ function collectRestoreOptions({ parts, tables, into, mode, to, toSequence }: Re
 }
 
 /**
- * Stops the dependent applications in order, and registers their restart as a rollback action.
+ * Stops the applications that use the data to be replaced, in order. If the restore is rolled back, they are started again.
  *
- * @returns The function to call after the commit. It starts the applications in reverse order and rebuilds the projections.
+ * @returns A function to call after the live data has been replaced. It starts the applications in reverse order, and then rebuilds the
+ *   projections (read models that are derived from the restored data).
  */
 async function stopApplications(run: Run, { applications, projections }: SourceDependents): Promise<() => Promise<void>> {
   const restarts: (() => Promise<void>)[] = []

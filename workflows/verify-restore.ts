@@ -64,15 +64,16 @@ async function verifyPoint(run: Run, input: ParsedInput<'verifyRestore'>): Promi
 }
 
 /**
- * Describes the repository damage that a verification found, so that a replica can be tried. Returns undefined if the verification passed
- * or included a restore, because a failed comparison after a restore would fail on every replica.
+ * Returns the failures of a verification that only checked the stored objects, so that the caller can try a replica repository. Returns
+ * undefined if the verification passed. Also returns undefined after a test restore, because wrong restored data means that the backup
+ * itself is bad, in every repository.
  */
 const findRepositoryDamage = ({ ok, depth, failures }: VerificationResult): string | undefined =>
   ok || isRestoreDepth(depth) ? undefined : failures.join('; ')
 
 /**
- * Builds the error for a failed verification. The message lists the restore's notes before the failed checks, because the notes name the
- * objects that were not restored, whereas a failed check may only report a differing digest.
+ * Builds the VERIFY_FAILED error for a verification. The message starts with the warnings from the test restore, which name the objects
+ * that were not restored. The failed checks follow, because they may only say that a digest differs.
  */
 function verificationError(source: string, verification: VerificationResult) {
   const { id, failures, notes = [], connection, instance } = verification

@@ -35,7 +35,7 @@ import { resolveSite } from '../failover/resolve-site.ts'
 export interface ResolvedSource {
   driver: string
   host?: string
-  /** The failover group that the source belongs to. Set only for a restore in place. */
+  /** The failover group (primary and standby) that the source belongs to. Set only if `resolveSource` was called with `inPlace`. */
   group?: string
   /** True if the driver first writes a snapshot, which a separate activity uploads. */
   staged?: boolean
@@ -67,8 +67,9 @@ export function createBackupActivities(services: Services) {
   const { config } = services
   return {
     /**
-     * Returns the host that currently runs the activities of a source. In a failover group, this is the host of the primary. With
-     * `repositoryOnly` or `inPlace`, a host is also returned while the group has no primary.
+     * Returns a source's driver and the host whose worker must run its activities. For a primary with a standby (a failover group), this is
+     * the host of the current primary. Set `repositoryOnly` (the database is not used) or `inPlace` (the database will be overwritten) to
+     * get a host even while no primary is running.
      */
     async resolveSource(input: { source: string; repositoryOnly?: boolean; inPlace?: boolean }): Promise<ResolvedSource> {
       const { source, repositoryOnly, inPlace } = input
@@ -243,8 +244,8 @@ export async function stageBackup(
 }
 
 /**
- * Removes the backup and the snapshot that an engine such as pgBackRest created, if the workflow has abandoned the recovery point. Call it
- * after the attempt's last write, because the workflow's own cleanup may have run before that write.
+ * Deletes the pgBackRest backup or database snapshot that this activity attempt created, if the workflow has already given up on the
+ * backup. Call it at the end of the attempt: an attempt can outlive the workflow's cleanup, and would otherwise leave its data behind.
  */
 async function discardIfAbandoned(services: Services, context: AttemptContext, { source, id }: BackupRef): Promise<void> {
   const { store, catalog } = await openSourceRepository(services, source)
@@ -271,10 +272,7 @@ async function listLabels(services: Services, source: string): Promise<string[]>
   return (await catalog.listPoints(source)).flatMap(({ label }) => label ?? [])
 }
 
-/**
- * Lists the pgBackRest backup labels of all sources that share this source's stanza. Recovery point ids are timestamps and may collide
- * between those sources, so the id alone does not identify a backup.
- */
+/** Lists the pgBackRest backup labels recorded by this source and by all other sources that use the same pgBackRest stanza. */
 export async function listStanzaLabels(services: Services, source: string): Promise<string[]> {
   const own = getSourceConfig(services.config, source)
   if (!('stanza' in own)) return []

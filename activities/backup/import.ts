@@ -27,8 +27,10 @@ export function createImportActivities(services: Services) {
   }
 
   /**
-   * Lists the backups that already have a recovery point, so that they are not imported twice. `known` has the original locations of
-   * imported backups, and the pgBackRest labels of all sources that share this source's stanza. `own` has this source's labels only.
+   * Lists the existing backups, so that an import can skip them.
+   *
+   * @returns `known`: the original locations of imported backups, and the pgBackRest backup labels recorded by any source with the same
+   *   pgBackRest stanza. `own`: the labels recorded by this source.
    */
   const listKnownBackups = async (source: string): Promise<{ known: Set<string>; own: Set<string> }> => {
     const { catalog } = await openSourceRepository(services, source)

@@ -31,7 +31,7 @@ interface PublishInput extends StagingRecordRef {
   runId: string
 }
 
-/** Age after which the objects of an unpublished backup are deleted. Only one backup of a source runs at a time. */
+/** Minimum age at which the cleanup after a backup deletes the objects of earlier backups that were never published. */
 const ORPHAN_AGE_MS = 24 * 3600 * 1000
 
 /** Creates the activities that check, publish or discard the uploaded data of a backup or import. */
@@ -153,9 +153,9 @@ function listObjectOwners(id: string, artifacts: readonly Artifact[]): string[] 
 }
 
 /**
- * Returns the recovery point ids of the backups that a new backup depends on, given their labels in the backup engine.
+ * Converts pgBackRest backup labels to recovery point IDs. `needs` has the labels of the backups that a new backup depends on.
  *
- * @throws INTEGRITY if a label has no recovery point, because retention could not protect that backup.
+ * @throws INTEGRITY if a label has no recovery point. Retention could then delete a backup that the new backup needs.
  */
 function resolveParentIds(source: string, needs: readonly string[], points: readonly PointSummary[]): string[] {
   return needs.map((label) => {

@@ -28,21 +28,24 @@ export interface SetPlan {
 }
 
 /**
- * The result of backing up one source of a set: the source's position before the backups started, and a recovery point id or an error
- * message.
+ * The result of backing up one source in a group of sources. `barrier` is the position in the source's write history just before the
+ * group's backups started. `id` identifies the new backup, and `problem` is the error message if the backup failed.
  */
 export type SetMemberBackup = Pick<SetMember, 'source' | 'barrier' | 'id' | 'problem'>
 
 interface SetBackupResults {
   set: string
-  /** The ISO time at which the positions of all sources were recorded, before their backups started. */
+  /** The ISO time of the recovery set (a group of sources backed up together). It is taken before any of the backups start. */
   at: string
   taken: SetMemberBackup[]
   workflowId: string
   runId: string
 }
 
-/** The record of a recovery set. `warnings` lists unreadable repositories and invalid records, because either may hide a newer set. */
+/**
+ * The stored record of a recovery set (a group of sources backed up together). `warnings` lists the repositories and records that could not
+ * be read. If there are any, a newer recovery set than this one may exist.
+ */
 export type SetLookupResult = SetRecord & { warnings?: string[] }
 
 /** Creates the activities that back up and recover sets. */
@@ -50,8 +53,8 @@ export function createSetActivities(services: Services) {
   const { config } = services
   return {
     /**
-     * Lists the sources of a set and their hosts. With `restored`, returns the hosts for a restore in place, which works even while a
-     * failover group has no primary.
+     * Lists the sources of a recovery set (a group of sources backed up together), each with the host on which to back it up. If `restored`
+     * is true, returns the hosts on which to restore them instead. That lookup also works while a source has no running primary.
      */
     async planSet({ set, restored }: { set: string; restored?: boolean }): Promise<SetPlan> {
       const members = listSetMembers(config, set)
@@ -64,13 +67,19 @@ export function createSetActivities(services: Services) {
       return { members: await Promise.all(planned), parallel: getSetConfig(config, set).parallel }
     },
 
-    /** Returns the current position of a source. Every later backup contains all data up to this position. */
+    /**
+     * Returns the current time and a driver-specific position in a source's write history, such as a WAL position. A backup that starts
+     * later contains all writes up to this position.
+     */
     markBarrier: withContext(async ({ source, label }: { source: string; label: string }, context): Promise<Record<string, string>> => {
       const driver = await services.driver(source)
       return { time: new Date().toISOString(), ...(await driver.mark(context, label)) }
     }),
 
-    /** Runs the set's checks, and writes its record to the repository of every member. */
+    /**
+     * Completes the backup of a recovery set (a group of sources backed up together). Evaluates the set's configured checks against the new
+     * backups, and writes a record that lists those backups to the repository of each source.
+     */
     async recordSet({ set, at, taken, workflowId, runId }: SetBackupResults) {
       const points = new Map<string, Manifest>()
       for (const { source, id } of taken) {
@@ -101,13 +110,19 @@ export function createSetActivities(services: Services) {
       return { id: record.id, complete: record.complete, checks: record.checks }
     },
 
-    /** Returns the fingerprint of the live system that a restore would replace, or a fixed marker if the driver cannot restore in place. */
+    /**
+     * Returns an identifier (fingerprint) of the live system that a restore of this source would overwrite. Returns
+     * `NEW_INSTANCE_FINGERPRINT` if the source's driver can only restore to a new instance, and so overwrites nothing.
+     */
     readTargetFingerprint: withContext(async ({ source }: { source: string }, context) => {
       const { inPlace } = await services.driver(source, context.host)
       return inPlace?.fingerprint(context) ?? NEW_INSTANCE_FINGERPRINT
     }),
 
-    /** Returns a digest of all systems that the recovery of a set will overwrite. An operator enters the digest to confirm the recovery. */
+    /**
+     * Returns the value that an operator must enter to confirm the restore of a group of sources (a recovery set). The value is a hash of
+     * the set's ID and the identifiers of the live systems to be overwritten, so it is not valid for any other restore.
+     */
     async computeConfirmationDigest({ recoverySet, targets }: { recoverySet: string; targets: { source: string; fingerprint: string }[] }) {
       const serialized = JSON.stringify([recoverySet, targets.map(({ source, fingerprint }) => [source, fingerprint])])
       return { digest: createHash('sha256').update(serialized).digest('hex').slice(0, 16) }

@@ -52,10 +52,10 @@ async function selectRepositorySite(group: FailoverGroupConfig, configured: stri
 }
 
 /**
- * Selects the site for a restore in place. Prefers the running primary. If only a standby is running, selects the other site. Otherwise
- * selects the site that is configured as the primary.
+ * Selects the server of a failover group whose data a restore in place will replace. Prefers the running primary. If only the standby
+ * responds, selects the other server, which is presumably the failed primary. Otherwise selects the configured primary.
  *
- * @throws SOURCE_UNREACHABLE if both sites accept writes.
+ * @throws SOURCE_UNREACHABLE if both servers accept writes.
  */
 async function selectRestoreSite(group: FailoverGroupConfig): Promise<string> {
   const roles = await probeSiteRoles(group)
@@ -85,9 +85,10 @@ function probeSiteRoles(group: FailoverGroupConfig): Promise<SiteRoleProbe[]> {
 }
 
 /**
- * Returns the host for work on the live source, or undefined if any data worker can do it.
+ * Returns the host that must run activities that connect to the source, or undefined if any worker can run them. For a pgBackRest source in
+ * a failover group, this is the host of the current primary.
  *
- * @throws SOURCE_UNREACHABLE if the failover group of a pgBackRest source has no primary, or two.
+ * @throws SOURCE_UNREACHABLE if that failover group does not have exactly one primary.
  */
 export async function resolveLiveHost(config: Config, name: string): Promise<string | undefined> {
   const [, group] = findGroupOfPhysicalSource(config, name) ?? []
@@ -108,13 +109,19 @@ export async function resolveRepositoryHost(config: Config, name: string): Promi
   return (site !== undefined && group?.sites[site]?.host) || host
 }
 
-/** Returns the failover group of a pgBackRest source. Other sources are not bound to the host of a site. */
+/**
+ * Returns the name and configuration of a source's failover group, but only if the source uses pgBackRest. pgBackRest reads the data
+ * directory, so it must run on the host of one of the group's servers.
+ */
 export const findGroupOfPhysicalSource = (config: Config, name: string): [string, FailoverGroupConfig] | undefined =>
   usesPgbackrest(getSourceConfig(config, name)) ? findGroupOfSource(config, name) : undefined
 
 const listSites = (config: Config, name: string): SiteConfig[] => Object.values(findGroupOfPhysicalSource(config, name)?.[1].sites ?? {})
 
-/** Returns the site on `host`, if the source is a pgBackRest source in a failover group. */
+/**
+ * Returns the site (primary or standby server) of the source's failover group that runs on `host`. Returns undefined if no site runs on
+ * that host, or if the source does not use pgBackRest.
+ */
 export function findSiteOnHost(config: Config, name: string, host: string | undefined): SiteConfig | undefined {
   return listSites(config, name).find((site) => site.host === host)
 }

@@ -93,9 +93,9 @@ async function probeUnreachableSites(group: FailoverGroupConfig, facts: FactsByS
 }
 
 /**
- * Summarizes the replication lag for a failover plan. If the primary is stopped, its lag cannot be measured. The lag still counts as known
- * if the primary's remaining WAL can be archived and replayed before the promotion. That requires readable WAL, a WAL archive, and a
- * standby on the same timeline.
+ * Summarizes the replication lag for a failover plan. The lag cannot be measured if the primary is down. It is still reported as `known` if
+ * the standby can catch up through the WAL archive before its promotion. That requires a WAL archive, readable WAL on the old primary, and
+ * both sites on the same timeline.
  */
 function summarizeLag(lag: ReplicationLag, facts: FactsBySite, { from, to }: FailoverDecision, archived: boolean): FailoverPlan['lag'] {
   const { receivedLsn, replayedLsn, primaryLsn, bytes = 0, seconds: age } = lag

@@ -100,7 +100,10 @@ async function firstWrite({ group, site, signal }: SiteJob, input: SiteRef & { e
   return { at, site: site.name, checks: checks.map(({ name, ok, detail }) => ({ name, ok, detail })) }
 }
 
-/** Builds the error for a site without a fence command. Suggests a manual confirmation only if the site's database does not respond. */
+/**
+ * Builds the error for an old primary that cannot be stopped: the worker on its host does not answer, and no command is configured to power
+ * off or isolate the host. If the database does not answer either, the error suggests that two operators confirm that it is down.
+ */
 async function noFenceCommandError(site: Site): Promise<HoldfastError> {
   const reason = `the worker on the host of ${site.name} does not answer, and the group has no command that fences ${site.name}`
   if (!(await isListening(site)))

@@ -75,7 +75,7 @@ const HOST_STEPS = {
     }
   },
 
-  /** Archives the remaining WAL of a fenced site. */
+  /** Copies the unarchived WAL segments of the old primary to the WAL archive, after the failover has stopped it from accepting writes. */
   async drainArchive({ services, group, site }: SiteJob, options: DrainOptions) {
     const push = createWalCommands(services.config, group, site)?.push ?? (await readArchiveCommand(site))
     if (!push) return { reachable: false, segments: 0, detail: 'the failover group has no archive' }
@@ -84,10 +84,11 @@ const HOST_STEPS = {
   },
 
   /**
-   * Waits until the standby has replayed the old primary's WAL. The target position is `mustReach` after a clean shutdown, and otherwise
-   * `mustPass`. If neither is set, waits until no more WAL arrives.
+   * Waits until the standby has replayed the old primary's WAL. `mustReach` is the old primary's final position after a clean shutdown.
+   * Without it, waits until replay passes `mustPass`, a position that the old primary is known to have written. If neither is set, waits
+   * until no more WAL arrives.
    *
-   * @throws LAG_TOO_LARGE on timeout, unless `mayMiss` allows losing the WAL up to `mustPass`.
+   * @throws LAG_TOO_LARGE on timeout. With `mayMiss`, a failure to pass `mustPass` is returned as `reached: false` instead.
    */
   async awaitReplay({ site }: SiteJob, { mustReach, mustPass, mayMiss, timeoutMs = 60_000 }: ReplayTarget) {
     if (mustReach) return { replayedLsn: await awaitReplayPast(site, mustReach, timeoutMs), reached: true }
@@ -118,7 +119,7 @@ const HOST_STEPS = {
     return { segments: archive ? (await archiveInheritedWal(site, archive)).length : 0 }
   },
 
-  /** Prevents stale attempts of this run from promoting the site. Returns whether the site is already promoted. */
+  /** Cancels any pending promotion of the site, and rejects later requests with a lower `epoch`. Reports if it was already promoted. */
   async revokePromotion({ site }: SiteJob, { epoch }: { epoch: number }): Promise<{ promoted: boolean }> {
     return { promoted: (await revokePromotion(site, epoch)).promoted }
   },

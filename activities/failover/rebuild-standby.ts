@@ -36,7 +36,7 @@ interface RebuildInput {
 
 interface RebuildResult {
   method: RebuildMethod
-  /** The directory that holds the old data. */
+  /** The path of the copy of the site's data directory from before the rebuild, if a copy was kept. */
   kept?: string
 }
 
@@ -59,12 +59,18 @@ const REBUILD_STEPS = {
     await fenceSite(site, { epoch, mode: 'unplanned', timeoutMs: getStopTimeoutMs(group), onStep: reportPhase })
   },
 
-  /** Reports whether a stopped site has no data, the data of a standby, or data that the primary may lack. */
+  /**
+   * Classifies the data of a stopped site before it is rebuilt as a standby. `kind` is `nothing` if the site has no data, `standby` if all
+   * its data came from the primary, and `own` if it may have writes that the primary lacks.
+   */
   async classifySiteData({ site, getSite }: SiteJob, { primary }: { primary: string }) {
     return { kind: await classifySiteData(site, await getSite(primary)) }
   },
 
-  /** Checks whether the primary has diverged from this site, which happens when the primary is restored in place. */
+  /**
+   * Checks whether this site's WAL history has diverged from the primary's, so that the site can no longer follow the primary. This happens
+   * when the primary is restored from a backup.
+   */
   async checkDivergence({ site, getSite }: SiteJob, { primary }: { primary: string }) {
     return { hasDiverged: await hasDiverged(site, await getSite(primary)) }
   },
@@ -123,8 +129,9 @@ async function prepareRebuild({ site, getSite, reportPhase }: SiteJob, { epoch, 
 }
 
 /**
- * Returns the WAL position after which a site's lost writes must be exported, or undefined if no export is needed. A site that is already a
- * standby needs an export only if an earlier failback left unexported old data.
+ * Returns the WAL position after which a site may have writes that the primary never received. These writes are exported before the site is
+ * rebuilt. Returns undefined if the site is already a standby, unless an earlier rebuild left a copy of its old data directory that was not
+ * fully exported.
  */
 async function findExportStart(site: Site, primary: Site): Promise<DivergencePoint | undefined> {
   if ((await inspectSite(site)).role !== 'standby') return findDivergence(site, primary)
@@ -159,8 +166,8 @@ async function findOldDataDir(site: Site): Promise<string | undefined> {
 }
 
 /**
- * Creates the sink that stores the exported rows of lost writes. The rows are encrypted and stored in the repository of the group's source,
- * separately from its recovery points.
+ * Creates the writer that stores lost writes: rows that the old primary committed but the new primary never received. The rows are
+ * encrypted and stored in the repository of the failover group's source, separately from its recovery points.
  */
 async function createLostWritesSink({ services, group, signal, onProgress }: SiteJob, lsn: string) {
   const { config } = services

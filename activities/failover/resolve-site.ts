@@ -103,7 +103,10 @@ export function createSiteActivities<Steps extends Record<string, SiteStep>>(ser
 export interface SiteWalCommands {
   push: ArchivePush
   get: ArchiveGet
-  /** The `restore_command` for a rewind, which runs in a directory next to the data directory. PostgreSQL expands `%f` and `%p`. */
+  /**
+   * The `restore_command` with which PostgreSQL fetches archived WAL while pg_rewind rebuilds a standby. It passes pgBackRest the temporary
+   * path of the data directory during that rebuild.
+   */
   restoreCommand: string
 }
 

@@ -95,7 +95,7 @@ async function decryptOldest({ services, context, source, repository }: KeyLocat
 interface RotationRequest {
   source: string
   dryRun: boolean
-  /** True if the workflow will retrieve recovery points from archive storage classes. */
+  /** True if the workflow will request the retrieval of recovery points from cold storage, such as S3 Glacier, to rotate their keys. */
   retrieve?: boolean
 }
 

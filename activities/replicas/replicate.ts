@@ -34,11 +34,15 @@ type PlanReplicationResult = ReplicationSelection & {
  * rest.
  */
 const MAX_POINTS_PER_RUN = 500
-/** Age after which the objects of an unfinished replica are deleted. Only one run at a time replicates a source to a repository. */
+/**
+ * Age after which the objects of an incomplete copy are deleted from a replica repository. They cannot belong to a copy in progress,
+ * because only one run at a time replicates a source to a repository.
+ */
 const ORPHAN_AGE_MS = 24 * 3600 * 1000
 
 /**
- * A replica repository and the depth at which its replicas are verified. `wal` is true if the repository also receives the source's WAL.
+ * A repository that receives copies of a source's backups (`to`), and how thoroughly the copies are verified (`verify`). `wal` is true if
+ * the repository also receives the source's WAL.
  */
 type ReplicaTargetInfo = Pick<ReplicaSettings, 'to' | 'verify'> & { wal?: true }
 
@@ -69,7 +73,7 @@ export function createReplicationActivities(services: Services) {
       return { targets: targets.map((target) => ({ to: target.to, verify: target.verify, ...(hasWal(target.to) && { wal: true }) })) }
     },
 
-    /** Lists the recovery points to replicate and the replicas to verify. With `retrieve`, also lists the recovery points to retrieve first. */
+    /** Lists the recovery points to copy and the copies to verify. With `retrieve`, includes recovery points in cold storage. */
     async planReplication({ source, to, retrieve = false }: ReplicationRoute & { retrieve?: boolean }): Promise<PlanReplicationResult> {
       return withProgress(async ({ signal }) => {
         const { kinds, newest } = getReplicaTarget({ source, to })
@@ -91,10 +95,7 @@ export function createReplicationActivities(services: Services) {
       })
     },
 
-    /**
-     * Replicates metadata that was written after a recovery point was replicated: annotations such as holds, and the records of recovery
-     * sets.
-     */
+    /** Copies the records that were added to recovery points after their replication, such as holds (deletion protection), to `to`. */
     async replicateAnnotations({ source, to }: ReplicationRoute): Promise<{ problems: string[] }> {
       return withProgress(async () => ({
         problems: await (await openSourceCatalog(source)).replicateAnnotations(await services.store(to), source),
@@ -108,7 +109,7 @@ export function createReplicationActivities(services: Services) {
       })
     },
 
-    /** Copies WAL segments to the repository `to`, if the segments are missing and a recovery point in that repository needs them. */
+    /** Copies the WAL segments that the replica repository `to` lacks and needs for its recovery points. */
     async replicateWalArchives({ source, to }: ReplicationRoute): Promise<WalArchiveReplicationReport[]> {
       return withProgress(async (context) => {
         const reports: WalArchiveReplicationReport[] = []
@@ -134,7 +135,7 @@ export function createReplicationActivities(services: Services) {
 /** The activities of the replication workflow. */
 export type ReplicationActivities = ReturnType<typeof createReplicationActivities>
 
-/** The result of replicating one `holdfast wal push` archive. */
+/** The result of copying one WAL archive to a replica repository. */
 interface WalArchiveReplicationReport {
   archive: string
   segments: number
@@ -179,7 +180,7 @@ function listMissingSegments(origin: WalArchiveAnalysis, destination: WalArchive
   return origin.files.map(({ name }) => name).filter((name) => !unneeded.has(name))
 }
 
-/** An error handler that ignores an unreadable fallback replica. Rethrows cancellations and unexpected errors. */
+/** A `catch` handler for reads from other replicas, which are only a fallback. Ignores Holdfast errors, except for cancellation. */
 function ignoreReplicaError(error: unknown): undefined {
   if (!(error instanceof HoldfastError) || error.code === 'CANCELLED') throw error
 }

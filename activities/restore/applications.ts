@@ -12,10 +12,13 @@ export interface DependentLocation {
   host?: string
 }
 
-/** The applications to stop during a restore in place, and the projections to rebuild afterwards. */
+/**
+ * The consumers of a source's data: applications, which are stopped while a restore overwrites the data, and projections (data derived from
+ * the source), which are rebuilt afterwards.
+ */
 export interface SourceDependents {
   applications: DependentLocation[]
-  /** The projections to rebuild. The applications serve the rebuild API, so they must be restarted first. */
+  /** The projections (data derived from the source) to rebuild. Restart the applications first, because they perform the rebuild. */
   projections: DependentLocation[]
 }
 

@@ -12,8 +12,8 @@ import { instanceDir } from './instance-dirs.ts'
 import { type Services, getSourceConfig } from '../runtime/services.ts'
 
 /**
- * The content of the metadata file in a restored instance's directory. The file names the source, because sources share scratch directories
- * and the instance name does not identify the source.
+ * The JSON file that is stored with a restored database, for copying its tables to the live database later. `source` names the backed-up
+ * source, to prevent copying tables into a different source's database.
  */
 interface InstanceMetadata {
   source: string
@@ -25,7 +25,7 @@ const METADATA_FILE = 'holdfast-instance.json'
 
 const getTableSuffix = (instance: string): string => instance.replace(/^(?:pitr|restore)-/, '').replaceAll(/\W/g, '_')
 
-/** Creates the activity of the copy-back workflow. */
+/** Creates the activity that copies tables from a restored database into the live database. */
 export function createCopyBackActivities(services: Services) {
   return {
     async copyBack({ source, instance, tables, into, triggers }: CopyBackInput): Promise<CopyBackResult> {
@@ -57,14 +57,17 @@ export function createCopyBackActivities(services: Services) {
     },
   }
 }
-/** The activity of the copy-back workflow. */
+/** The activity that copies tables from a restored database into the live database. */
 export type CopyBackActivities = ReturnType<typeof createCopyBackActivities>
 
 interface RestoredInstance {
   source: string
   instance: string
   connection: string
-  /** The tables to preview. An empty list means all tables; undefined means none. */
+  /**
+   * The restored tables to compare with the live database, as a preview of copying them. An empty list selects all tables. If undefined, no
+   * preview is made.
+   */
   tables: readonly string[] | undefined
   signal: AbortSignal
 }

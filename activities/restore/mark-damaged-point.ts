@@ -10,14 +10,14 @@ interface FailedRestore {
   /** The replica repository that was read, if it was not the repository of the source. */
   repository?: string
   /**
-   * The kind of restore that failed. `plain` restores the whole recovery point to a new instance, as a verification does. `point-in-time`
-   * uses the recovery point as a base backup.
+   * The kind of restore that failed. `plain` is a complete restore to a new instance, `point-in-time` also replays WAL to a target, and
+   * `other` is any other restore.
    */
   kind: 'plain' | 'point-in-time' | 'other'
 }
 
 /**
- * Marks a recovery point as failed if a restore error proves that its data is damaged. Later restores then skip the recovery point, and the
+ * Marks a recovery point as failed if a restore error shows that its data is damaged. Later restores then skip the recovery point, and the
  * next replication run replaces a damaged replica. Ignores errors that may have another cause, such as the live server, the recovery target
  * or the worker.
  *
@@ -46,8 +46,8 @@ export async function markPointIfDamaged(services: Services, context: AttemptCon
 }
 
 /**
- * Records a failed restore as a failed verification. The failure remains in effect until a verification of at least the same `depth`
- * passes.
+ * Stores a failed verification record for a recovery point whose restore failed. The recovery point counts as failed until it passes a
+ * verification that is at least as thorough as `depth`.
  */
 async function recordFailure(services: Services, context: AttemptContext, restore: FailedRestore, depth: VerificationDepth, cause: string) {
   const { source, id } = restore.manifest
@@ -60,8 +60,8 @@ async function recordFailure(services: Services, context: AttemptContext, restor
 }
 
 /**
- * Returns true if the error reports damage to a stored object of this recovery point. The code INTEGRITY alone may also refer to a key or a
- * live server.
+ * Returns true if the error reports corrupt data in one of this recovery point's stored objects or in its pgBackRest stanza. Testing for
+ * the error code INTEGRITY is not enough, because problems with a key or a live server use that code too.
  */
 const indicatesDamage = ({ artifacts, reference }: Manifest, { object, details }: HoldfastError): boolean =>
   details['isDamaged'] === true && (object === reference?.stanza || artifacts.some(({ key }) => key === object))

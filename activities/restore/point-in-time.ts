@@ -35,8 +35,8 @@ export function createPitrActivities(services: Services) {
     recoverToPoint: withContext((input: RecoverToPointInput, context) => recoverToPoint(services, context, input)),
 
     /**
-     * Lists the hosts that may have instances of a source. In a failover group these are both sites, because instances do not move with the
-     * primary.
+     * Lists the hosts on which restored copies (instances) of a source may exist. For a primary and standby pair, returns both hosts,
+     * because a copy stays on its host after a failover.
      */
     listInstanceHosts: async ({ source }: { source: string }) => ({ hosts: listSourceHosts(services.config, source) }),
 
@@ -95,15 +95,15 @@ export interface BaseBackupQuery {
   repository?: string | undefined
 }
 
-/** Errors after which a replica repository is tried. */
+/** Error codes after which the search for a base backup continues in the next repository that has copies of the backups. */
 const FALLBACK_CODES: readonly string[] = [...FALLBACK_ERROR_CODES, 'TARGET_OUT_OF_RANGE']
 
 /** Errors with which a driver reports that it cannot read the WAL. */
 const WAL_UNAVAILABLE_CODES: readonly string[] = ['STORE_UNREACHABLE', 'STORE_DENIED', 'SOURCE_UNREACHABLE', 'NOT_FOUND']
 
 /**
- * The error for WAL that no repository can provide. It ends the fallback to replicas, because the driver has already tried every repository
- * that stores the WAL.
+ * Thrown if the WAL for a point-in-time recovery cannot be read from any repository. The caller does not retry with a base backup from
+ * another repository, because that backup would need the same WAL.
  */
 class WalUnavailableError extends HoldfastError {}
 

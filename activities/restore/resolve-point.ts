@@ -72,8 +72,8 @@ function preferReadable(points: PointSummary[]): PointSummary[] {
 }
 
 /**
- * Throws SIGNATURE_INVALID or INTEGRITY if a record of the recovery point was altered. The recovery point would otherwise be reported as
- * missing.
+ * Throws SIGNATURE_INVALID or INTEGRITY if `problems` includes a damaged or forged record of the recovery point `id`. Listings skip such
+ * records, so without this check the user would get a misleading "not found" error.
  */
 function refuseUntrusted(problems: readonly CatalogProblem[], id: string): void {
   const problem = problems.find(({ key }) => parsePointKey(key)?.id === id)

@@ -22,7 +22,7 @@ interface RestoreStepInput extends RestorePointRef {
 
 type RestoreTarget = RestoreReport['target']
 
-/** The result of validating a restore. The fields are relevant only to a restore in place. */
+/** Information that is collected while a restore request is validated. Only a restore in place, which overwrites the live data, uses it. */
 export interface RestorePreconditions {
   fingerprint: string
   dependents?: SourceDependents

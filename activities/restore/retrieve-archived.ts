@@ -69,9 +69,10 @@ interface ReplicationOrigin {
 }
 
 /**
- * Selects the recovery points that can be replicated now, and lists the recovery points that must be retrieved first.
+ * Splits the recovery points to replicate into two groups. `selection` is readable now, and `toRetrieve` must first be retrieved from an
+ * archive storage class such as Glacier.
  *
- * @param choose - Selects the recovery points to replicate, given the ids of archived recovery points to treat as readable.
+ * @param choose - Selects the recovery points to replicate. It must treat the archived recovery points in `retrieved` as readable.
  */
 export async function partitionByReadability(
   origin: ReplicationOrigin,

@@ -64,8 +64,8 @@ export function createStorageClassActivities(services: Services) {
 }
 
 /**
- * Returns the reason why an object must not change its storage class, or undefined if the move is safe. A move rewrites the object, so a
- * damaged object would then appear valid and could replace an intact older version.
+ * Checks a stored object against the manifest before its storage class changes. Returns a description of the problem, or undefined. The
+ * change rewrites the object, so a damaged object would get a valid new checksum and could replace an intact older version.
  */
 async function findObjectProblem(store: Store, key: string, artifact: Artifact | undefined): Promise<string | undefined> {
   if (!artifact) return `the manifest of its recovery point does not list ${key}`
@@ -79,8 +79,9 @@ async function findObjectProblem(store: Store, key: string, artifact: Artifact |
 }
 
 /**
- * Saves the encryption headers of a recovery point in a readable storage class before it is archived, so that a key rotation needs no
- * retrieval. Does nothing if a key rotation record exists already. Unreadable headers do not prevent the move.
+ * Copies the age encryption headers of a recovery point's objects into a small record, before the objects move to an archive class such as
+ * Glacier. A key rotation needs only these headers, so it can then run without retrieving the objects. Does nothing if such a record
+ * already exists, or if a header is missing, damaged or already archived.
  */
 async function saveEncryptionHeaders(
   store: Store,

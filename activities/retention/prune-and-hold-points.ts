@@ -115,8 +115,8 @@ export function createRetentionActivities(services: Services) {
     },
 
     /**
-     * Places or releases a hold on a recovery point, or accepts a shrink (a sudden drop in the size of a source). The workflow supplies the
-     * timestamp `at`, so a retry is idempotent and a delayed attempt cannot override a newer record.
+     * Places or releases a hold, which protects a recovery point from deletion. With `acceptShrink`, instead records that a sudden drop in
+     * the source's size was intended. All attempts use the same timestamp `at`, so a late retry cannot override a newer record.
      */
     async holdPoint({ repository, acceptShrink: isAcceptance, ...hold }: HoldRequest): Promise<void> {
       const { source, id } = hold
@@ -204,14 +204,15 @@ const unlessEmpty = <T>(items: T[]): T[] | undefined => (items.length > 0 ? item
 export type RetentionActivities = ReturnType<typeof createRetentionActivities>
 
 /**
- * Records that an operator accepted a shrink, which is a sudden drop in the size of a source. This ends the automatic hold on the recovery
- * point `id`. Idempotent for the same `at`.
+ * Records that an operator accepted a shrink (a sudden drop in the size of a source) as intended. The recovery point `id` from before the
+ * shrink was protected from deletion, and this protection now ends. Idempotent for the same `at`.
  *
- * The record is stored with the newest recovery point, which retention keeps until the next manifest repeats the acceptance.
+ * The record is stored with the newest recovery point. Retention keeps that recovery point until the next backup has copied the acceptance
+ * into its manifest.
  *
  * @param threshold - The source's `shrinkThreshold` as a fraction, or undefined if it is off.
- * @throws NOT_FOUND if no unaccepted shrink holds that recovery point.
- * @throws CONFIRM_MISMATCH if the source has shrunk again, and `id` is not the recovery point before that second loss.
+ * @throws NOT_FOUND if `id` is not protected because of an unaccepted shrink.
+ * @throws CONFIRM_MISMATCH if the source has shrunk again, and `id` is not the recovery point before that second shrink.
  */
 async function acceptShrink(
   catalog: Catalog,

@@ -39,8 +39,8 @@ type WalPruneInput = WalArchiveLocation & { keep: string }
 type PrunedIds = { prunedIds: string[] }
 
 /**
- * Creates the activities that prune WAL. They prune nothing if a verification failed, the source is unreachable or WAL archiving is broken.
- * The result then has a `skipReason`.
+ * Creates the activities that delete old WAL from archives. As a precaution, they delete nothing and return a `skipReason` if a backup
+ * failed verification, the source database is unreachable or WAL archiving is broken.
  */
 export function createWalPruneActivities(services: Services) {
   const { config } = services
@@ -178,10 +178,11 @@ export async function readFormerSourcePoints(services: Services, { source, archi
 }
 
 /**
- * Reads all recovery points that depend on a WAL archive or on its replica.
+ * Reads all recovery points that need WAL from an archive or from its replica.
  *
- * @param prunedIds - Recovery points of this source to treat as deleted in the repository being pruned. Their replicas still count.
- * @returns The inventory, and in `remaining` its recovery points without `prunedIds`.
+ * @param prunedIds - IDs of the source's recovery points that retention deletes from this repository. Their copies in other repositories
+ *   are not affected.
+ * @returns All the recovery points in `points`, and the subset left after the deletion in `remaining`.
  */
 async function readArchiveDependents(services: Services, location: WalArchiveLocation, prunedIds: readonly string[] = []) {
   const { config } = services
@@ -284,7 +285,7 @@ export async function analyzeWalArchive(services: Services, location: WalArchive
 /** The latest time that a `Date` can represent. */
 const END_OF_TIME = new Date(8.64e15)
 
-/** Returns a function that applies the driver's pruning rules to any list of segments. */
+/** Returns a function that takes a list of archived WAL files and decides which can be deleted without affecting `points`. */
 async function createPlanner(services: Services, location: WalArchiveLocation, points: AssessedPoint[], before = END_OF_TIME) {
   const plan = (await services.repositoryDriver(location.source, getActivityHost())).pointInTime?.planWalPruning
   if (!plan) throw unknownArchiveError(location)

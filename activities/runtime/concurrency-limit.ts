@@ -1,8 +1,8 @@
 /**
- * Limits the number of concurrent long activities on a worker. Long activities transfer whole recovery points.
+ * Limits how many long activities, such as backups and restores, run concurrently on a worker.
  *
- * All other activities start immediately, so failovers, rollbacks and probes never wait for a backup. A schedule-to-start timeout therefore
- * means that no worker is running.
+ * Other activities bypass the limit, so failovers, rollbacks and health checks never wait for a backup. Long activities wait inside the
+ * worker and not in Temporal's task queue, so a schedule-to-start timeout always means that no worker is running.
  */
 import { Context } from '@temporalio/activity'
 import type { ActivityExecuteInput, ActivityInboundCallsInterceptor, Next } from '@temporalio/worker'

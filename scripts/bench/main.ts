@@ -54,8 +54,8 @@ function defaultStreamBytes(size = 0): number {
 type BenchSettings = Pick<Bench, 'size' | 'stream' | 'rounds' | 'signal'>
 
 /**
- * Runs the groups in sequence, each with its own servers. A failed group does not discard the results of the others. Returns true if
- * anything failed.
+ * Runs the benchmarks named in `only`, and appends their results to `rows`. Each group of benchmarks starts its own servers, and a failure
+ * in one group does not stop the next. Returns true if anything failed.
  */
 async function runGroups(settings: BenchSettings, only: readonly string[], rows: BenchRow[]): Promise<boolean> {
   let failed = false

@@ -8,7 +8,8 @@ export interface BenchRow {
   /** An absolute result, such as MB or a number of events. */
   value?: number
   /**
-   * The highest `ratio` or `value` that meets the performance goal. An allowance such as "plus 2 s" is already converted into the ratio.
+   * The highest `ratio` or `value` that meets the performance goal. For a goal of "1.5 times the baseline plus 2 s" and a baseline of 10 s,
+   * the limit is 1.7.
    */
   goal: number
   goalText: string

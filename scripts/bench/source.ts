@@ -35,9 +35,7 @@ export interface BenchSource {
   backrestConfig: string
   logical: Source
   physical: Source
-  /**
-   * The physical source with `barrier: true`: its backups take a short lock and record table checksums, which verifications then compare.
-   */
+  /** The `postgres-physical` source with `barrier: true`. Its backups briefly block writes to record table checksums for verification. */
   physicalBarrier: Source
   artifacts: ArtifactSource
   context: DriverContext

@@ -12,7 +12,10 @@ import { createCertificate } from '../toolbox/certificate.ts'
 import { findProgram } from '../toolbox/find.ts'
 import { sampleConfig } from './sample-config.ts'
 
-/** Atomically creates `<folder>/made` with the secrets and holdfast.yaml, unless it exists. Returns its path. */
+/**
+ * Generates the keys, passwords and holdfast.yaml of the Docker Compose sample in the directory `<folder>/made`, and returns its path. The
+ * directory is created atomically. An existing directory is left unchanged.
+ */
 export async function generateSampleKeys(folder: string, names = ['DNS:s3', 'DNS:localhost', 'IP:127.0.0.1']): Promise<string> {
   const keysDir = join(folder, 'made')
   if (existsSync(keysDir)) return keysDir

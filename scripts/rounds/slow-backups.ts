@@ -6,8 +6,8 @@ import type { QuickstartSession } from '../quickstart/session.ts'
 const NAMES = ['slow-1', 'slow-2', 'slow-3', 'slow-4']
 const REPOSITORY = 'slow'
 /**
- * SQL that creates 12 incompressible tables. A worker cannot buffer that many tables ahead of the throttled upload, so `pg_dump` stays
- * connected to the primary.
+ * SQL that creates 12 tables of incompressible data to prolong a backup. The worker cannot buffer them all during a throttled upload, so
+ * `pg_dump` has to wait for the upload and stays connected to the primary.
  */
 const BALLAST = Array.from(
   { length: 12 },
@@ -15,7 +15,7 @@ const BALLAST = Array.from(
     select n, (select string_agg(sha512((n * 1000 + m)::text::bytea), '') from generate_series(1, 1000) m) as noise from generate_series(1, 66) n`,
 ).join('; ')
 
-/** Adds four logical sources that are dumped on the primary's host, and a repository with limited bandwidth. */
+/** Adds four `pg_dump` sources to the configuration, and a repository that throttles their uploads to 1 MB/s. */
 export function addSlowSources({ repositories, sources }: AdjustableConfig): void {
   repositories[REPOSITORY] = { ...repositories['hot'], prefix: 'slow', uploadConcurrency: 1, bandwidth: { limit: '1MB' } }
   const { group: _, schedules: __, ...source } = sources['shop-logical'] as Record<string, unknown>

@@ -40,8 +40,8 @@ export async function runRestoreScenario(run: WorkflowRunner, source: string, sa
 }
 
 /**
- * Returns the fingerprint that confirms a restore in place. Starts the restore without confirmation, and reads the fingerprint from the
- * resulting error.
+ * Returns the identifier (fingerprint) of the live system, which a restore requires as confirmation before it overwrites the data. Starts
+ * the restore without a confirmation, and reads the fingerprint from the resulting error.
  */
 async function fetchTargetFingerprint(run: WorkflowRunner, input: WorkflowInput<'restore'>): Promise<string> {
   const failure = await run('restore', input).then(

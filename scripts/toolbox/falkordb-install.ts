@@ -17,7 +17,10 @@ const FIXED_PYTHON_ARGS = [
   ...['--python-version', '3.12', '--implementation', 'cp', '--abi', 'cp312', '--platform', 'manylinux_2_39_x86_64'],
   ...['--ignore-requires-python', '--only-binary', ':all:', '--no-deps', '--no-compile'],
 ]
-/** Redis is a single binary that acts as a server or as an RDB checker depending on `argv[0]`. Maps each installed name to that value. */
+/**
+ * Maps the name of each installed launcher script to the `argv[0]` that it passes to the Redis binary. The binary runs as a server or as an
+ * RDB file checker depending on that value.
+ */
 const ARGV0_BY_PROGRAM = { 'falkordb-redis-server': 'redis-server', 'falkordb-check-rdb': 'redis-check-rdb' }
 
 /** Returns true on x86-64 Linux with Debian's package tools. The wheel is built for that processor, and the libraries come from Debian. */

@@ -40,8 +40,8 @@ function describeUnknownKey(key: string, known: string[]): string {
 }
 
 /**
- * Returns the error message for a value that should be a string, which usually suggests quotes. If the quoted value would be invalid too,
- * like `"25"` for a duration, returns that error instead.
+ * Returns the error message for a configuration value that must be a string but has another type. Normally the message says to quote the
+ * value. If quoting would not help (`"25"` is still not a duration), returns the validation error for the quoted value.
  */
 function describeNonString(path: ConfigPath, value: unknown): string {
   const asText = structuredClone(value)

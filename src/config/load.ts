@@ -75,7 +75,7 @@ function invalidConfigError(file: string, problems: LocatedProblem[]): HoldfastE
 
 /** Matches the keys whose value is a path on the worker's machine. */
 const PATH_KEY = /(File|Dir)$|^pgbackrestConfig$/
-/** The configuration mappings whose keys the user chooses. Such a key is not a path setting, even if it ends in `File` or `Dir`. */
+/** Configuration sections with user-defined keys. Their values are never resolved as paths, even if a key ends in `File` or `Dir`. */
 const USER_KEYED_MAPPINGS = ['publicKeys', 'env', 'config']
 
 /** Reports relative paths that exist under the working directory, but not under the directory of the configuration file. */

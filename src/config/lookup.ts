@@ -66,8 +66,8 @@ export const listArchiveOwners = ({ sources }: Pick<Config, 'sources'>, archive:
   Object.keys(sources).filter((name) => listSourceArchives(sources[name] as SourceConfig).includes(archive))
 
 /**
- * Returns the pattern for segment names that contain a range of entry numbers, such as `101-200.wal`. Returns undefined if the archive's
- * first source does not name its segments that way.
+ * Returns the regular expression for the WAL file names of a Raft cluster's archive. A name such as `101-200.wal` contains the numbers of
+ * the first and last log entry in the file. Returns undefined if the archive belongs to another type of source.
  */
 export function getSegmentNamePattern(config: Pick<Config, 'sources'>, archive: string): string | undefined {
   const [owner] = listArchiveOwners(config, archive).map((name) => config.sources[name])
@@ -90,8 +90,8 @@ export function listReplicatedArchives({ archives }: Pick<Config, 'archives'>, s
 }
 
 /**
- * Returns the source's replica repositories that need no replica of the WAL archive, because they store the original archive. The list has
- * at most one entry, and includes only repositories with WAL replication (`wal`) enabled.
+ * Returns the repository that stores the WAL archive, if the source also lists that repository as a replica with `wal` enabled. No WAL
+ * needs to be copied to that replica. The result has at most one name.
  */
 export function listReplicasSharingArchive({ archives }: Pick<Config, 'archives'>, source: SourceConfig, archive: string): string[] {
   return listReplicaTargets(source).flatMap(({ to, wal }) => (wal && archives[archive]?.repository === to ? [to] : []))

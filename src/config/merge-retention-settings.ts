@@ -22,8 +22,8 @@ export function resolveRetentionRules(source: RetentionSettings & { pitrWindow?:
 }
 
 /**
- * Returns the retention rules that apply only by default, such as `retention.keepLast: 7`, by source name. Sources without such rules are
- * omitted.
+ * Returns, by source name, the retention rules that are in effect although the user did not configure them. Each rule is a string such as
+ * `retention.keepLast: 7`. Sources without such rules are omitted.
  */
 export function listDefaultRetentionRules({ sources }: Pick<Config, 'sources'>): Record<string, string[]> {
   const found = Object.entries(sources).map(([name, source]) => {
@@ -35,7 +35,10 @@ export function listDefaultRetentionRules({ sources }: Pick<Config, 'sources'>):
   return Object.fromEntries(found.filter(([, rules]) => rules.length > 0))
 }
 
-/** Marks the per-kind retention rules as defaults (`byDefault`) if the source's `retention` setting equals the default of its driver. */
+/**
+ * Returns `kinds` (the retention rules for each kind of backup), with `byDefault: true` on each rule if the source uses its driver's
+ * default retention. Reports use the flag to tell defaults from rules that the user configured.
+ */
 function markDriverDefaults(
   kinds: RetentionSettings['retention']['kinds'],
   { driver, retention }: RetentionSettings,

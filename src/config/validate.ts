@@ -169,7 +169,8 @@ function checkReplicaTargets(source: Fields, repositories: unknown, report: Repo
 }
 
 /**
- * Reports misplaced retention rules on a schedule: the schedule creates no backups, or `retention.kinds` has rules for the same backups.
+ * Reports retention settings on a schedule that creates no backups. Also reports retention that is configured twice for the same kind of
+ * backup: on the schedule and in `retention.kinds`.
  */
 function checkScheduleRules(key: string, source: Fields, report: Report): void {
   for (const [name, schedule] of asEntries(source.schedules)) {

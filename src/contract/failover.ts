@@ -101,7 +101,10 @@ export interface SwitchReport {
   fenceVerified: boolean
   drain: DrainSummary
   promote: PromoteSummary
-  /** Upper bound of the data loss, as far as it is known without reading the old primary's data. */
+  /**
+   * The data that the failover may have lost. `boundBytes` is the replication lag in bytes, and is set only if the old primary's WAL was
+   * unreadable. `lastCanary` is the time of the last test write that reached the new primary.
+   */
   loss: { isZero: boolean; boundBytes?: number; lastCanary?: string; text: string }
   firstWrite: FirstWriteSummary
   /** Warnings from the approved plan that may need action now, such as replication slots to recreate. */
@@ -121,7 +124,7 @@ export interface LostWrites {
   reason?: string
   transactions: number
   tables: { name: string; rows: number; deletes: number }[]
-  /** Object keys of the exported rows in the repository. */
+  /** Keys of the repository objects to which the lost rows were exported. */
   exported: string[]
   bytes: number
   /** Describes the writes that could not be exported. Absent if the export is complete. */
@@ -151,7 +154,7 @@ export interface StandbyReport {
   standby: string
   method: RebuildMethod
   methodReason?: string
-  /** The writes that existed only on the rebuilt site. Empty if the site was already a standby. */
+  /** Writes that the rebuilt site committed as primary but never replicated. Empty if the site was already a standby. */
   lostWrites: LostWrites
   /** The path of the rebuilt site's old data directory. The directory is kept only if the lost writes could not be exported completely. */
   keptDataDir?: string
@@ -171,7 +174,7 @@ export interface SiteFacts {
   epoch: number
   /** The value of `synchronous_standby_names`, if it is set. */
   synchronousStandbyNames?: string
-  /** True if the site's pg_wal directory is readable. A disk failure is one cause of false. */
+  /** True if the site's pg_wal directory is readable. False after a disk failure, for example. */
   walReadable: boolean
   /** True for a standby that is streaming. */
   streaming: boolean

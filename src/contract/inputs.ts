@@ -305,7 +305,7 @@ export type WorkflowType = keyof typeof WORKFLOWS
 export type WorkflowInput<T extends WorkflowType> = z.input<(typeof WORKFLOWS)[T]['schema']>
 /** The input of a workflow after validation, with its defaults applied. */
 export type ParsedInput<T extends WorkflowType> = z.output<(typeof WORKFLOWS)[T]['schema']>
-/** The input of the copy-back workflow and its activity. */
+/** The input of the workflow that copies tables from a restored instance back into the live database, and of its activity. */
 export type CopyBackInput = ParsedInput<'copyBack'>
 /** The restore options that are passed to the driver: which parts, the destination, the mode and the replay target. */
 export type RestoreInputOptions = Pick<ParsedInput<'restore'>, 'parts' | 'tables' | 'into' | 'mode' | 'to' | 'toSequence'>

@@ -78,7 +78,10 @@ export interface NotificationMessage
   event: 'opened' | 'changed' | 'ended'
   /** True for the first message about this occurrence of the incident on this channel. */
   first: boolean
-  /** The incident state that this message reports. After delivery, the state is recorded so that the channel does not receive it again. */
+  /**
+   * A short text that identifies the incident's current state. It is saved after delivery, and the channel is not notified of the same
+   * state again.
+   */
   state: string
   /** Absolute URL of the related page in the web UI. */
   link?: string
@@ -89,7 +92,7 @@ export interface NotificationMessage
 export interface BackupPing {
   source: string
   signal: 'start' | 'success' | 'fail'
-  /** The run and status that this ping reports. After delivery, the value is recorded so that the ping is not sent again. */
+  /** The backup event that this ping reports, such as `<workflow ID> ended`. It is saved after delivery, to prevent a duplicate ping. */
   state: string
 }
 
@@ -110,10 +113,14 @@ export interface NotifyState {
   since: string
   threads: IncidentThread[]
   /**
-   * The end time of each incident's last occurrence, by incident ID. Covers only incidents that are reported even after they have ended.
+   * The end times of incidents that were already over when they were observed, such as a completed failover, by incident ID. The next run
+   * uses them to avoid reporting the same incident again.
    */
   ended: Record<string, string>
-  /** The backup run and status last reported to each source's `ping` URL, by source name. */
+  /**
+   * The backup events last reported to each source's monitoring service (its `ping` URL), by source name. A value such as `<workflow ID>
+   * ended` prevents the same event from being reported twice.
+   */
   pinged: Record<string, string>
   deliveryFailures: DeliveryFailure[]
 }

@@ -62,7 +62,7 @@ export interface VerificationResult {
   failures: string[]
   /** Known differences between a restore and the source, including harmless differences. */
   notes?: string[]
-  /** The connection string of the restored instance, if the instance was left running. `instance` is the name for discarding it. */
+  /** The connection string of the restored database server. Set only if that server was left running. */
   connection?: string
   instance?: string
   /** The replica repository, if a replica was verified. */
@@ -153,8 +153,8 @@ export interface RecoveryReport extends InstanceReport {
   tables: RestoredTable[]
   seconds: number
   /**
-   * True if the live server switched to a new WAL segment before the recovery. If false, the recovery used only WAL that was already
-   * archived.
+   * True if the live server was made to finish its current WAL segment, so that the latest changes could be archived and recovered. If
+   * false, the recovery used only WAL that was already archived.
    */
   walSwitched: boolean
 }
@@ -252,7 +252,7 @@ export interface ArchiveExpiry {
 /** The result of pruning the snapshots that a database engine keeps on the source host. */
 export interface SnapshotExpiry {
   removed: number
-  /** Number of expired snapshots that are kept because no verified recovery point has their content. */
+  /** Number of snapshots that are past their retention period, but were kept because no verified backup of them exists. */
   unverified: number
 }
 
@@ -282,10 +282,10 @@ export interface RetentionReport {
   /** The length of the point-in-time recovery window, such as `7d`. Older WAL may be pruned. */
   pitrWindow?: string
   archive?: ArchiveExpiry
-  /** The retention period of each `holdfast wal push` archive that has one. `walArchives` reports the pruning of these archives. */
+  /** How long WAL is kept in each archive that `holdfast wal push` writes to. Archives without a retention period are omitted. */
   walRetention?: { archive: string; keep: string }[]
   walArchives?: WalPruneReport[]
-  /** The retention period of the engine's snapshots on the source host. */
+  /** How long the database's own snapshot files are kept on the database host, such as `7d`. */
   keepSnapshots?: string
   snapshots?: SnapshotExpiry
 }
@@ -321,7 +321,7 @@ export interface DecryptionCheck {
   /** The ID of the decrypted recovery point. Absent if the repository has no readable recovery point that Holdfast encrypted. */
   point?: string
   part?: string
-  /** How much of the artifact was decrypted. Only the beginning of a large artifact is read. */
+  /** Whether the check decrypted the whole backup file, or only its beginning because the file is large. */
   extent?: 'whole' | 'beginning'
   /** Number of recovery points that were skipped because they are in an archive storage class. */
   archived?: number
@@ -341,17 +341,19 @@ export interface RotationReport {
   recipients: string[]
   points: number
   /**
-   * Number of recovery points in all repositories that received new encryption headers, or would in a dry run. `ids` lists the first few.
+   * Number of recovery points, across all repositories, whose data keys were re-encrypted for the configured public keys. In a dry run, the
+   * number that would be re-encrypted.
    */
   rotated: number
   ids: string[]
-  /**
-   * The age recipients that were removed from the configuration, each with the number of recovery points that its key can still decrypt.
-   */
+  /** Maps each public key that is no longer configured to the number of recovery points that its private key can still decrypt. */
   formerRecipients: Record<string, number>
   /** Recovery points that were not rotated because they are damaged, archived, or cannot be decrypted with this worker's identity. */
   problems: { id: string; repository?: string; code: string; message: string }[]
-  /** The archived recovery points to retrieve before the rotation, with their storage class. Only set if the input has `retrieve`. */
+  /**
+   * Recovery points whose keys cannot be rotated until they are retrieved from cold storage, such as S3 Glacier. `archived` is the storage
+   * class. Set only if the `retrieve` option was given.
+   */
   toRetrieve?: { id: string; repository?: string; archived: string }[]
 }
 

@@ -140,7 +140,10 @@ const OFFSET_SAMPLE_MS = 5 * DAY_MS
 export interface ClockChange {
   /** The first instant with the new UTC offset. */
   at: number
-  /** The first local time that is skipped or repeated, encoded as if it were UTC. `minutes` is the length of that range. */
+  /**
+   * The start of the wall-clock period that the change skips or repeats, encoded as epoch milliseconds as if it were UTC. The period is
+   * `minutes` long.
+   */
   from: number
   minutes: number
   repeated: boolean
@@ -178,11 +181,13 @@ export function createOffsetReader(timeZone: string): (at: number) => number {
 export interface MovedRun {
   change: ClockChange
   /**
-   * The originally scheduled local time. `movedTo` is the new local time. Both are in epoch milliseconds, as if the local time were UTC.
+   * The scheduled wall-clock time, encoded as epoch milliseconds as if it were UTC. `movedTo` is the postponed time in the same encoding.
    */
   local: number
   movedTo: number
-  /** The instants at which the run must not start. `at` is the instant at which it starts. */
+  /**
+   * If the scheduled local time occurs twice, both occurrences in epoch milliseconds, and otherwise empty. The run starts at `at` instead.
+   */
   skipped: number[]
   at: number
 }

@@ -245,7 +245,10 @@ export interface FailureParts {
   next?: string | undefined
   /** The value that the operator must pass with `--confirm`. Only set if the operation was refused for lack of confirmation. */
   fingerprint?: string
-  /** The effect of confirming: the recovery point that would be restored, and a sentence that says what the operator agrees to. */
+  /**
+   * Set if an operation was refused because it needs `--confirm`. `recoveryPoint` identifies the backup that would be restored, and
+   * `condition` is a sentence that states what the operator agrees to by confirming.
+   */
   confirms?: { recoveryPoint: string; condition: string }
 }
 

@@ -55,7 +55,7 @@ export interface RecoveryGap {
   afterWal: string
   beforeWal: string
   missing: number
-  /** The unit in which the size of the gap (`missing`) is counted. Absent for WAL segments. */
+  /** `entries` if `missing` is a number of log entries. Absent if `missing` is a number of WAL segments. */
   counts?: 'entries'
   /** True if retention pruned the missing WAL on purpose. Such a gap is not a data loss. */
   expired?: true
@@ -171,7 +171,10 @@ export function parseRecoveryTarget(target: RecoveryTargetSpec): ParsedTarget {
   return { kind: 'latest' }
 }
 
-/** Returns the newest usable base backup on the timeline, or an empty list if the target is not reachable on it. */
+/**
+ * Finds a base backup from which WAL replay along `timeline` can reach the recovery target, preferring the newest. Returns a list with that
+ * one candidate, or an empty list if there is none.
+ */
 function findCandidates(goal: ParsedTarget, timeline: number, archive: WalArchiveListing, bases: readonly PitrBase[]): TimelineCandidate[] {
   const ranges = listContiguousRanges(timeline, archive)
   let oldestBase: TimelineCandidate | undefined
@@ -227,8 +230,8 @@ function isBeforeFork(goal: ParsedTarget, first: TimelineCandidate, other: Timel
 }
 
 /**
- * Returns the base backups that can start a replay in a range of WAL segments, sorted by end LSN. Such a backup is in the timeline's
- * history, and the range includes all WAL written during the backup.
+ * Returns the base backups that can be recovered on `timeline` with the WAL segments in `range`, sorted by end LSN. A backup qualifies if
+ * it was taken on that timeline or an ancestor before the fork, and the range includes all WAL written during the backup.
  */
 export function listBasesInRange<Base extends PitrBase>(
   range: SegmentRange,
@@ -254,9 +257,10 @@ export function isInTimelineHistory(base: PitrBase, timeline: number, { historie
 }
 
 /**
- * Returns true if retention caused a WAL gap. Such a gap starts at the end of one backup and ends at the start of another. A gap from
- * failed archiving cannot start at the end of a backup, because Holdfast archives a restore point after each backup before publishing the
- * backup.
+ * Returns true if a gap in the archived WAL was caused by retention, and not by an archiving failure.
+ *
+ * Retention keeps the WAL written during each backup, so its gaps extend exactly from the end of one backup to the start of another. An
+ * archiving failure cannot leave that pattern, because a backup succeeds only after some WAL beyond its end has been archived.
  */
 function isPrunedGap(range: SegmentRange, after: SegmentRange, archive: WalArchiveListing, bases: readonly PitrBase[]): boolean {
   const at = (name: 'walStart' | 'walStop', segment: WalSegmentId) =>

@@ -43,7 +43,7 @@ export const artifactSchema = z.looseObject({
   storeChecksum: z.object({ algorithm: z.enum(['crc32']), value: z.string() }).optional(),
   compression: z.enum(['zstd', 'none']),
   encryption: z.enum(['age', 'none']),
-  /** The pg_dump data blocks in this object, in order. Only set if a pg_dump archive is split over several objects. */
+  /** If a pg_dump archive is split over several objects, the pieces of archive entries (such as table data) in this object, in order. */
   blocks: z.array(blockSchema).optional(),
 })
 /** One stored object of a recovery point. */
@@ -105,14 +105,13 @@ export type EngineBackupReference = z.infer<typeof referenceSchema>
 
 /** A shrink: a drop in the size of a source between backups that exceeds `shrinkThreshold`, and may be an accidental data loss. */
 const shrinkSchema = z.object({
-  /** The ID of the first recovery point that showed the data loss. `at` is its creation time. */
+  /** The ID of the first recovery point in which the source was much smaller than before. `at` is its creation time. */
   id: z.string(),
   at: isoTime,
-  /** The ID of the recovery point from before the data loss that is protected from deletion. */
+  /** The ID of a recovery point from before the drop in size. It is protected from deletion until an operator confirms the drop. */
   heldId: z.string(),
   /**
-   * The quantity that dropped: `bytes`, or a counted unit such as `rows`. `before` and `after` are its values before and after the data
-   * loss.
+   * The unit in which the source's size dropped: `bytes`, or a counted unit such as `rows`. `before` and `after` are sizes in this unit.
    */
   unit: z.string(),
   before: z.number(),
@@ -132,7 +131,7 @@ export const omissionSchema = z.object({
    */
   cause: z.enum(['configured', 'unsupported', 'secret', 'vanished', 'unavailable']),
   reason: z.string(),
-  /** How to include the items in later backups. */
+  /** Advice for the operator on how to include the omitted items in later backups. */
   next: z.string().optional(),
   /** Number of items that were left out. A folder counts as one. */
   count: z.number().int().positive(),
@@ -159,9 +158,15 @@ export const manifestSchema = defineRecord('manifest', {
   fileCount: z.number().int(),
   /** Number of items in the whole source by unit, such as `{ rows: 1200 }`. */
   counts: z.record(z.string(), z.number()).optional(),
-  /** A large drop in the source's size that no person had accepted when this manifest was published. */
+  /**
+   * A large drop in the source's size, which may be a data loss. Set if no operator had confirmed the drop as intentional when this
+   * manifest was published.
+   */
   shrink: shrinkSchema.optional(),
-  /** The creation time of the newest recovery point whose size a person had accepted when this manifest was published. */
+  /**
+   * Drops in the source's size up to this time were confirmed as intentional by an operator. The value is the creation time of the newest
+   * recovery point with such a confirmation when this manifest was published.
+   */
   shrinkAcceptedUpTo: isoTime.optional(),
   artifacts: z.array(artifactSchema),
   reference: referenceSchema.optional(),
@@ -227,8 +232,8 @@ export const holdSchema = defineRecord('hold', {
   /** True places a hold on the recovery point. False releases all earlier holds. */
   held: z.boolean(),
   /**
-   * The ID of a recovery point that was held because the source shrank. If set, this record accepts the smaller size, and `held` is
-   * ignored.
+   * If set, this record is an operator's confirmation that a large drop in the source's size was intentional, and `held` is ignored. The
+   * value is the ID of the recovery point that was automatically protected from deletion because of the drop.
    */
   acceptsShrink: z.string().optional(),
   actor: z.string(),
@@ -243,7 +248,8 @@ export const keyRotationRecordSchema = defineRecord('keys', {
   id: z.string(),
   at: isoTime,
   /**
-   * The age recipients that the new headers are encrypted for. Each can decrypt every artifact in the recovery point's own `data/` folder.
+   * The age public keys that this key rotation grants access to. With the new `headers`, the holder of any matching private key can decrypt
+   * every artifact in the recovery point's own `data/` folder.
    */
   recipients: z.array(z.string()).min(1),
   headers: z.array(z.object({ key: z.string(), header: z.string() })),
@@ -273,13 +279,13 @@ export interface PointSummary
   extends Pick<Manifest, 'source' | 'id' | 'kind' | 'driver' | 'createdAt' | 'completedAt' | 'description' | 'schemaVersion' | 'tags'>,
     Pick<Manifest, 'sizeBytes' | 'storedBytes' | 'fileCount' | 'counts' | 'parents'> {
   /**
-   * A large drop in the source's size, as recorded in the manifest. A person may have accepted the drop since, so use
-   * `findUnacceptedShrink` for the current state.
+   * A large drop in the source's size (a possible data loss), as recorded in the manifest. An operator may since have confirmed the drop as
+   * intentional. `findUnacceptedShrink` takes such confirmations into account.
    */
   shrink?: Shrink
   /**
-   * The time up to which a person has accepted drops in the source's size. Taken from the manifest, or equal to `createdAt` if an
-   * acceptance is stored with this recovery point.
+   * Drops in the source's size up to this time (ISO 8601) were confirmed as intentional by an operator. Equals `createdAt` if the operator
+   * confirmed this recovery point's size, and is otherwise copied from the manifest.
    */
   shrinkAcceptedUpTo?: string
   /** Number of items that the backup left out, if any. The manifest names them. */
@@ -291,8 +297,8 @@ export interface PointSummary
   /** True if the recovery point is protected from deletion, either by a person or automatically because the source shrank. */
   held: boolean
   /**
-   * The storage classes of the recovery point's own artifacts. Absent if all are in the standard class. Never cached in the index, because
-   * a storage class can change without a new record.
+   * The storage classes, such as `GLACIER`, of the objects stored under this recovery point. Absent if all are in the standard class. Not
+   * cached with the rest of the summary, because a storage class can change without any write by Holdfast.
    */
   storageClasses?: string[]
   /**
@@ -300,7 +306,10 @@ export interface PointSummary
    * the same depth passes.
    */
   verification?: { depth: VerificationDepth; at: string; ok: boolean }
-  /** True if the recovery point passed a test restore (depth `restore` or `full`), and no failed verification still counts against it. */
+  /**
+   * True if the recovery point passed a test restore (depth `restore` or `full`). A later failed verification resets this to false, until a
+   * verification of at least the failed depth passes.
+   */
   verified: boolean
   /** IDs of the keys that signed the recovery point's manifest, verifications and holds. */
   signers?: string[]

@@ -21,8 +21,8 @@ export interface ReplicationRules {
 /** The recovery points to replicate in one run, and the skipped recovery points. */
 export interface ReplicationSelection {
   /**
-   * The recovery points to replicate, in transfer order. Repairs of damaged replicas (`isRepair`) come first. The others follow from newest to
-   * oldest, each preceded by its dependencies.
+   * The recovery points to replicate, in transfer order. First are those with `isRepair`, whose existing replica is damaged. The others
+   * follow from newest to oldest, each after the backups that it depends on.
    */
   points: { id: string; isRepair?: true }[]
   /**
@@ -95,8 +95,8 @@ export function findReplicaLagStart(
 }
 
 /**
- * Applies the `newest` limit to the replication candidates, counting only the usable candidates. Older candidates would not be replicated
- * anyway, so they must not be reported as skipped.
+ * Truncates `candidates`, which are sorted newest first, after the first `newest` recovery points that can be replicated (`usable`).
+ * Unusable recovery points do not count towards the limit. Candidates beyond the limit are not reported as skipped.
  */
 function limitToNewest(candidates: { point: PointSummary }[], usable: PointSummary[], newest: number | undefined): PointSummary[] {
   const last = newest === undefined ? undefined : usable[newest - 1]
@@ -104,7 +104,10 @@ function limitToNewest(candidates: { point: PointSummary }[], usable: PointSumma
   return last ? points.slice(0, points.indexOf(last) + 1) : points
 }
 
-/** Returns the reason to skip a recovery point that is in an archive storage class and was not retrieved. */
+/**
+ * Returns a message if a recovery point cannot be replicated because its data is in a storage class such as GLACIER and has not been
+ * retrieved. Returns undefined if the data is readable.
+ */
 function describeArchived(
   point: PointSummary,
   primary: readonly PointSummary[],
@@ -117,8 +120,8 @@ function describeArchived(
 const hasPoint = (points: readonly PointSummary[], id: string) => points.some((point) => point.id === id)
 
 /**
- * Returns true if a replica failed verification at the depth `list` or `read`. Those depths check the stored objects, so replicating the
- * recovery point again repairs the damage.
+ * Returns true if a replicated recovery point failed a verification that only lists or reads its stored objects. Such a failure means that
+ * objects are missing or corrupt, so copying them again repairs the replica.
  */
 const isDamaged = ({ verification }: PointSummary) =>
   verification?.ok === false && (verification.depth === 'list' || verification.depth === 'read')

@@ -28,7 +28,10 @@ export interface RetentionRules extends KeepRules {
    * the oldest recovery point if none is that old.
    */
   pitrWindow?: string
-  /** If true, keeps the largest recent backup while the source is smaller, so that a gradual loss of data can be detected. */
+  /**
+   * If true and the source has shrunk, keeps the largest recent backup. Later backups are compared with it to detect a gradual loss of
+   * data.
+   */
   keepDeclineReference?: boolean
 }
 
@@ -52,8 +55,12 @@ interface RetentionOutcome {
 }
 
 /**
- * Returns true if a retention run needs attention. That is the case if the run was blocked, could not prune archived WAL, or found an
- * object that does not match its manifest. It is also the case if all expired recovery points are locked, or if any has dependents.
+ * Returns true if a retention run needs an operator's attention, for any of these reasons:
+ * - A failed verification prevented all deletions.
+ * - Archived WAL could not be pruned.
+ * - A stored object does not match its backup's manifest.
+ * - An expired recovery point was kept because another backup depends on it.
+ * - Object locks prevented every planned deletion.
  */
 export const isRetentionDegraded = (outcome: RetentionOutcome): boolean =>
   outcome.failed !== undefined ||
@@ -68,9 +75,9 @@ type KeepReasons = Map<PointSummary, string[]>
 /**
  * Decides, for each source in `points`, which recovery points to keep and which to delete.
  *
- * The plan keeps the recovery points that the rules select, the newest, the newest verified, all on hold, and all their dependencies. Each
- * count rule is applied twice: to all recovery points, and to the verified ones alone. Only the verification depths `restore` and `full`
- * count as verified. If `healthy` is false, the plan keeps everything.
+ * Besides the recovery points that `rules` select, keeps the newest, the newest verified, those protected by a hold, and all backups that
+ * these depend on. "Verified" means that a test restore succeeded. A rule such as `daily: 7` keeps 7 daily recovery points and also 7
+ * verified ones, which may overlap. If `healthy` is false (a verification failed), nothing is deleted.
  */
 export function planRetention(
   points: readonly PointSummary[],
@@ -122,8 +129,9 @@ function collectKeepReasons(all: PointSummary[], rules: RetentionRules, now: Dat
 }
 
 /**
- * Returns the base backups needed to recover to any time in the window. The base is the newest recovery point from before the window, or
- * the oldest if none is that old. If the base or a dependency failed verification, a base without failures is returned as well.
+ * Returns the base backups to keep so that point-in-time recovery can reach any time in the last `window`, such as `7d`. Normally this is
+ * the newest backup from before that period, or the oldest backup if none is that old. If that backup or one of its dependencies failed
+ * verification, an intact backup is kept as well.
  */
 function selectWindowBases(points: readonly PointSummary[], window: string, now: Date): Set<PointSummary> {
   const isOlder = (point: PointSummary) => ageSeconds(point.completedAt, now) >= parseDurationSeconds(window)

@@ -42,8 +42,8 @@ export const setRecordSchema = defineRecord('set', {
 export type SetRecord = z.infer<typeof setRecordSchema>
 
 /**
- * The placeholder that replaces the confirmation fingerprint of a source that cannot be restored in place. When its set is restored, such a
- * source is restored to a new instance.
+ * A placeholder for the fingerprint (the identifier of a live system, which an operator enters to confirm overwriting it). Used for a
+ * member of a recovery set whose driver cannot overwrite live data. That member is restored to a new instance instead.
  */
 export const NEW_INSTANCE_FINGERPRINT = 'new-instance'
 

@@ -1,9 +1,9 @@
 /**
- * The shrink guard detects a shrink, which is a large drop in the size of a source between backups. The guard protects one earlier recovery
- * point from deletion until a person accepts the shrink.
+ * Protects backups after a possible data loss. If a source's size drops sharply between backups (a shrink), one backup from before the drop
+ * is protected from deletion until an operator accepts the drop as intended.
  *
- * The guard's state is part of the manifests, so it is published and replicated atomically with a backup. Each new manifest
- * repeats the unaccepted shrink and the last acceptance, so pruning older recovery points changes neither.
+ * This state is stored in each backup's manifest (metadata file), so it is saved and replicated together with the backup. Every new
+ * manifest copies the state from earlier ones, so deleting old backups does not lose it.
  */
 import { type PointSelection, isFutureDated, newestFirst, selectDefaultPoint } from './select-point.ts'
 import { describeVerificationFailure } from './verification-failures.ts'
@@ -12,14 +12,17 @@ import type { Manifest, PointSummary, Shrink } from './records.ts'
 
 const HOUR_MS = 3_600_000
 const DAY_MS = 24 * HOUR_MS
-/** The maximum age of the recovery point that represents the source's size one day earlier. */
+/** A new backup's size is also compared with a backup that is at least 24 hours older. This is the maximum age of that older backup. */
 const MAX_REFERENCE_AGE_MS = 36 * HOUR_MS
 /**
- * A backup counts as complete if its size is at least this fraction of the largest size of the last day. After a data loss, the newest
- * complete backup is protected from deletion.
+ * After a large drop in a source's size, one earlier backup is protected from deletion: the newest backup with at least this fraction of
+ * the largest recent size. A smaller backup may have been taken while the data was being deleted.
  */
 const NEARLY_COMPLETE = 0.9
-/** The smallest decrease in size, as a fraction, for which retention keeps an additional recovery point. A smaller decrease is noise. */
+/**
+ * If a source becomes smaller by more than this fraction, an earlier and larger backup is kept for later size comparisons. Smaller
+ * decreases are normal fluctuation.
+ */
 const MIN_DECLINE = 0.01
 
 type MeasuredPoint = Pick<PointSummary, 'id' | 'kind' | 'driver' | 'label' | 'createdAt' | 'sizeBytes' | 'counts'>
@@ -58,9 +61,9 @@ export function findUnacceptedShrink(points: readonly PointSummary[]): Shrink | 
 }
 
 /**
- * Returns the recovery point that is protected from deletion because the source shrank and no person has accepted that yet. `points` belong
- * to one source in one repository. If a replica repository lacks that recovery point, returns its newest recovery point from before the
- * shrink.
+ * Returns the backup that is protected from deletion after a large drop in a source's size, until an operator accepts the drop. `points`
+ * are the backups of one source in one repository. If the protected backup was never copied to that repository, returns the newest backup
+ * from before the drop instead.
  */
 export function findShrinkHold(points: readonly PointSummary[]): PointSummary | undefined {
   const shrink = findUnacceptedShrink(points)
@@ -70,10 +73,11 @@ export function findShrinkHold(points: readonly PointSummary[]): PointSummary | 
 }
 
 /**
- * Returns the largest recovery point of the last day if the source is smaller now. Retention keeps this recovery point for later size
- * comparisons. Otherwise frequent backups and a small `keepLast` would prune it before a gradual data loss reaches the threshold.
+ * Returns the largest backup of the last day, if the newest backup is smaller. That backup is protected from deletion, so that later
+ * backups can be compared with it. Without it, a gradual data loss could go undetected: if only a few recent backups are kept, their sizes
+ * differ too little.
  *
- * While a detected shrink awaits acceptance, all recovery points since that shrink are compared, regardless of their age.
+ * If a large drop in size was already detected and no operator has accepted it, considers all backups since that drop instead.
  */
 export function findDeclineReference(points: readonly PointSummary[]): PointSummary | undefined {
   const [newest, ...earlier] = withoutSafetyBackups(points)
@@ -89,9 +93,11 @@ export function findDeclineReference(points: readonly PointSummary[]): PointSumm
 }
 
 /**
- * Detects a second large drop in a source's size while the first drop is still unaccepted. `threshold` is a fraction from 0 to 1. The
- * second drop raises no incident, so the person who accepts the first may not know of it. In the result, `heldId` is the largest backup
- * before the second drop.
+ * Detects a second large drop in a source's size while an operator has yet to accept the first drop as intended. No separate alert is sent
+ * for a second drop, so the operator could otherwise accept both without noticing. In the result, `heldId` is the ID of the largest backup
+ * between the two drops.
+ *
+ * @param threshold - The fraction (0 to 1) of the size that must be lost to count as a drop.
  */
 export function findSecondShrink(points: readonly PointSummary[], threshold: number): Shrink | undefined {
   const [newest] = withoutSafetyBackups(points)
@@ -102,13 +108,19 @@ export function findSecondShrink(points: readonly PointSummary[], threshold: num
   return { id: newest.id, at: newest.createdAt, heldId: loss.reference.id, unit, before, after }
 }
 
-/** Describes how much a source shrank and which recovery point is held as a result. The text has no final period. */
+/**
+ * Returns a message that states how much a source shrank, and which earlier backup is protected from deletion until an operator accepts the
+ * change. The message has no final period.
+ */
 export function describeShrink({ unit, before, after, id, heldId }: Shrink): string {
   const amounts = unit === 'bytes' ? `${formatBytes(before)} to ${formatBytes(after)}` : `${before} to ${after} ${unit}`
   return `The source shrank from ${amounts} in ${id}. ${heldId} is held until you accept the change`
 }
 
-/** Returns the command that accepts a source's smaller size and releases the held recovery point. */
+/**
+ * Returns the CLI command with which an operator confirms that a large drop in a source's size was intended. Until then, a backup from
+ * before the drop is protected from deletion.
+ */
 export const acceptShrinkCommand = (source: string, { heldId }: Shrink): string =>
   `holdfast point accept-shrink ${source} ${heldId} --reason "…"`
 
@@ -117,8 +129,8 @@ export const shrinkWarning = (source: string, shrink: Shrink): string =>
   `${describeShrink(shrink)}: ${acceptShrinkCommand(source, shrink)}. If the loss was an accident: holdfast restore ${source} ${shrink.heldId}`
 
 /**
- * Selects the default recovery point for a restore. Adds a warning if the source shrank before that backup and no person has accepted the
- * change. `now` is in epoch milliseconds.
+ * Selects the recovery point to restore if the user names none. Adds a warning if that backup was taken after a large drop in the source's
+ * size that no operator has confirmed as intended, because the backup may lack data. `now` is in epoch milliseconds.
  */
 export function chooseForRestore(points: readonly PointSummary[], now: number): PointSelection | undefined {
   const choice = selectDefaultPoint(points, now)
@@ -146,8 +158,8 @@ function detectShrink(point: MeasuredPoint, points: readonly PointSummary[], thr
 }
 
 /**
- * Lists each unit, such as bytes or rows, that is smaller in `point` than in one of the `references`. The largest relative loss comes
- * first. Equal losses keep the order of `references`.
+ * Compares the sizes of the backup `point` with the earlier backups `references`. Returns one entry for each earlier backup and
+ * measure, such as bytes or rows, that has decreased. The largest relative decrease comes first; ties keep the order of `references`.
  */
 function listLosses(point: MeasuredPoint, references: readonly PointSummary[]): Loss[] {
   const current = getSizesByUnit(point)
@@ -175,7 +187,8 @@ function selectReferences(point: MeasuredPoint, points: readonly PointSummary[])
 }
 
 /**
- * Returns true if two recovery points have the same driver and engine, so that their sizes are comparable. Only pgBackRest sets `label`.
+ * Returns true if two backups were made by the same method, so that their sizes are comparable. They need the same driver, and either both
+ * or neither must come from pgBackRest, which is the only tool that sets `label`.
  */
 const isComparable = (a: MeasuredPoint, b: MeasuredPoint): boolean =>
   a.driver === b.driver && (a.label === undefined) === (b.label === undefined)

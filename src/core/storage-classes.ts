@@ -26,17 +26,17 @@ export interface Transition {
 
 /** The storage class transitions to perform now, and the postponed transitions. */
 export interface TransitionPlan {
-  /** The recovery points to move, newest first, so that a dependency is moved after the recovery points that need it. */
+  /** The recovery points to move and their new storage classes. Sorted newest first, so an incremental backup moves before its base. */
   transitions: { id: string; storageClass: StorageClass }[]
-  /** Recovery points that are old enough to be archived, but must remain readable. */
+  /** Recovery points that are due for a storage class such as GLACIER, but are not moved because they must stay immediately readable. */
   skippedTransitions: { id: string; reason: string }[]
 }
 
 /**
- * Plans storage class transitions for the retained recovery points of one source.
+ * Decides which recovery points of one source to move to a cheaper S3 storage class.
  *
- * Never archives recovery points that a backup, verification or restore may need immediately: the newest of each kind, the newest
- * verified, and the dependencies of unarchived recovery points. Archives nothing if the source failed verification (`healthy` is false).
+ * Archive classes such as GLACIER take hours to read, so some recovery points are never moved there: the newest of each kind, the newest
+ * verified, and the dependencies of unarchived recovery points. If `healthy` is false (a verification failed), none is moved there.
  */
 export function planTransitions(
   points: readonly PointSummary[],

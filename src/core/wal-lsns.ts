@@ -98,7 +98,10 @@ export interface WalArchiveListing {
   histories: Record<number, TimelineFork[]>
 }
 
-/** The inclusive range of segment numbers that replay reads from one timeline. `to` is Infinity for the last timeline. */
+/**
+ * The WAL segments that a recovery reads from one timeline, as inclusive segment numbers. For the timeline on which the recovery ends, `to`
+ * is Infinity.
+ */
 export interface TimelineSpan {
   timeline: number
   from: number
@@ -120,7 +123,7 @@ export function listTimelineSpans(timeline: number, archive: Pick<WalArchiveList
   return [...spans, { timeline, from, to: Number.POSITIVE_INFINITY }]
 }
 
-/** A range of segments without a gap, in the history of one timeline. */
+/** A run of consecutive archived WAL segments. It may begin on an ancestor timeline and continue on a descendant. */
 export interface SegmentRange {
   first: WalSegmentId
   last: WalSegmentId
@@ -152,8 +155,8 @@ export function newestSegment({ segments }: Pick<WalArchiveListing, 'segments'>,
 }
 
 /**
- * Returns the timelines that end a branch of the WAL history, in ascending order. A timeline is omitted if the history of a descendant
- * includes its last archived segment.
+ * Returns the timelines that must be followed to cover all archived WAL, in ascending order. An ancestor timeline is included only if it
+ * has segments beyond the point where its descendants forked, for example because an old primary kept writing after a failover.
  */
 export function listBranchTimelines(archive: WalArchiveListing): number[] {
   const newest = new Map<number, number>()

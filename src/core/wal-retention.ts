@@ -20,7 +20,7 @@ import type { EntryGap } from './wal-entry-ranges.ts'
 export interface WalPrunePlan {
   /** The names of the files that can be deleted, oldest first. */
   prunable: string[]
-  /** The number of expired segments that are kept, and the recovery point that needs them. */
+  /** Set if segments past the retention period must be kept: their number, and the ID of the recovery point that needs them. */
   needed?: { segments: number; by: string }
   /** The reason why no WAL can be pruned. */
   skipReason?: string
@@ -82,7 +82,9 @@ export interface ArchivedBackup extends PitrBase {
   type: 'full' | 'incremental' | 'differential'
   /** Labels of the backups that this backup depends on, oldest first. */
   needs: string[]
-  /** True if this backup is a Holdfast recovery point from which WAL replay may start. */
+  /**
+   * True if point-in-time recovery can start from this backup: it belongs to a Holdfast recovery point that has not failed verification.
+   */
   base: boolean
 }
 
@@ -158,8 +160,9 @@ const isRangeInWindow = ({ lastStoredAt }: SegmentRange, windowStart: number) =>
 const endedBefore = ({ stoppedAt }: PitrBase, windowStart: number) => Date.parse(stoppedAt) + 1000 <= windowStart
 
 /**
- * Lists the WAL segments that pgBackRest would expire. pgBackRest compares segment names as strings, so every segment of an earlier
- * timeline counts as older.
+ * Lists the WAL segments that pgBackRest would delete if it kept continuous WAL from the start of `backups[root]`. Each older backup keeps
+ * only the WAL written during that backup. Like pgBackRest, compares segment names as strings, so all segments of an earlier timeline count
+ * as older.
  */
 function listExpiredSegments(backups: readonly ArchivedBackup[], root: number, archive: WalArchiveListing): string[] {
   const from = backups[root]?.walStart ?? ''

@@ -66,8 +66,8 @@ export interface ExternalRepository<C> {
   /** Returns the labels of the backups that depend on the backup `label`. */
   dependents(job: Job<C>, label: string): Promise<string[]>
   /**
-   * Deletes the data of an abandoned backup, which will never get a manifest. Backups whose labels are in `published` have a manifest, and
-   * are kept.
+   * Deletes the data that an abandoned backup run wrote to the backup engine's repository for the recovery point `id`. `published` lists
+   * the engine's labels of successfully completed backups, which are never deleted.
    */
   discard(job: Job<C>, id: string, published: readonly string[]): Promise<void>
 }
@@ -75,10 +75,10 @@ export interface ExternalRepository<C> {
 /** Imports existing backups as recovery points. The originals are never changed or removed. */
 export interface Importer<C> {
   /**
-   * Scans paths or other driver-specific locations for backups.
+   * Searches the locations in `from`, such as directories, for backups that can be imported.
    *
-   * @param known - The `origin` identifiers of all backups that any source has already recorded from the engine's repository.
-   * @param own - The `origin` identifiers of this source's recovery points. An imported backup may depend on these recovery points.
+   * @param known - The identifiers (`origin`) of the backups that Holdfast has already recorded, for any source.
+   * @param own - The identifiers of the backups recorded for this source. An imported incremental backup may depend on these.
    */
   scan(job: Job<C>, from: readonly string[], known: ReadonlySet<string>, own?: ReadonlySet<string>): Promise<ImportScanResult>
   /** Imports a backup that `scan` returned. Throws INTEGRITY if it has changed since the scan. */
@@ -115,16 +115,16 @@ export interface WalRetentionRequest {
    * replay may start from that recovery point.
    */
   points: readonly { manifest: Manifest; usable: boolean }[]
-  /** Set only in a dry run. Lists the recovery points that a real run would have deleted before pruning WAL. */
+  /** In a dry run, the expired recovery points to treat as deleted, because a real run deletes them before it prunes the WAL. */
   pruned?: readonly Manifest[]
   dryRun: boolean
 }
 
-/** The input for selecting the segments to prune from an archive that `holdfast wal push` writes. `files` lists the archived segments. */
+/** The input for deciding which WAL segments to delete from an archive that Holdfast manages. `files` lists the archive's contents. */
 export interface WalPruneRequest {
   archive: string
   files: readonly ArchivedWalFile[]
-  /** All retained recovery points, even if they use another WAL archive. */
+  /** All recovery points that the retention policy keeps, including those whose WAL is in another archive. */
   points: readonly Manifest[]
   /** IDs of the recovery points that failed verification, or that depend on a recovery point that failed verification. */
   unusable?: readonly string[]

@@ -41,8 +41,8 @@ export interface Driver<C> {
   /** True if the driver takes backups of the kinds `incremental` and `differential`. */
   isIncremental?: boolean
   /**
-   * True if a new recovery point may reuse the stored objects of an earlier recovery point (`BackupRequest.base`). A driver with
-   * `isIncremental` reuses objects only in incremental backups.
+   * True if a backup may refer to objects that an earlier backup (`BackupRequest.base`) stored, instead of uploading the same data again.
+   * If the driver also sets `isIncremental`, full backups never do so.
    */
   sharesObjects?: boolean
   /** True if the driver starts servers in `job.dir`. Holdfast then stops all processes in that directory before removing the directory. */
@@ -69,7 +69,10 @@ export interface Driver<C> {
   importer?: Importer<C>
 }
 
-/** The value that a driver's `driver.ts` exports as `driver`. Use the function form if the capabilities depend on the configuration. */
+/**
+ * The export `driver` of each driver's `driver.ts`: a driver object, or a function that builds it from the source's configuration. Use a
+ * function if the supported operations depend on the configuration.
+ */
 export type DriverDefinition<C> = Driver<C> | ((config: C) => Driver<C>)
 
 /** The name of a restore option. */
@@ -90,10 +93,13 @@ export interface RequiredProgram {
 }
 
 /**
- * A restore in place: stage the data, then commit it or roll back. If the engine allows it, the commit is atomic and keeps the old data.
+ * The driver methods for a restore in place, which overwrites a live system. `stage` prepares a restored copy without changing the live
+ * data. Then `commit` replaces the live data with that copy, or `rollback` discards the copy. If the database engine allows it, `commit` is
+ * atomic and keeps the old data.
  *
- * The steps may run on different workers, unless the source names a `host`. The core creates `job.dir` before `stage` and `commit` if it is
- * missing, keeps its contents between attempts, and removes it after `commit` or `rollback`. `Staged` must be JSON-serializable.
+ * The steps may run on different workers, unless the source names a `host`. Holdfast creates the scratch directory `job.dir` before `stage`
+ * and `commit` if it is missing, keeps its contents between attempts, and removes it after `commit` or `rollback`. `Staged` is the value
+ * that `stage` passes to `commit`, and must be JSON-serializable.
  */
 export interface InPlace<C, Staged> {
   /** The options that the driver supports for a restore in place. Holdfast rejects any other option. */
@@ -109,8 +115,10 @@ export interface InPlace<C, Staged> {
    */
   check?(job: Omit<ConfirmedJob<C>, 'dir'>): Promise<void>
   /**
-   * Returns true if this restore resumes an interrupted commit that had the same confirmation (`job.confirm`). Holdfast then accepts the
-   * confirmation, even though the interrupted commit changed the fingerprint of the live target.
+   * Returns true if an earlier `commit` with the same `job.confirm` was interrupted while replacing the live data.
+   *
+   * `job.confirm` must normally equal the live system's fingerprint (its identifier). A partial replacement can change the fingerprint,
+   * which would make the retry fail. If this method returns true, Holdfast accepts the original value.
    */
   isResuming?(job: Omit<ConfirmedJob<C>, 'dir'>): Promise<boolean>
   /** Returns the changes that the restore would make, without applying them. The operator sees these changes when asked to confirm. */
@@ -120,13 +128,18 @@ export interface InPlace<C, Staged> {
   /** Removes the leftovers of an earlier attempt, then stages and checks the restored data. The live data is not changed. */
   stage(job: RestoreJob<C>): Promise<StageResult<Staged>>
   /**
-   * Replaces the live data with the staged data. An implementation must call `job.requireConfirmed` before its first change. It must also
-   * check that the staged data matches `staged`, because a stale attempt may have replaced that data with an incomplete copy.
+   * Replaces the live data with the copy that `stage` prepared. `staged` is the value that `stage` returned.
+   *
+   * An implementation must call `job.requireConfirmed` before its first change. It must also check that the copy is still the copy that
+   * `staged` identifies, because a timed-out `stage` attempt may have kept running and overwritten it with incomplete data.
    */
   commit(job: ConfirmedJob<C>, staged: Staged): Promise<InPlaceCommitResult>
   /** Removes the staged data outside `job.dir`, and undoes an unfinished commit. Does nothing after a finished commit. */
   rollback?(job: RestoreJob<C>): Promise<void>
-  /** Lists the checks to run after the commit, once dependent applications have restarted. A failed check marks the restore as degraded. */
+  /**
+   * Lists the checks to run after the live data was replaced and the applications that use it have restarted. If a check fails, the restore
+   * stays in effect and its outcome is `degraded`.
+   */
   postChecks?(config: C): { name: string; run(job: Job<C>): Promise<void> }[]
   /**
    * Returns true if a restore with these options also restores the projections (data derived from the source), so that no rebuild is
@@ -138,22 +151,26 @@ export interface InPlace<C, Staged> {
 /** Identifies the live system that a restore in place would overwrite, and provides the text for the confirmation prompt. */
 export interface LiveTarget {
   /**
-   * An identifier of the live target, which the operator repeats to confirm the restore. It changes if another system replaces the target.
+   * A string that identifies the live system to overwrite. The operator must enter it to confirm the restore. A different system at the
+   * same address has a different fingerprint, so an old confirmation does not apply to it.
    */
   fingerprint: string
   /** The name of the live system in messages, such as `the live server redis:6379`. */
   name: string
-  /** The statement that the operator confirms, such as `this is the server to restore over`. */
+  /**
+   * The condition that the operator should check before confirming, such as `this is the server to restore over`. Shown as "if <condition>:
+   * <restore command>".
+   */
   condition: string
 }
 
-/** A step of a restore in place that has the operator's confirmation. */
+/** The argument of the driver methods that need the operator's confirmation to overwrite live data. */
 export interface ConfirmedJob<C> extends RestoreJob<C> {
-  /** The fingerprint of the live target, as the operator entered it to confirm the restore. */
+  /** The operator's confirmation: the identifier of the live system to overwrite (`LiveTarget.fingerprint`), as the operator entered it. */
   confirm: string
   /**
-   * Throws CONFIRM_MISMATCH unless the operator confirmed the fingerprint of `target`. By default, the target comes from
-   * `InPlace.identify`.
+   * Throws CONFIRM_MISMATCH unless `confirm` equals the fingerprint (identifier) of `target`, the live system that is about to be
+   * overwritten. `target` defaults to the result of `InPlace.identify`.
    */
   requireConfirmed(target?: LiveTarget): Promise<void>
 }
@@ -177,7 +194,10 @@ export interface InPlaceCommitResult {
   notes?: string[]
   /** Warnings about data that the restore could not bring back, even though it completed. */
   warnings?: string[]
-  /** True if the scratch directory `job.dir` must be kept, because a retry of the commit needs the journal in that directory. */
+  /**
+   * True to keep the scratch directory `job.dir`, which is normally deleted after `commit`. Set this if the driver records its progress in
+   * that directory and a retry of `commit` would need the record.
+   */
   keepsDir?: boolean
 }
 

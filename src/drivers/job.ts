@@ -77,9 +77,10 @@ export interface PreflightResult {
 export interface SourcePreflightCheck extends HealthCheckResult {
   required: boolean
   /**
-   * Controls how a backup reports the failure of an optional check. By default, the failure is a warning that marks the run as degraded.
-   * `note` reports advice on the setup and does not degrade the run. `byBackup` skips the report, because the driver's `backup` method
-   * reports the same problem.
+   * How a backup reports a failure of this check if `required` is false:
+   * - Unset: as a warning, so that the run ends as degraded (completed with problems).
+   * - `note`: as advice, which does not affect the outcome of the run.
+   * - `byBackup`: not at all, because the driver's `backup` method reports the same problem.
    */
   report?: 'note' | 'byBackup'
 }
@@ -106,9 +107,15 @@ export interface BackupRequest {
   baseSource?: ArtifactSource
   /** The snapshot to upload, as returned by `Snapshots.create`. Absent if the driver takes no snapshots. */
   snapshot?: SnapshotHandle
-  /** The last checkpoint that an earlier attempt of this backup saved with `saveCheckpoint`, and an artifact source for reading the checkpoint. */
+  /**
+   * The progress of an earlier attempt of this backup, if it called `saveCheckpoint`. `checkpoint` is the stored file that lists the objects already
+   * uploaded, and `source` reads that file.
+   */
   previousCheckpoint?: { checkpoint: Artifact; source: ArtifactSource }
-  /** Saves a checkpoint, which is a small artifact that lists the objects stored so far. The next attempt may reuse these objects. */
+  /**
+   * Records the progress of this backup, so that a retry does not have to upload everything again. `checkpoint` is a small stored file that
+   * lists the objects uploaded so far. The retry receives it as `previousCheckpoint`.
+   */
   saveCheckpoint?(checkpoint: Artifact): void
 }
 
@@ -123,8 +130,8 @@ export interface BackupOutput {
   content?: DatabaseContent
   inventory?: Inventory
   /**
-   * Item counts of the whole source, keyed by a plural unit, such as `{ keys: 1200 }`. Holdfast uses the counts to detect a source that has
-   * shrunk unexpectedly. Omit a unit that could not be counted. Row counts are taken from `content`.
+   * The number of items in the whole source, by plural noun, such as `{ keys: 1200 }`. Holdfast compares these counts between backups to
+   * detect data loss. Omit items that could not be counted. Do not include table rows, which Holdfast counts from the `content` field.
    */
   counts?: Record<string, number>
   /** Size of the whole source in bytes, even for an incremental or deduplicated backup. */

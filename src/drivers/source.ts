@@ -1,6 +1,7 @@
 /**
- * Binds a driver to one configured source, and does the work that all drivers share: scratch directories, cancellation, refusal of
- * unsupported options, confirmation of a restore in place, and free space for downloads.
+ * Wraps a driver for use with one configured source (a database or other system to back up). The wrapper does the work that all drivers
+ * need: it manages scratch directories, handles cancellation, rejects unsupported options, checks free disk space, and checks the
+ * operator's confirmation before live data is overwritten.
  */
 import { dirname } from 'node:path'
 import { amendError, errors, hasErrorCode, HoldfastError, messageOf } from '../core/errors.ts'
@@ -166,8 +167,8 @@ type BoundMethod<M, First> = M extends (first: never, ...rest: infer Rest) => in
   ? (...args: [First] extends [never] ? Rest : [First, ...Rest]) => Result
   : undefined
 /**
- * The type of a driver capability after binding it to a source. Each method takes `First` instead of its original first parameter, or loses
- * that parameter if `First` is `never`.
+ * The type of a group of driver methods as callers see it. The first parameter of each method (the job, which the wrapper builds) is
+ * replaced with the type `First`, or removed if `First` is `never`.
  */
 type Bound<T, First> = { [K in keyof T]: BoundMethod<T[K], First> }
 

@@ -14,15 +14,15 @@ export interface WalFileToArchive {
   name: string
   path: string
   /**
-   * A directory that contains `global/pg_control`, for archive programs that read this file. Differs from the data directory if fencing has
-   * renamed the file there.
+   * A directory that contains `global/pg_control`, which archivers such as pgBackRest read. Usually the data directory. If a failover has
+   * renamed that file to keep the server from starting, this is a substitute directory.
    */
   pgPath: string
 }
 
 /**
- * Builds the command that archives one file, like `archive_command` but with an absolute path. The command runs as the site's operating
- * system user unless it names another.
+ * A function that returns the command for archiving one WAL file, based on the server's `archive_command`. Unless the command sets `user`,
+ * it runs as the operating system user of the PostgreSQL server.
  */
 export type ArchivePush = (file: WalFileToArchive) => Command
 
@@ -40,14 +40,14 @@ export async function listUnarchivedWal(walDir: string): Promise<string[]> {
 }
 
 /**
- * Marks the segments of earlier timelines as archived.
+ * Marks the WAL segments of earlier timelines as archived (`.done`) in a rebuilt standby.
  *
- * pg_rewind leaves them without a status file, and the last segment differs from its archived version. After a promotion the server would
- * retry that segment forever and archive nothing else.
+ * pg_rewind leaves these segments without a status file, so the server would archive them again once it is promoted. The last segment
+ * differs from the copy in the archive. Archiving it would fail on every retry and block all later segments.
  *
  * @param dir - The data directory. Its server must be stopped.
- * @param timeline - The primary's timeline. Its segments arrive by streaming replication, which sets their status.
- * @param before - The site's data directory from before the rebuild. Files that were unarchived there stay unarchived.
+ * @param timeline - The primary's current timeline. Only segments of lower timelines are marked.
+ * @param before - The data directory from before the rebuild. Segments that were still waiting to be archived there are not marked.
  */
 export async function markInheritedWalArchived(dir: string, timeline: number, before: string | undefined): Promise<void> {
   const walDir = join(dir, 'pg_wal')

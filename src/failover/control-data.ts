@@ -53,8 +53,8 @@ function toSiteControlData(raw: Record<string, string>): SiteControlData {
 }
 
 /**
- * Runs pg_controldata for the site.
- * @throws NOT_FOUND if the data directory has no control file under either name.
+ * Reads the control file of a site's PostgreSQL cluster with pg_controldata, even if the file was renamed to block server starts.
+ * @throws NOT_FOUND if the data directory has neither the original nor the renamed control file.
  */
 export async function readSiteControlData(site: { dataDir: string; binDir: string; signal?: AbortSignal }): Promise<SiteControlData> {
   return withControlFileDir(site, async (dir) => {

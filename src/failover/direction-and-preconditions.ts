@@ -1,4 +1,4 @@
-/** Decides the direction and epoch of a failover from the state of both sites, and checks its preconditions. Performs no I/O. */
+/** Decides from the state of both sites which site a failover promotes, and checks the failover's preconditions. Performs no I/O. */
 import type { FailoverMode, FailoverPlan, SiteFacts } from '../contract/failover.ts'
 import { errors, type HoldfastError } from '../core/errors.ts'
 
@@ -12,7 +12,10 @@ export interface FailoverPlanInput {
 
 type PlanChecks = FailoverPlan['checks']
 
-/** The old and new primary site, the new epoch, and the precondition checks. A failed check with `blocking` prevents the run. */
+/**
+ * The old primary site, the new primary site, the failover's sequence number (`epoch`), and the results of the precondition checks. The
+ * failover does not start if a check that is marked `blocking` has failed.
+ */
 export interface FailoverDecision {
   from: string
   to: string
@@ -21,9 +24,11 @@ export interface FailoverDecision {
 }
 
 /**
- * Selects the old and new primary site and the next epoch.
+ * Determines the old and the new primary site of a failover, and its epoch: a counter that each failover increments, so that sites can
+ * reject commands from older runs.
  *
- * @throws NOT_READY if the direction cannot be determined, for example if both sites accept writes, or if a failback has nothing to do.
+ * @throws NOT_READY if the primary cannot be determined, for example if both sites accept writes, or if a failback is requested while the
+ *   configured primary site is already the primary.
  */
 export function decideFailover({ group, mode, home, facts }: FailoverPlanInput): FailoverDecision {
   const names = Object.keys(facts)
@@ -42,7 +47,10 @@ export function decideFailover({ group, mode, home, facts }: FailoverPlanInput):
   return { from, to, epoch: Math.max(...epochs) + 1, checks }
 }
 
-/** Returns the failed primary: the site that is not the standby, or the configured primary site if no site is a running standby. */
+/**
+ * Infers which of two sites was the primary when neither accepts writes. If one site is a running standby, returns the other site.
+ * Otherwise returns `home`, the configured primary.
+ */
 function findFailedPrimary(names: string[], facts: Record<string, SiteFacts>, home: string): string | undefined {
   const standby = names.find((name) => facts[name]?.role === 'standby')
   return standby ? names.find((name) => name !== standby) : home
@@ -55,7 +63,10 @@ function checkTargetSite(mode: FailoverMode, to: string, target: SiteFacts | und
   return [{ name: 'host answers', ok, blocking: true, detail }, ...(mode === 'rebuild' ? [] : checkStandby(to, target))]
 }
 
-/** Returns a non-blocking failed check if the old primary's server still answers and only its worker is down. */
+/**
+ * Returns a warning if the old primary's PostgreSQL server still answers and only the Holdfast worker on its host is down. A failover may
+ * then be unnecessary. The warning is a failed check that does not block the failover.
+ */
 function checkOldPrimaryDown(from: string, old: SiteFacts | undefined): PlanChecks {
   if (old?.listenAddress === undefined) return []
   const detail = `the server of ${from} answers at ${old.listenAddress}; only the worker on its host is down. Start that worker: you may not need a failover`
@@ -85,7 +96,10 @@ function checkStandby(to: string, target: SiteFacts | undefined): PlanChecks {
   ]
 }
 
-/** Builds the error for a group without a known primary. A site that does not answer may still be accepting writes. */
+/**
+ * Creates the NOT_READY error for a failover group in which no site reports that it is the primary. The message distinguishes unreachable
+ * sites, because they may still be accepting writes.
+ */
 function noPrimaryError(group: string, facts: FailoverPlanInput['facts']): HoldfastError {
   const silent = Object.entries(facts).filter(([, { reachable, running, role }]) => !reachable || (running && role === 'down'))
   if (silent.length === 0) return notReadyError(group, 'no site accepts writes', `holdfast failover ${group} --reason <text>`)
@@ -114,7 +128,7 @@ export interface SlotCheckInput {
   from: string
   to: string
   facts: Record<string, SiteFacts>
-  /** The name of the group's own replication slot. The check ignores this slot, because Holdfast recreates it when needed. */
+  /** The replication slot that Holdfast uses between the two sites. It is never reported as missing, because Holdfast recreates it. */
   own: string
 }
 

@@ -1,10 +1,10 @@
 /**
- * Manages the fencing epoch of a site. The epoch is an increasing number that prevents stale runs from changing the site. It is stored next
- * to the data directory.
+ * Manages the fencing epoch of a failover site: a counter stored next to the PostgreSQL data directory. A workflow run raises the counter,
+ * and the site then rejects commands from older runs, which carry a lower number.
  *
- * Every action that could cause a split brain is a single command, which takes a file lock and then checks the epoch. The command's own
- * process holds the lock, never the worker. A suspended worker therefore holds no lock, and raising the epoch can kill the lock holder
- * without killing a worker.
+ * Each action that could create two primaries runs as one child process, which takes a file lock, checks the epoch and then acts. The
+ * worker never holds the lock itself. A frozen worker therefore cannot block a newer run, and a stuck lock holder can be killed without
+ * killing a worker.
  */
 import { chmod, mkdir, readdir, readFile, stat, writeFile } from 'node:fs/promises'
 import { join } from 'node:path'
@@ -67,7 +67,10 @@ export async function readEpoch(site: { dataDir: string }): Promise<number> {
   return epoch
 }
 
-/** Throws EPOCH_STALE if the site has another epoch. This check takes no lock, and `runUnderEpoch` repeats it under the lock. */
+/**
+ * Throws EPOCH_STALE if the site's fencing epoch (a counter that locks out older runs) differs from `epoch`. Takes no lock, so the epoch
+ * can change right afterwards. Use `runUnderEpoch` to protect a command.
+ */
 export async function assertEpoch(site: EpochSite, epoch: number): Promise<void> {
   const now = await readEpoch(site)
   if (now !== epoch) throw staleEpochError(site, epoch, now)
@@ -76,7 +79,9 @@ export async function assertEpoch(site: EpochSite, epoch: number): Promise<void>
 export interface EpochGuardOptions extends RunOptions {
   /** How long to wait for the lock. Default: 10 s. */
   waitMs?: number
-  /** True for a command that leaves a server running: the server must not inherit the lock. */
+  /**
+   * Set to true if the command starts a background server. The server would otherwise inherit the epoch's file lock and never release it.
+   */
   leavesServer?: boolean
 }
 

@@ -52,7 +52,10 @@ const CHECK_PHASES = ['starting', 'readiness']
 const PREPARATION_PHASES = [...CHECK_PHASES, 'approval']
 
 const isInterrupting = ({ type, phase = '' }: RunListing): boolean => INTERRUPTING_PHASES[type]?.includes(phase) ?? false
-/** Returns true if a failover or failback stopped in a phase that interrupts writes, and no readiness check has completed since. */
+/**
+ * Returns true if a failover or failback may have left the database unable to accept writes: the run ended unsuccessfully in a phase that
+ * interrupts writes, and the failover group has not been checked since.
+ */
 const isStuck = (run: RunListing, { checked }: GroupOverview): boolean =>
   run.endedAt !== undefined && !hasSucceeded(run) && isInterrupting(run) && !(checked && checked.at > run.endedAt)
 const hasSucceeded = ({ outcome }: RunListing): boolean => outcome === 'success' || outcome === 'degraded'

@@ -12,8 +12,8 @@ export interface NotificationInput {
 }
 
 /**
- * Returns the notifications and monitoring pings that are due, and the state to pass to the next call. An incident is left unchanged if its
- * state depends on an unreachable repository.
+ * Returns the notifications and monitoring pings that are due, and the state to pass to the next call. While a repository is unreachable,
+ * the problems that only its contents can confirm are reported neither as new nor as resolved.
  *
  * @param previous - The state from the previous call. Undefined on the first call.
  */

@@ -16,7 +16,10 @@ import type { Incident } from './incidents.ts'
 export interface IncidentSnapshot {
   at: string
   incidents: readonly Incident[]
-  /** Returns true if the state of an incident cannot be determined. The incident's message thread is then left unchanged. */
+  /**
+   * Returns true if it is unknown whether the incident persists, for example because a repository is unreachable. Such an incident is not
+   * reported as resolved.
+   */
   isUnknown(id: string): boolean
 }
 

@@ -6,8 +6,8 @@ import { hash } from 'node:crypto'
 import { queryRows, queryValue, withClient } from './client.ts'
 
 /**
- * Returns a name for a backup run that is the same in all its attempts. The name includes a hash of the source, because two backups that
- * start in the same second have the same id.
+ * Returns a name that identifies the database sessions of one backup, and stays the same across retries. Backup IDs are timestamps and may
+ * be equal for two sources, so the name also includes a hash of the source's configuration.
  */
 export function buildRunName({ name, connection, config }: { name: string; connection: string; config: object }, id: string): string {
   const source = hash('sha256', JSON.stringify([name, connection, config]))

@@ -95,7 +95,10 @@ export function createTocParser(patch: PatchSql, findDataOffset: DataOffsetLooku
   let pending: Buffer = Buffer.alloc(0)
   let archive: ArchiveHeader | undefined
 
-  /** Parses a chunk. Returns the parsed and patched bytes as `head`. Once the TOC is complete, `rest` has the bytes that follow it. */
+  /**
+   * Parses the next chunk of a pg_dump archive. `head` has the header and table of contents bytes that this call parsed, with any patches
+   * applied. `rest` is set once the table of contents is complete, and has the remaining bytes of the chunk.
+   */
   const take = (chunk: Buffer): { head: Buffer; rest?: Buffer } => {
     pending = pending.length === 0 ? chunk : Buffer.concat([pending, chunk])
     let at = 0
@@ -135,7 +138,10 @@ type Cursor = ReturnType<typeof createCursor>
 function createCursor(bytes: Buffer, from: number) {
   const cursor = {
     at: from,
-    /** Advances past an entry's data offset field. If `at` is given, writes it there with pg_dump's flag `K_OFFSET_POS_SET` (2). */
+    /**
+     * Moves the cursor past the field of a TOC entry that stores the file offset of the entry's data. If `at` is defined, also writes `at`
+     * into the field and marks the offset as valid (pg_dump's `K_OFFSET_POS_SET`, 2).
+     */
     dataOffset(at: number | undefined): void {
       const start = cursor.skip(1 + OFFSET_BYTES)
       if (at === undefined) return

@@ -282,10 +282,11 @@ const SAFE_PRELOAD_LIBRARIES = ['pg_stat_statements', 'pgaudit']
 const PRELOAD_FILE = 'holdfast.preload'
 
 /**
- * Records the `shared_preload_libraries` for an isolated instance, because some extensions cannot be created or used without their library.
- * Selects the safe libraries that the source had and that are installed on this machine.
+ * Chooses the `shared_preload_libraries` for a temporary PostgreSQL instance, and saves the list in `dataDir` for later starts. Some
+ * extensions work only if preloaded. A library is chosen if it is known to be safe, the backed-up server had its extension, and it is
+ * installed on this machine.
  *
- * @param versions - The manifest's versions, with keys such as `extension pgaudit`.
+ * @param versions - The versions recorded in the backup's manifest, with keys such as `extension pgaudit`.
  * @param more - Additional libraries to allow. The caller must prevent their side effects.
  */
 export async function configurePreloadLibraries(

@@ -47,8 +47,8 @@ export class RowDigest {
   }
 
   /**
-   * Hashes the input four bytes at a time, as the fast path. Returns the offset of the first incomplete word or possible end-of-data
-   * marker. Every byte of a database passes through here, so the state is held in local variables that `| 0` marks as 32-bit integers.
+   * Hashes the input four bytes at a time. Stops at a possible COPY end-of-data marker (`\.`) or when fewer than four bytes remain, and
+   * returns that offset. This loop is performance-critical, so it uses local variables that `| 0` keeps as 32-bit integers.
    */
   #takeWords(view: DataView, from: number, to: number): number {
     let one = this.#one | 0

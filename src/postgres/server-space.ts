@@ -40,7 +40,10 @@ export async function requireServerSpace(client: Client, databaseBytes: number):
   }
 }
 
-/** Returns the path and free bytes of the current database's tablespace. Needs a superuser, and resets `session_replication_role`. */
+/**
+ * Returns the path (`name`) and free bytes of the current database's tablespace. Requires a superuser. As a side effect, the session's
+ * `session_replication_role` is reset to its default.
+ */
 export async function readTablespaceFreeSpace(client: Client): Promise<{ name: string; free: number } | undefined> {
   return (await groupByDisk(client, (await listSpaceRequirements(client, 0)).slice(0, 1)))[0]?.[0]
 }

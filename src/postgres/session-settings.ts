@@ -11,8 +11,10 @@ import { currentWatchdog, progressWatchdog, watchRequest } from '../process/watc
 import { type ConnectionParams, describeConnection, formatConnection, parseConnection, pgEnvironment, withDatabase } from './conninfo.ts'
 
 /**
- * Settings that every Holdfast session sends in its startup packet, where they override database and role settings.
- * `default_transaction_read_only` is deliberately absent, because a test write must fail if applications cannot write.
+ * PostgreSQL settings that every Holdfast session sends when it connects. They override the defaults of the database and the role.
+ *
+ * `default_transaction_read_only` is not overridden here. Holdfast uses test writes to check that applications can write, so those writes
+ * must fail in a read-only database.
  */
 const STARTUP_SETTINGS: Readonly<Record<string, string>> = {
   statement_timeout: '0',
@@ -51,21 +53,21 @@ const OPTIONS_MARKER = 'holdfast.session'
 const SEARCH_PATH = 'pg_catalog,pg_temp'
 
 /**
- * SQL `from` item that lists the schemas on the user's search path, for resolving names that a user wrote. The alias is `path`, with the
- * columns `schema` and `at` (the position).
+ * SQL for a `from` clause that returns the schemas of the session's original `search_path`, before Holdfast replaced it. Use it to resolve
+ * unqualified names from the user. The table alias is `path`, with the columns `schema` and `at` (position in the search path).
  */
 export const USER_SEARCH_PATH = `unnest(current_setting('holdfast.schemas')::name[]) with ordinality path (schema, at)`
 
 /**
- * SQL expression that is true if the login role is a superuser. Holdfast runs `set role none` only for superusers, because other roles may
- * need the default role that `alter role … set role` gave them.
+ * SQL expression that is true if the login role is a superuser. Only superuser sessions switch back to their login role after connecting.
+ * Other users may get their privileges from a default role (`alter role … set role`), and must keep it.
  */
 const IS_SUPERUSER = `(select r.rolsuper from pg_catalog.pg_roles r where r.rolname operator(pg_catalog.=) session_user)`
 
 /**
- * The first statement of every session, which switches to the safe search path. Setting the path after connecting, as PostgreSQL's own
- * programs do, lets `reset search_path` restore the user's path. All names and operators are qualified, because this statement still runs
- * with the user's path.
+ * The first SQL statement of every session. It restricts `search_path` to system schemas, so that user-defined functions cannot shadow
+ * built-in ones. The path is not set as a connection option, because `reset search_path` must still return to the user's path. This
+ * statement itself runs with the user's path, so all its names and operators are schema-qualified.
  */
 const BEGIN_SESSION_SQL = `select pg_catalog.set_config('holdfast.schemas', pg_catalog.current_schemas(true)::pg_catalog.text, false),
   pg_catalog.set_config('search_path', '${SEARCH_PATH}', false),
@@ -86,8 +88,8 @@ export const startupOptions = (params: ConnectionParams): string =>
   appendSettings(params, { ...STARTUP_SETTINGS, ...deadClientSettings(), [OPTIONS_MARKER]: 'own' })
 
 /**
- * Initializes a new session by setting the safe search path and disabling timeouts. Returns false without changing any setting if a
- * connection pooler dropped the startup options.
+ * Initializes a new session: restricts `search_path` to system schemas and disables timeouts. Returns false and changes nothing if the
+ * server did not receive Holdfast's connection options, which some connection poolers discard.
  */
 export async function beginSession(client: Client, timeoutMs: number): Promise<boolean> {
   const first = { text: BEGIN_SESSION_SQL, query_timeout: timeoutMs }
@@ -95,8 +97,8 @@ export async function beginSession(client: Client, timeoutMs: number): Promise<b
 }
 
 /**
- * Wraps a statement so that it runs with the user's search path. Safe only for statements that run with the privileges of the object's
- * owner.
+ * Wraps an SQL statement so that it runs with the user's `search_path` instead of Holdfast's restricted path. The statement may then call
+ * functions from untrusted schemas, so it is safe only if it runs with the privileges of the object's owner and not as a superuser.
  */
 export const withUserSearchPath = (statement: string): string => `reset search_path; ${statement}; set search_path = ${SEARCH_PATH}`
 
@@ -114,8 +116,8 @@ export async function withTablesOnly<T>(client: Client, use: () => Promise<T>): 
 }
 
 /**
- * Returns the environment variables for programs such as pg_dump that clear the search path themselves. The user's search path is kept,
- * because these programs first use it to resolve table patterns.
+ * Returns the connection and session environment variables for programs such as pg_dump. Does not override `search_path`: these programs
+ * need the user's value to resolve table name patterns, and then clear it themselves.
  *
  * @param more - Additional server settings.
  */
@@ -149,7 +151,7 @@ export async function longRunningEnvironment(client: Client, connection: string,
   })
 }
 
-/** A function that runs a statement in a new session, with `name` as the parameter $1, and returns the number of rows. */
+/** Runs `sql` on a new connection with an `application_name` (`name`) as the parameter $1, and returns the number of rows. */
 type SessionQuery = (connection: string, sql: string, name: string) => Promise<number>
 
 let countRows: SessionQuery = async () => 0
@@ -170,7 +172,7 @@ const WORKING_SESSIONS_SQL = `select ${SESSIONS} and state = 'active'
   and coalesce(wait_event_type, '') not in ('Client', 'Lock', 'Activity') and wait_event is distinct from 'SyncRep'
   and query !~ '^COPY .* TO stdout;$' and coalesce(query_start, backend_start) < clock_timestamp() - interval '100 ms'`
 
-/** Matches the names that a backup assigns to the sessions of one attempt: `holdfast <run name> <attempt>`. */
+/** Matches an `application_name` that already identifies one backup attempt and needs no suffix: `holdfast <run name> <attempt number>`. */
 const UNIQUE_NAME = /^holdfast \S+-[0-9a-f]{8} \d+/
 /**
  * Maximum length of an `application_name` before a 9-byte suffix that identifies the attempt is appended. PostgreSQL truncates names to 63

@@ -73,8 +73,8 @@ export async function runAmcheck(options: { connection: string; binDir: string; 
 }
 
 /**
- * Returns the indexes that pg_amcheck could not check because their function needs the database's search path. Returns an empty list if the
- * report contains any other error.
+ * Parses a pg_amcheck report, and returns the indexes that failed only because an index expression calls a function that depends on the
+ * search path. Such failures are not corruption. Returns an empty list if the report contains any other error.
  */
 function parseUncheckedIndexes(report: string): string[] {
   const found = report.split(/^(?=\S)/m).map((entry) => UNCHECKED_INDEX.exec(entry)?.[1])
@@ -150,11 +150,11 @@ export interface UserQuery extends ConnectOptions {
 }
 
 /**
- * Runs a query from the configuration in a read-only transaction and returns its rows as arrays. Server errors are thrown.
+ * Runs a user-defined query in a read-only transaction and returns its rows as arrays. Server errors are thrown.
  *
- * Such queries name tables as applications do, so they need the database's search path. The database owner may have put functions or
- * operators on that path that shadow the built-in ones. In that case a superuser session runs the query with reduced privileges. On a
- * standby, where that is impossible, it runs the query without the database's search path.
+ * The query uses the database's search path, so that unqualified table names work. An unprivileged role may have put a function or operator
+ * on that path that overrides a built-in, and its code must not run as a superuser. If such an object exists, a superuser session runs the
+ * query as a less privileged role. A standby does not allow that method, so there the query runs without the search path.
  */
 export async function runUserSql(connection: string, { sql, ...options }: UserQuery): Promise<unknown[][]> {
   return withClient(connection, options, async (client) => {
@@ -193,8 +193,8 @@ const SEARCH_PATH_RISK_SQL = `select current_setting('is_superuser') = 'on' as s
   where n.nspname <> 'pg_catalog' and not r.rolsuper) as shadowing`
 
 /**
- * Runs a user's query without the database's search path. This is the fallback on a standby, which cannot create the temporary function
- * that reduces privileges.
+ * Runs a user-defined query without the database's search path, so that an untrusted function on that path cannot run as a superuser. Used
+ * on a standby, which is read-only and so cannot create the temporary function that `runAsRole` needs.
  */
 async function runWithoutSearchPath(client: Client, sql: string, { name, owner }: ShadowingObject): Promise<unknown[][]> {
   await client.query('begin read only')

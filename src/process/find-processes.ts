@@ -74,11 +74,11 @@ async function selectInside(root: string, directories: Map<number, string>): Pro
 }
 
 /**
- * Returns the PID of a process that the worker cannot inspect and that may be a server using the folder.
+ * Returns the PID of a process that may be a server running in the folder `root`, although its working directory cannot be read. `denied`
+ * lists the PIDs whose working directory is unreadable.
  *
- * Only processes of the folder's owner are considered, because every machine has unreadable processes, such as sshd. If the worker cannot
- * read that user's processes at all, any of them is a match. Otherwise, the process must name the folder on its command line or appear in
- * PostgreSQL's PID file.
+ * A process matches if it runs as the folder's owner, and either appears in `postmaster.pid` or names the folder on its command line. If
+ * the owner is not in `readableUids` (the users whose processes can be inspected), every process of the owner matches.
  */
 async function findHiddenServer(root: string, denied: number[], readableUids: number[]): Promise<number | undefined> {
   const folder = await stat(root).catch(ifMissing(undefined))

@@ -100,9 +100,11 @@ interface Usage {
 }
 
 /**
- * The kind of a monitored program, which determines the activity that counts as progress. For a `tool`, any written byte counts. A `server`
- * must exceed a CPU or I/O threshold, because an idle server also writes a little. A `helper` is one of Holdfast's own Node programs; it
- * polls while waiting, so only the I/O threshold applies.
+ * The kind of a program that is monitored for stalls. The kind determines which activity counts as progress.
+ *
+ * - `tool`: any written byte.
+ * - `server`: CPU or I/O above a threshold, because an idle server also writes a little.
+ * - `helper` (a Node program of Holdfast): I/O above a threshold. CPU is ignored, because a helper polls while it waits.
  */
 export type ProgramKind = 'tool' | 'server' | 'helper'
 

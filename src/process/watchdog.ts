@@ -77,8 +77,8 @@ export class Watchdog {
   }
 
   /**
-   * True if the last progress is longer ago than the timeout. Unlike stall detection, this includes time during which the timeout was
-   * suspended.
+   * True if the activity attempt has reported no progress for longer than `timeoutMs`. Time during which the timeout was suspended also
+   * counts, so this can be true although the watchdog has not aborted the attempt.
    */
   get isOverdue(): boolean {
     return this.#silentMs > this.timeoutMs

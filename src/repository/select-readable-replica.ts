@@ -74,8 +74,8 @@ export interface PointOrigin {
 export interface RepositoryListing extends CatalogListing {
   repository: string
   /**
-   * Restricts the selection to the recovery point with this ID. Set if an earlier repository has that recovery point only in an archive
-   * storage class, so that the search continues for a readable replica.
+   * If set, the ID of the only recovery point that may be selected. It is set after that recovery point was found in cold storage in
+   * another repository, to search for a copy that can be read immediately.
    */
   onlyId?: string
 }
@@ -88,7 +88,10 @@ interface RepositorySearch<T> {
   select(listing: RepositoryListing): Promise<T> | T
   /** Decides whether to try the next repository after an error. By default, only a cancellation stops the search. */
   canFallBack?(error: HoldfastError): boolean
-  /** Returns the warning for a recovery point that is read from `replica` instead of `own`. */
+  /**
+   * Returns a warning that a backup is read from the repository `replica`, because the source's main repository `own` failed with
+   * `failure`. Returns undefined if no warning is needed.
+   */
   describeFallback(own: string, replica: string, failure: HoldfastError): string | undefined
 }
 
@@ -127,9 +130,10 @@ export async function searchRepositories<T extends { id: string }>(
 }
 
 /**
- * Opens a WAL archive that `holdfast wal push` writes. Uses the archive's own repository, or else the first readable replica. With
- * `includeReplicas`, segments that one repository lacks are read from the others. If no repository is readable, uses the archive's own repository,
- * so that reads report the error of that repository.
+ * Opens an archive of WAL segments for reading. Uses the repository that `holdfast wal push` writes to, or else the first readable
+ * repository with a replica of the archive. With `includeReplicas`, a segment that is missing in one repository is read from the others.
+ *
+ * If no repository is readable, still returns the archive in the first repository, and the error surfaces when a segment is read.
  *
  * @throws NOT_FOUND if the archive is not configured.
  */

@@ -96,7 +96,7 @@ export function createOverviewCollector({ config, services, client }: CollectorO
   }
 }
 
-/** Provides the drivers that report the recovery windows of archived WAL. */
+/** Provides the status collector with each source's driver, which reports the time ranges available for point-in-time recovery. */
 export interface WalDrivers {
   /** Returns the operations of a source's driver that only read from the repository. */
   repositoryDriver(

@@ -31,9 +31,7 @@ export interface GroupOverview {
     failing: { name: string; detail: string }[]
   }
   lastSwitch?: LastSwitch
-  /**
-   * The run of the last readiness check. Set only if that run failed, in which case `checked` holds an older result that may be outdated.
-   */
+  /** The latest run of the failover readiness check, if that run failed. `checked` then comes from an earlier run and may be outdated. */
   failedCheck?: RunListing
   /** The suggested CLI command: a planned failover if the group is ready, and otherwise a readiness check. */
   command: string

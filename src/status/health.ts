@@ -150,7 +150,7 @@ type ScopedReason = SourceReason & { affects: readonly string[] }
 
 /** The age at which cached status data is reported as outdated. The value is twice the longest refresh interval of the web UI's cache. */
 const MAX_AGE_MS = 600_000
-/** The maximum age of the newest verified recovery point, as a multiple of the source's `freshness` setting. */
+/** A source is reported if its newest verified recovery point is older than this factor times `freshness`, the maximum backup age. */
 const VERIFICATION_FACTOR = 7
 const MAX_LISTED_ITEMS = 3
 

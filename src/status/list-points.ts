@@ -36,7 +36,8 @@ export interface ReplicaStatus {
   newest?: string
   ageHours?: number
   /**
-   * The IDs of the replicas that failed a verification. An ID is listed until the replica passes an equally or more thorough verification.
+   * The IDs of the recovery points in this replica repository that failed a verification. An ID is listed until a recovery point in that
+   * repository later passes an equally or more thorough verification.
    */
   failed?: string[]
   /** The time (ISO 8601) since which the replica repository has been behind. Present only if replication is overdue. */
@@ -58,8 +59,8 @@ export interface PointListing {
 export type ListingCaches = Map<string, ListingCache>
 
 /**
- * Lists the recovery points of one source or of all sources. A replicated recovery point is listed once. Throws if no repository can be
- * read, or if an unreadable repository is not used by any source with replicas.
+ * Lists the recovery points of one source or of all sources. A replicated recovery point is listed once. An unreadable repository is
+ * reported in `problems` if it takes part in replication, and otherwise causes an error. Also throws if no repository is readable.
  */
 export async function listRecoveryPoints(
   { catalog }: CatalogProvider,
@@ -123,7 +124,10 @@ function mergeReplicas(found: ReadonlyMap<string, readonly PointSummary[]>, { so
 const compareBySourceAndAge = (a: PointSummary, b: PointSummary): number =>
   a.source === b.source ? -newestFirst(a, b) : a.source < b.source ? -1 : 1
 
-/** The delay after which a due replication counts as overdue. Applies to sources without a `freshness` setting. */
+/**
+ * How long a replica repository may lag, in addition to its replication interval, before it is reported as stale. A source's `freshness`
+ * setting overrides this default.
+ */
 const DEFAULT_REPLICATION_DELAY = '1d'
 
 function computeReplicaStatus(

@@ -125,11 +125,10 @@ export function buildSourceFacts(source: string, input: SourceFactsInput): Sourc
 const getBackupSeconds = ({ createdAt, completedAt }: PointSummary): number => (Date.parse(completedAt) - Date.parse(createdAt)) / 1000
 
 /**
- * Returns the workflow ID of a failed backup that no later backup has resolved, if any.
+ * Returns the workflow ID of a failed backup that should still be reported, if any.
  *
- * A failure is resolved by any recovery point that is completed later. For example, a backup that was refused because another backup was
- * running is resolved when the other backup completes. For a scheduled backup, the rule is stricter: a later incremental, differential or
- * safety (`pre_restore`) backup counts only if it is the next run of the same schedule. A cancelled backup resolves nothing.
+ * A failure is normally no longer reported once a later backup has completed. The failure of a scheduled backup is still reported if all
+ * later backups are incremental, differential or pre-restore backups, until the same schedule runs again. Cancelled runs are ignored.
  */
 function findUnresolvedBackupFailure(runs: readonly RunListing[], points: readonly PointSummary[]): string | undefined {
   const getEndTime = ({ endedAt = '' }: RunListing) => Date.parse(endedAt)

@@ -79,8 +79,8 @@ function wasMissed({ info }: ScheduleDescription, due: number | undefined): bool
 }
 
 /**
- * Returns true if a backup was due outside the source's backup windows. One run then waits for the next window, and later runs are skipped
- * on purpose.
+ * Returns true if `due` (epoch milliseconds) is outside the hours in which the source allows backups. The run that started then waits for
+ * the next backup window. Temporal skips the schedule's later runs in the meantime, which is expected and not a fault.
  */
 function waitsForWindow({ sources }: Config, { workflowType, input }: DesiredSchedule, due: number | undefined): boolean {
   const windows = sources[input['source'] ?? '']?.windows

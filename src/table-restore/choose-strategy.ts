@@ -21,7 +21,7 @@ type MergePlan = Extract<TableRestorePlan, { way: 'merge' }>
 export interface NewTableNaming {
   /** The name of the new table, as the user typed it. */
   into?: string | undefined
-  /** Suffix for the generated table name, used if `into` is not given. */
+  /** If `into` is not given, the new table is named `<table>_recovered_<suffix>`. */
   suffix: string
 }
 

@@ -137,7 +137,7 @@ export interface TableRestoreDatabases {
   /** Connection string of the restored instance. `live()` resolves to the connection string of the live database. */
   restored: string
   live(): Promise<string>
-  /** Suffix for generated table names. */
+  /** Used in the name `<table>_recovered_<suffix>` if the restored rows are copied into a new table. */
   suffix: string
   signal: AbortSignal
 }

@@ -53,8 +53,11 @@ async function findRestartedSequences(sessions: TableRestoreSessions, { table }:
 }
 
 /**
- * Throws SOURCE_UNFIT if a sequence was restarted and new live rows appear to reuse the keys of backed-up rows. After a merge, rows that
- * referenced a deleted row would point to an unrelated new row.
+ * Checks that backed-up rows can be merged into a live table whose key sequence was reset after the backup. New live rows may then have the
+ * keys of old rows, so references to an old row would point to an unrelated new row.
+ *
+ * @param changed - SQL that selects the rows whose key exists in both the backup and the live table, with different values.
+ * @throws SOURCE_UNFIT if a sequence was reset and such rows exist.
  */
 export async function requireNoReusedKeys(sessions: TableRestoreSessions, plan: TableRestorePlan, changed: string): Promise<void> {
   const [sequence] = await findRestartedSequences(sessions, plan)

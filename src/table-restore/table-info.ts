@@ -14,7 +14,10 @@ export interface TableInfo {
   forcesPolicies: boolean
   /** True if an INSERT trigger is ENABLE ALWAYS or ENABLE REPLICA, and so fires in a session that has triggers disabled. */
   hasReplicaTriggers: boolean
-  /** True if attaching this table as a partition locks a default partition, or tables related by a foreign key. */
+  /**
+   * True if ATTACH PARTITION for this table would also lock other tables. That happens if the parent table has a default partition, or is
+   * on either side of a foreign key.
+   */
   attachBlocksOthers: boolean
   /** The table's privileges and policies as one string, for detecting changes. */
   access: string

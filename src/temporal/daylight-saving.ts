@@ -51,8 +51,8 @@ function toCalendarSpecs(locals: readonly number[]): CalendarSpec[] {
 }
 
 /**
- * Counts how many dates in `YEARS` match a yearly rule, such as "Sunday between March 25 and 31". `sample` supplies the month and weekday,
- * and `start` and `end` the range of days.
+ * Counts the dates, over all `YEARS`, that have the same month and weekday as `sample` and a day of the month from `start` to `end`. An
+ * example is all Sundays from March 25 to 31.
  */
 function countDays(sample: Date, start: number, end: number): number {
   const days = Array.from({ length: end - start + 1 }, (_, index) => start + index)

@@ -27,8 +27,8 @@ export interface DesiredSchedule {
 export const SCHEDULE_PREFIX = 'holdfast/'
 
 /**
- * The catch-up window and jitter of each scheduled workflow type. Missed backups, verifications and retention runs still start much later.
- * A late readiness check or WAL switch is useless, so their windows are short.
+ * The Temporal catch-up window (how late a missed run may still start) and jitter of each scheduled workflow type. A late backup or
+ * verification is still useful, so those windows are long. Frequent jobs have short windows, because their next run is due soon.
  */
 const POLICY = {
   backup: { catchupWindow: '1 day', jitter: '1 minute' },

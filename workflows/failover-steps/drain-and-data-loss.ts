@@ -8,11 +8,11 @@ import type { SwitchJob } from './step-runner.ts'
 const STREAMED_REPLAY_TIMEOUT_MS = { planned: 60_000, unplanned: 5_000 }
 
 /**
- * Waits until the standby has replayed the old primary's shutdown checkpoint, without using the WAL archive. This step changes nothing, so
- * the failover can still be rolled back.
+ * Waits until the standby has replayed the old primary's last WAL record (its shutdown checkpoint), received by streaming replication.
+ * Changes nothing, so the failover can still be rolled back.
  *
- * @returns Undefined if the shutdown was not clean, or if the wait fails in an unplanned failover. A planned switchover waits for an
- *   operator instead.
+ * @returns A summary, or undefined if the old primary did not shut down cleanly or the wait fails in an unplanned failover. If the wait
+ *   fails in a planned switchover, the run pauses for an operator's decision.
  */
 export async function awaitStreamedWal({ run, steps, plan, mode }: SwitchJob, fence: FenceSummary): Promise<DrainSummary | undefined> {
   const { clean, lsn, timeline } = fence
@@ -33,8 +33,8 @@ export async function awaitStreamedWal({ run, steps, plan, mode }: SwitchJob, fe
 }
 
 /**
- * Archives the remaining WAL of the old primary, and waits for the standby to replay that WAL. Call it only after the point of no return: a
- * partly filled segment is archived, so the old primary can never continue its timeline.
+ * Archives the remaining WAL of the old primary, and waits for the standby to replay it. Call this function only once the failover can no
+ * longer be rolled back. It archives a partly filled segment, so the old primary must never write to that segment again.
  */
 export async function drainWal(job: SwitchJob, fence: FenceSummary): Promise<DrainSummary> {
   const { steps, plan, acceptLoss } = job
@@ -70,8 +70,8 @@ export async function archiveRemainingWal(job: SwitchJob, drain: DrainSummary): 
 }
 
 /**
- * Makes the new primary archive the WAL that it received as a standby and that is missing from the archive. Does nothing if the old
- * primary's remaining WAL was already archived and replayed.
+ * Closes the gap in the WAL archive after a failover in which the old primary could not archive its last segments. The new primary received
+ * that WAL by streaming while it was the standby, and archives it now. Does nothing if that WAL was already archived and replayed.
  */
 export async function archiveInheritedWal({ steps, plan: { group, to, toHost } }: SwitchJob, drain: DrainSummary): Promise<DrainSummary> {
   if (drain.reachable) return drain

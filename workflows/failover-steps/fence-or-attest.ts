@@ -10,8 +10,8 @@ import type { SwitchJob } from './step-runner.ts'
 const STEP_NAME = 'fenceOldPrimary'
 
 /**
- * Fences the old primary, and retries until the fence succeeds or an operator aborts. Operators may confirm the fence manually, unless the
- * site is known to be running.
+ * Fences the old primary: ensures that it accepts no more writes. Retries until that succeeds or an operator aborts the failover. If the
+ * host is unreachable in an unplanned failover, operators may instead confirm that the server is down.
  */
 export async function fenceOldPrimarySite(job: SwitchJob): Promise<FenceSummary> {
   const { run, operator, plan, mode } = job
@@ -67,7 +67,10 @@ async function awaitManualConfirmation({ run, operator, plan }: SwitchJob, first
   }
 }
 
-/** Probes the old primary from the standby's host and from the control worker. Returns the reason to reject a confirmation, if any. */
+/**
+ * Checks an operator's claim that the old primary is down, by probing it from the standby's host and from the control worker. Returns a
+ * message if the old primary still runs, and otherwise undefined.
+ */
 async function probeOldPrimary({ group, from, fromHost, to, toHost }: FailoverPlan): Promise<string | undefined> {
   const input = { group, site: from, standby: to }
   const probes = await Promise.all([siteWorker(toHost).signsOfLife(input, from), control.signsOfLife(input, from)])
@@ -77,8 +80,8 @@ async function probeOldPrimary({ group, from, fromHost, to, toHost }: FailoverPl
 }
 
 /**
- * Fences the old primary through the worker on its host, which is the only way to stop the server cleanly. A planned switchover waits up to
- * a minute for that worker, because the worker may have crashed after stopping the database.
+ * Stops the old primary and blocks further writes (fencing), through the Holdfast worker on its host. Only that worker can shut the server
+ * down cleanly. A planned switchover waits up to a minute for the worker to take the task, so that a crashed worker has time to restart.
  */
 function fenceOnHost({ plan: { group, from, fromHost, epoch }, mode }: SwitchJob): Promise<FenceSummary> {
   const worker = siteWorker(fromHost, mode === 'planned' ? { scheduleToStartTimeout: '1m' } : {})
@@ -111,8 +114,8 @@ function toAttestedFence({ actor, secondPerson, reason }: Attestation): FenceSum
 }
 
 /**
- * Lifts the fence of the old primary when a failover is rolled back. First raises the standby's fencing epoch, so that a stale attempt
- * cannot promote the standby afterwards.
+ * Lets the old primary accept writes again when a failover is rolled back. First increments the epoch (fencing token) on the standby. The
+ * standby then rejects any delayed promotion request from this failover, which would otherwise create a second primary.
  *
  * @throws PAST_NO_RETURN if the standby is already promoted.
  */

@@ -38,8 +38,8 @@ export function createOperatorControl(run: Run) {
     throwIfAborted()
   }
   /**
-   * Waits for an operator's decision on a failed step. Each wait starts without a decision, so a rejected fence confirmation is never
-   * reused.
+   * Waits until operators decide how to continue after a failed step. Input from an earlier wait is discarded, so operators must confirm
+   * again that the old primary is down if their previous confirmation was rejected.
    */
   const waitAtStep = async (name: string, problem: string, actions: string[]) => {
     const step: NonNullable<OperatorState['waitingStep']> = { name, actions }

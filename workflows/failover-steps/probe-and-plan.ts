@@ -19,8 +19,8 @@ const PROBE_OPTIONS = {
  */
 const MAX_PROBE_ROUNDS = 3
 /**
- * If operators take longer than this to approve a failover plan, the plan is built again to check that it still applies. The group's
- * approval timeout is used instead if it is shorter.
+ * Maximum time between showing a failover plan and its approval. After a slower approval, the plan is rebuilt to check that it is still
+ * current. If the failover group's approval timeout is shorter, that timeout is the limit.
  */
 const MAX_PLAN_AGE_MS = 60_000
 

@@ -14,8 +14,8 @@ const rebuildWorker = (host: string) => siteWorker(host, { startToCloseTimeout: 
 export const NO_LOST_WRITES: LostWrites = { known: true, transactions: 0, tables: [], exported: [], bytes: 0 }
 
 /**
- * Rebuilds the site `plan.to` as a standby of the site `plan.from`. Set `isDisposable` if all of the site's data came from the primary. No
- * writes are then exported, and the old data is not kept.
+ * Rebuilds the site `plan.to` as a standby of the primary `plan.from`. First exports any transactions that exist only on `plan.to`. If the
+ * caller knows that there are none, `isDisposable` skips the export and allows the old data to be deleted.
  */
 export async function rebuildSite(job: GroupJob, { isDisposable = false } = {}) {
   const { run, steps, plan } = job

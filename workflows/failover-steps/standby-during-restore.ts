@@ -10,16 +10,18 @@ import type { Run } from '../lib/run-state.ts'
 import { probeAllSites, probeAndPlan } from './probe-and-plan.ts'
 
 /**
- * The state of the standby during a restore in place. In the states `fenced` and `committed`, the primary's data may have been replaced.
+ * The state of the standby while a restore overwrites its primary: untouched (`serving`), being stopped (`fencing`), stopped while the
+ * primary's data may be changing (`fenced`), or stopped after the primary's data was replaced (`committed`).
  */
 type StandbyStage = 'serving' | 'fencing' | 'fenced' | 'committed'
 
 /**
- * Checks that the standby can be fenced for a restore in place, and registers a rollback action that lifts the fence. Call this function
- * before registering the rollback of the restore itself, because rollback actions run in reverse order.
+ * Prepares to fence the standby (stop it and block its restart) while a restore overwrites the primary. Checks that this is safe, and
+ * registers a rollback action that restarts the standby. Call this function before registering the restore's own rollback: rollback actions
+ * run in reverse order, and the primary must be rolled back first.
  *
  * @param host - The host of the site that is restored.
- * @returns The actions on the standby site, in the order in which a restore calls them.
+ * @returns The operations on the standby, in the order in which a restore calls them.
  * @throws NOT_READY if the standby cannot be fenced, or may have data that exists nowhere else.
  */
 export async function prepareStandbyForRestore(run: Run, group: string, host: string | undefined) {
@@ -78,8 +80,8 @@ function warnAboutLostWrites(run: Run, { standby, lostWrites, keptDataDir }: Sta
 type GroupSites = Record<'group' | 'primary' | 'site', string>
 
 /**
- * Checks that a rollback may restart the standby. Throws STANDBY_UNHEALTHY if the restore has already replaced the primary's data, or if
- * that cannot be determined.
+ * Checks that the stopped standby may be restarted after a failed restore of its primary. Throws STANDBY_UNHEALTHY if the restore has
+ * replaced the primary's data, so that the standby no longer matches it, or if that cannot be determined.
  */
 async function requireNotDiverged(check: Promise<{ hasDiverged: boolean }>, { group, primary, site }: GroupSites): Promise<void> {
   const refuse = (reason: string, next: string) => workflowFailure('STANDBY_UNHEALTHY', `Cannot start ${site} again: ${reason}`, { next })

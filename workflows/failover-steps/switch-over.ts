@@ -36,8 +36,8 @@ export function createPhaseTimer(start: number) {
 }
 
 /**
- * Executes an approved failover plan. A failure before the point of no return rolls back the fence. After that point, the run cannot be
- * cancelled.
+ * Executes an approved failover plan: fences (stops) the old primary, waits for its WAL, and promotes the standby. A failure or
+ * cancellation before the first irreversible step restarts the old primary. From that step on, the run cannot be cancelled.
  */
 export async function switchOver(job: SwitchJob, clock: PhaseTimer): Promise<SwitchReport> {
   const { run, operator, plan, mode } = job

@@ -105,8 +105,9 @@ export const siteWorker = (host: string, overrides: ActivityOptions = {}) =>
   })
 
 /**
- * Returns a proxy that runs rollback activities on `host`, or on any data worker, with unlimited retries. An activity fails after 15
- * seconds if the host has no worker, because a failover may be waiting for this run's locks.
+ * Returns a proxy that runs rollback activities with unlimited retries on `host`, or on any data worker if `host` is undefined. If no
+ * worker on `host` starts an activity within 15 seconds, the activity fails. Waiting longer would keep this workflow's locks held, which
+ * could block a failover.
  */
 export const rollbackWorker = (host: string | undefined, overrides: ActivityOptions = {}) =>
   createProxy<DataActivities>({

@@ -8,8 +8,8 @@ import { rootFailure } from './failure.ts'
 import { type Run, unlessEmpty } from './run-state.ts'
 
 /**
- * Workflows that do not retry writing their audit record if the repository is unreachable. A recovery needs only read access and should not
- * be delayed by a failed write, which the storage client has already retried.
+ * Recovery workflows. If the repository is unreachable, they do not retry the activity that writes their audit record. A recovery must not
+ * wait for that write, and the storage client has already retried it.
  */
 const RECOVERY_WORKFLOWS: readonly WorkflowType[] = ['restore', 'verifyRestore', 'pointInTimeRecovery', 'copyBack', 'recoverSite']
 

@@ -56,8 +56,8 @@ export async function requireReadable(
 }
 
 /**
- * Runs `body` while holding the locks, and retrieves an archived recovery point on demand. If `body` needs such a recovery point (see
- * `requireReadable`), releases the locks, waits for the retrieval, and calls `body` again with the recovery point's id.
+ * Runs `body` while holding the locks. If `body` finds that its recovery point is in cold storage such as Glacier (see `requireReadable`),
+ * releases the locks and waits until the data is retrieved. Then takes the locks again and reruns `body` with that recovery point's ID.
  */
 export async function withLocksAndRetrieval<T>(run: Run, lock: LockOptions, body: (retrievedId?: string) => Promise<T>): Promise<T> {
   let archived: ArchivedPoint | undefined

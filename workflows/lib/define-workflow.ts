@@ -25,9 +25,9 @@ interface WorkflowDefinition<T extends WorkflowType> {
 }
 
 /**
- * Creates a workflow function. It validates the input, takes the locks, executes the steps, and records how the run ended, whether it
- * succeeded, failed or was cancelled. If the record of a successful run cannot be written, the outcome is degraded and `recordMissing` has
- * the reason.
+ * Creates a Temporal workflow function that validates its input, acquires the resource locks, calls `execute`, and writes an audit record
+ * on success, failure or cancellation. If the work succeeds but the audit record cannot be written, the result has the outcome `degraded`,
+ * with the reason in `recordMissing`.
  */
 export function defineWorkflow<T extends WorkflowType>(workflow: T, { kind, isAudited, lock, execute }: WorkflowDefinition<T>) {
   return async (rawInput: WorkflowInput<T>): Promise<WorkflowResult<T>> => {
@@ -81,7 +81,8 @@ async function withAuditRecord(run: Run, subject: AuditSubject, body: () => Prom
 const ABORT_CODES = ['ABORTED', 'CONFIRM_MISMATCH']
 
 /**
- * Workflows whose automatic runs end as skipped instead of failed if a lock is busy. The next backup or scheduled run repeats their work.
+ * Workflow types for which a busy lock is not a failure, if a schedule or a parent workflow started the run. The run ends as `skipped`,
+ * because the next automatic run does the same work.
  */
 const POSTPONABLE_WORKFLOWS = ['retention', 'replicate']
 

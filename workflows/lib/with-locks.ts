@@ -17,7 +17,10 @@ export interface LockOptions {
   description: string
 }
 
-/** The replies to this run's lock requests, by resource. Nested `withLocks` calls share this map, because a signal has only one handler. */
+/**
+ * The responses to this run's lock requests, by resource name. The responses arrive as a Temporal signal, and a signal can have only one
+ * handler, so nested `withLocks` calls share this map.
+ */
 const answers = new Map<string, LockAnswer>()
 const preemptHandlers = new Map<string, (by: string) => void>()
 

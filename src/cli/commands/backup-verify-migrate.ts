@@ -105,7 +105,7 @@ function formatVerification(source: string, result: VerificationResult): string[
 interface BulkVerifyOptions {
   source: string
   depth: string
-  /** The repository whose replicas are verified. Defaults to the source's own recovery points. */
+  /** The repository that holds the backups to verify. Defaults to the repository that the source is backed up to. */
   repository?: string | undefined
   /** If true, also retrieves and verifies recovery points in an archive storage class, waiting for each retrieval. */
   retrieve: boolean
@@ -162,6 +162,9 @@ function listPointsToVerify(context: CommandContext, { source, repository }: Bul
   })
 }
 
-/** Returns true if the recovery point passed a verification of at least this depth. The depths `restore` and `full` count as equal. */
+/**
+ * Returns true if a backup has passed a verification that is at least as thorough as `depth`. The depths are, in ascending order, `list`,
+ * `read`, `restore` and `full`. As an exception, a passed `restore` verification also satisfies `full`.
+ */
 const isVerifiedAtDepth = ({ verified, verification }: PointSummary, depth: VerificationDepth): boolean =>
   isRestoreDepth(depth) ? verified : verification?.ok === true && getDepthRank(verification) >= getDepthRank({ depth })

@@ -12,7 +12,7 @@ import { listRequiredTools } from './tools.ts'
 export interface RecoveryPrerequisite {
   kind: 'configuration' | 'key' | 'secret' | 'file' | 'repository' | 'program' | 'host' | 'service'
   name: string
-  /** The configuration key or the purpose that requires this prerequisite. */
+  /** Why a recovery needs this item: the configuration key that refers to it, or a short description of its use. */
   usedBy: string
   /** True if the prerequisite is present on this machine. Undefined if its presence cannot be checked. */
   isPresent?: boolean
@@ -79,8 +79,8 @@ const COMMAND_KEYS = new Set([
 ])
 
 /**
- * Lists the programs that the user-defined commands in the configuration run. The `purpose` of each program is its configuration key. Skips
- * program names that contain a placeholder, and everything under a `checks` key.
+ * Searches a configuration value recursively for user-defined commands, and returns the program of each command with its configuration key
+ * as `purpose`. Skips program names with a `{placeholder}`, and the verification checks under `checks`.
  */
 function findUserPrograms(value: unknown, path: string[]): RequiredProgram[] {
   const [key = '', parentKey] = path.toReversed()

@@ -114,8 +114,8 @@ const CHECK_ADDRESS_HINT = 'check the address: the repository must have a folder
 const MAX_SUGGESTED_IDS = 5
 
 /**
- * Reads the manifest of the requested recovery point. For `latest`, selects among the recovery points with a trusted signature, by the same
- * rules as a normal restore.
+ * Reads the manifest of the requested recovery point, given as an ID or as `latest`. `latest` considers only recovery points that are
+ * signed with a trusted key, and `chooseForRestore` picks among them.
  */
 async function selectManifest(catalog: Catalog, request: OfflineRequest): Promise<{ manifest: Manifest; warnings: string[] }> {
   const { source, point, repository } = request

@@ -35,7 +35,10 @@ const kinds = z
  * it from a configured value.
  */
 export const DEFAULT_KEEP_LAST = 7
-/** The default number of recovery points to keep, by driver and kind. Lists only drivers that create many recovery points. */
+/**
+ * The default number of recovery points to keep, by driver and then by kind of backup. Only drivers that take frequent backups have these
+ * defaults.
+ */
 const DEFAULT_KEEP_LAST_BY_KIND: Readonly<Record<string, Readonly<Partial<Record<PointKind, number>>>>> = {
   rocksdb: { scheduled: 7, incremental: 10 },
   bucket: { scheduled: 7, incremental: 30 },
@@ -82,5 +85,5 @@ export const scheduleRules = {
   monthly: optionalPeriodCount('months'),
   yearly: optionalPeriodCount('years'),
 }
-/** The keys of a schedule that are retention rules. */
+/** The names of the retention settings that a backup schedule can have in the configuration. */
 export const SCHEDULE_RULES = Object.keys(scheduleRules) as (keyof typeof scheduleRules)[]

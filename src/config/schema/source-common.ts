@@ -39,7 +39,10 @@ const schedule = z.strictObject({
   ...scheduleRules,
 })
 
-/** Builds the schema of a source's `schedules`. The valid schedule names are the given `kinds`, plus `retention` and `verify`. */
+/**
+ * Builds the schema of a source's `schedules` setting, a map from job name to schedule. The allowed names are the driver's own jobs in
+ * `kinds`, such as `full`, plus `retention` and `verify`.
+ */
 export const buildSchedulesSchema = <const K extends string>(...kinds: K[]) =>
   z.partialRecord(z.enum([...kinds, 'retention', 'verify']), schedule).default({})
 

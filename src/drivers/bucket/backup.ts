@@ -29,7 +29,10 @@ import { recordingSelection, selectionSettings } from './selection.ts'
 
 type BucketBackupJob = BackupJob<BucketSourceConfig>
 
-/** The state of one object key in the source bucket (`listed`), in the base recovery point (`base`) and in earlier attempts (`resumed`). */
+/**
+ * The records for one object key that a backup compares: the object in the live bucket (`listed`), its index entry in the previous backup
+ * (`base`), and its index entry from an interrupted attempt of this backup (`resumed`).
+ */
 type KeyState = { listed: ListedObject; base: PackedEntry; resumed: PackedEntry }
 
 /** Backs up a bucket into the repository. Objects are concatenated into large artifacts, called packs. */
@@ -87,8 +90,10 @@ const findStoredEntry = ({ listed, base, resumed }: JoinedRow<KeyState>): Packed
   [base, resumed].find((entry) => entry && listed && isUnchanged(entry, listed))
 
 /**
- * Prepares one object for the backup. For an unchanged object, returns its existing index entry with the current tags. Otherwise opens the
- * object for reading. The result has neither if the object was deleted.
+ * Starts the requests that are needed to back up one object.
+ *
+ * @returns `stored`, the existing index entry, if the object is unchanged since it was last backed up; `object`, the opened object, if it
+ *   must be read; or neither if it was deleted after the bucket was listed.
  */
 async function prefetch(bucket: BucketClient, row: JoinedRow<KeyState>) {
   const stored = findStoredEntry(row)
@@ -100,8 +105,10 @@ async function prefetch(bucket: BucketClient, row: JoinedRow<KeyState>) {
 }
 
 /**
- * Uploads the index of a bucket backup, and returns the backup's result. `entries` is lazy: it stores each object as its entry is read, and
- * yields undefined for a deleted object.
+ * Uploads the index, which lists every object of a bucket backup, and returns the backup's result.
+ *
+ * @param entries - The index entries. Iterating over them also backs up the objects. An undefined entry stands for an object that was
+ *   deleted during the backup, and is skipped.
  */
 export async function storeIndex(
   job: BucketBackupJob,

@@ -44,7 +44,7 @@ export interface BucketClient extends Required<BucketLocation>, DriverContext {
   client: S3Client
   /** The `Server` header of the latest response. Empty before the first response. */
   server: string
-  /** Counts the objects that the store left out of a listing, but returned when their keys were requested directly. */
+  /** The number of existing objects that were missing from the store's listings (a SeaweedFS defect), and the key of the first. */
   unlisted: { count: number; firstKey?: string }
   /** Sends an S3 request, with retries while the store is unreachable. The job's signal aborts the request. */
   send<Input extends ServiceInputTypes, Output extends ServiceOutputTypes>(

@@ -19,8 +19,9 @@ export function getConfiguredCopyBucket(config: BucketSourceConfig): BucketLocat
 }
 
 /**
- * Returns the `copyTo` bucket that holds the objects of a recovery point, if any. The location comes from the manifest, and the credentials
- * from the current configuration. Reading tags is disabled, because the index already has the tags.
+ * Returns the bucket into which a backup copied its objects (the `copyTo` setting), or undefined if they are in the repository. The
+ * location comes from the backup's manifest, and the credentials from the current configuration. Object tags are not read from this bucket,
+ * because the backup's object index already has them.
  */
 export function getRecordedCopyBucket({
   config,

@@ -145,8 +145,8 @@ async function applyRestore(job: InPlaceJob, bucket: BucketClient) {
 }
 
 /**
- * Joins the recovery point's index with a listing of the destination bucket, for the keys to restore. Skips live objects that the backup
- * excluded, so that the restore never deletes them.
+ * Yields one row per object key to restore or delete, with the backed-up object (`entry`) and the live object (`listed`), either of which
+ * may be absent. Skips live objects that the backup's filters excluded, so that the restore never deletes them.
  */
 function joinIndexWithListing({ config, dir, manifest, options }: InPlaceJob, bucket: BucketClient) {
   const isSelected = createRestoreFilter(config, options.parts)
@@ -164,8 +164,8 @@ async function isAlreadyRestored(bucket: BucketClient, entry: ObjectIndexEntry, 
 }
 
 /**
- * Writes the listed objects to the destination bucket. Uses server-side copies if the objects are in a `copyTo` bucket in the same store as
- * the destination.
+ * Writes backed-up objects to the bucket `to`. If the backup is itself a bucket (the `copyTo` setting) on the same S3 service, the objects
+ * are copied on the server instead of being downloaded and uploaded.
  */
 function writeObjects(job: InPlaceJob, to: BucketClient, entries: AsyncIterable<ObjectIndexEntry>): Promise<void> {
   const copyBucket = getRecordedCopyBucket(job)

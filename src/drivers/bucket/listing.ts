@@ -140,8 +140,8 @@ function getKeyPrefixes(key: string, prefix: string, separator: RegExp): string[
 const PROBE_CONCURRENCY = 8
 
 /**
- * Adds objects that SeaweedFS omitted from a listing. Each key in `names` that is not listed is requested directly, and added if the object
- * exists.
+ * Returns `objects` plus the objects that SeaweedFS wrongly left out of that listing. `names` are the keys that may be affected. Each of
+ * them that is absent from `objects` is requested individually to find out whether it exists.
  */
 async function addUnlistedObjects(
   bucket: BucketClient,

@@ -9,7 +9,7 @@ import { requireArtifactByRole } from '../kit/manifest.ts'
 import { mergeJoin, parseLines } from '../kit/sorted-index.ts'
 import type { BucketSourceConfig } from './config.ts'
 
-/** A job that reads a recovery point of a bucket. */
+/** The parameters for reading a bucket backup: a restore job without a target directory. */
 export type BucketRestoreJob = Omit<RestoreJob<BucketSourceConfig>, 'dir'>
 
 /** The fields that an S3 listing returns for one object. */
@@ -38,7 +38,7 @@ export interface PackedEntry extends BucketObjectInfo {
 /** The index entry of an object whose data is stored in the `copyTo` bucket. `at` identifies the object version in that bucket. */
 export interface VersionedEntry extends BucketObjectInfo {
   at: { version: string; etag: string }
-  /** BLAKE3 hash of the object's data. Set only if the data was copied through the worker. */
+  /** BLAKE3 hash of the object's data. Absent after a server-side copy, because the worker then never reads the data. */
   blake3?: string
 }
 
@@ -72,9 +72,9 @@ export function parseIndex<T extends BucketObjectInfo = ObjectIndexEntry>(stream
 }
 
 /**
- * Opens the index of the recovery point that an incremental backup is based on. Returns no entries, which causes a full backup, in three
- * cases: no base exists, the base used another storage `method`, or this worker has no age identity to decrypt the index. The last case
- * adds a warning.
+ * Opens the object index of the previous backup, against which an incremental backup detects changes. Returns no entries, which causes a
+ * full backup, if no previous backup exists or if it used the other `method` (`pack` stores objects in the repository, `copy` in a second
+ * bucket). Does the same, with a warning, if this worker lacks the key to decrypt the index.
  */
 export async function readBaseIndex<T extends ObjectIndexEntry>(
   { base, baseSource }: BackupRequest,

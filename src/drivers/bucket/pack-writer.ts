@@ -9,8 +9,8 @@ import { formatIndexLine, type PackedEntry, parseIndex } from './object-index.ts
 import { hashChunks, type OpenObject } from './read-object.ts'
 
 /**
- * A record of one completed pack artifact, which lets the next attempt of the same backup reuse that pack. Packs are filled in key order,
- * so the concatenated `entries` of all checkpoints are in key order too.
+ * A record of one uploaded pack (a file of concatenated bucket objects), so that a retry of the backup can skip these objects. `entries`
+ * refers to the list of the pack's objects in key order, and `previous` to the checkpoint of the preceding pack.
  */
 interface Checkpoint {
   pack: Artifact
@@ -19,10 +19,10 @@ interface Checkpoint {
 }
 
 /**
- * Creates a writer that concatenates objects into pack artifacts of about `packBytes` each. Checkpoints for a retry are written only if the
- * request has a `saveCheckpoint` callback.
+ * Creates a writer that concatenates bucket objects into packs, which are files of about `packBytes` each. If the request has a `saveCheckpoint`
+ * callback, the writer stores a checkpoint after each pack and passes it to that callback, so that a retry can resume.
  *
- * @param resumedPacks - Number of packs from earlier attempts. Numbering continues after it.
+ * @param resumedPacks - The number of packs that earlier attempts uploaded. New packs are numbered after them.
  */
 export function createPackWriter({ request, sink }: BackupJob<unknown>, packBytes: number, resumedPacks: number) {
   const artifacts: Artifact[] = []
@@ -70,8 +70,8 @@ export function createPackWriter({ request, sink }: BackupJob<unknown>, packByte
 }
 
 /**
- * Returns the pack artifacts that earlier attempts of this backup completed. The result is empty if the checkpoints are missing or corrupt,
- * or if the worker has no age identity to decrypt them. In that case all objects are stored again.
+ * Returns the packs (files of concatenated bucket objects) that earlier attempts of this backup uploaded, so that a retry can skip these
+ * objects. Returns no packs if the attempts' checkpoints are missing or corrupt, or if the worker has no key to decrypt them.
  */
 export async function loadResumedPacks(request: BackupRequest): Promise<{ packs: Artifact[]; entries?: AsyncIterable<PackedEntry> }> {
   if (!request.previousCheckpoint) return { packs: [] }

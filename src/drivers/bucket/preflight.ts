@@ -20,7 +20,7 @@ import type { ListedObject } from './object-index.ts'
 import { headObject } from './read-object.ts'
 import { createKeyFilter } from './selection.ts'
 
-/** Maximum number of keys that the size estimate lists, so that a large bucket is not listed twice. */
+/** Maximum number of objects to list when estimating the size of a backup. The limit keeps the estimate fast for a large bucket. */
 const MAX_SAMPLED_KEYS = 20_000
 
 export function preflight(job: BucketJob): Promise<PreflightResult> {

@@ -31,8 +31,8 @@ export function resolveDestination(config: BucketSourceConfig, { into, mode, par
 }
 
 /**
- * Returns the fingerprint (host, name, prefix and owner) that the operator must confirm before a restore into a bucket. The fingerprint
- * describes the destination bucket, except in mode `empty`, which overwrites nothing and uses the source bucket.
+ * Identifies the bucket that a restore will overwrite, as a string of host, bucket name, prefix and owner that the operator must confirm. A
+ * restore in mode `empty` overwrites nothing, so the string then identifies the source bucket instead of the destination.
  */
 export function identifyDestination(job: BucketJob, options: DriverRestoreOptions): Promise<LiveTarget> {
   const destination = resolveDestination(job.config, options)
@@ -66,11 +66,11 @@ export function requireValidKeyLength({ keyPrefix }: BucketDestination, key: str
 const REPOSITORY_KEY = /(^|\/)holdfast\/v1\//
 
 /**
- * Checks that the destination bucket is safe to restore into. The check runs only before the restore starts, because a retry would find the
- * objects of an earlier attempt. The operator's confirmation cannot override a failure.
+ * Checks that the destination bucket is safe to restore into. Call it only before the first attempt, because a retry would find the objects
+ * that an earlier attempt restored.
  *
- * @throws SOURCE_UNFIT in mode `empty`, if the destination has a selected key.
- * @throws INPUT_INVALID in other modes, if `into` is a Holdfast repository or the source's `copyTo` bucket.
+ * @throws SOURCE_UNFIT in mode `empty`, if the destination already has objects in the key range to restore.
+ * @throws INPUT_INVALID in other modes, if the bucket named by `into` holds backups: a Holdfast repository or the source's `copyTo` bucket.
  */
 export async function checkDestination(job: BucketRestoreJob): Promise<void> {
   const { config, options } = job

@@ -64,7 +64,8 @@ async function writeObjectFiles(job: RestoreJob<BucketSourceConfig>): Promise<nu
 }
 
 /**
- * Reads the listed objects from the `copyTo` bucket or from the repository, and passes each to `consume`. `entries` must be in index order.
+ * Reads the backed-up data of each object in `entries`, and passes it to `consume`. The data comes from the repository, or from the second
+ * bucket (`copyTo`) if the backup copied the objects there. `entries` must be in the order of the backup's object index.
  */
 export function extractObjects(
   job: RestoreJob<BucketSourceConfig>,

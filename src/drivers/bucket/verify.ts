@@ -73,7 +73,10 @@ function compareWithManifest({ manifest }: BucketVerifyJob, { objects, bytes, co
 /** Approximate number of objects that a verification at depth `restore` reads. The sample is spread evenly over the keys. */
 const SAMPLE_SIZE = 20
 
-/** Checks that the `copyTo` bucket has every version in the index. Reads all objects at depth `full`, and a sample otherwise. */
+/**
+ * Verifies a backup whose objects were copied to a second bucket (the `copyTo` setting). Checks that this bucket has every object version
+ * that the backup lists. Downloads all objects if `job.depth` is `full`, and a sample otherwise.
+ */
 async function checkCopyBucket(job: BucketVerifyJob, bucket: BucketClient): Promise<VerificationCheck[]> {
   const { manifest } = job
   const totals: ObjectTotals = { objects: 0, bytes: 0, contents: new Blake3Hasher() }
@@ -110,7 +113,10 @@ async function findReadProblem(bucket: BucketClient, entry: VersionedEntry): Pro
   return entry.blake3 === undefined || entry.blake3 === hasher.digest('hex') ? undefined : 'its content does not match the index'
 }
 
-/** Runs a user-defined check on the `copyTo` bucket if one is given, and otherwise on the restored files. */
+/**
+ * Runs a check from the user's configuration, such as that an object exists with a given size. Objects are read from `bucket` if the backup
+ * copied them to a second bucket, and otherwise from the restored files.
+ */
 async function runUserCheck(job: BucketVerifyJob, bucket: BucketClient | undefined, check: UserDefinedCheck): Promise<VerificationCheck> {
   const { name, key, prefix, bytes, text, atLeast } = check
   if (typeof prefix === 'string') {

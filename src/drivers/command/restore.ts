@@ -58,13 +58,13 @@ export async function cleanup(job: ScratchJob<CommandSourceConfig>): Promise<voi
 }
 
 /**
- * The restore in place for a `command` source. Staging runs a test restore with a full verification. The commit runs the `restore` command
- * on the live store and may be retried, so that command must be idempotent.
+ * Restores a `command` source over its live data, in two steps. `stage` restores the backup into a temporary directory and verifies it.
+ * `commit` runs the user's `restore` command against the live data. That command must be idempotent, because `commit` may be retried.
  */
 export const inPlace: InPlace<CommandSourceConfig, undefined> = {
   /**
-   * Identifies the live store with the source's `fingerprint` command. The output must not depend on the contents of the store, so that a
-   * restore does not change the fingerprint.
+   * Runs the source's `fingerprint` command, which prints an identifier of the live data store. The operator confirms this identifier
+   * before the store is overwritten. It must not depend on the stored data, so that it is unchanged after a restore.
    */
   async identify(job) {
     const { stdout } = await runCommand(job, job.config.commands.fingerprint ?? [], { target: 'source' })

@@ -34,8 +34,9 @@ export interface TreeChange {
 export type TreeComparison = Awaited<ReturnType<typeof createComparison>>
 
 /**
- * Prepares a comparison of the requested paths in a recovery point with the live files in `root` that `selection` covers. The result also
- * holds the include and exclude rules of the backup, so that a restore never deletes a file that the backup excluded.
+ * Collects the inputs for comparing a backup with the live directory `root`: the paths to restore, the current include and exclude rules
+ * (`selection`), and the rules at the time of the backup (`recorded`). The old rules prevent a restore from deleting live files that are
+ * absent from the backup only because they were excluded.
  */
 export async function createComparison(
   job: TreeReadJob,
@@ -116,7 +117,10 @@ async function isSecret(root: string, selection: FileSelection, entry: TreeEntry
   return false
 }
 
-/** True if the restore has no existing files to keep, so that it can replace the root directory with a rename. */
+/**
+ * Returns true if the live directory can be replaced as a whole with one rename. This is not possible if it contains files that the restore
+ * must preserve, such as files that are excluded from backups or were not requested.
+ */
 export async function canReplaceWholeTree(comparison: TreeComparison): Promise<boolean> {
   const walkReport = createWalkReport()
   let all = 0

@@ -155,8 +155,9 @@ export async function resolveRequestedPaths(
 }
 
 /**
- * Yields the index entries as they should appear after a partial restore. If the target of a hard link was not requested, the first
- * requested link becomes the regular file.
+ * Yields the index entries of the files that a restore of selected paths creates. A tar archive stores hard-linked files as one regular
+ * file plus links to it. If that file was not selected, the first selected link is yielded as the regular file, and later links point to
+ * it.
  */
 export async function* filterRequestedEntries(
   entries: AsyncIterable<TreeEntry>,

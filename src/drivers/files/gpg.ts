@@ -1,6 +1,6 @@
 /**
- * Optional GPG encryption of the archive and index. It is applied inside the repository's own encryption, so other modules need no GPG
- * support. An encrypted artifact has the fields `inner: 'gpg'` and `innerRecipients`.
+ * Optional GPG encryption for backups of files. The data is encrypted with GPG first and then passes through the repository's normal
+ * encryption, so only this driver needs to support GPG. Such artifacts are marked with `inner: 'gpg'` and `innerRecipients`.
  */
 import { errors, HoldfastError } from '../../core/errors.ts'
 import type { Artifact } from '../../core/records.ts'

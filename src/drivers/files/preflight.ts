@@ -8,7 +8,7 @@ import { findGitRepository } from './git.ts'
 import { gpgCommand } from './gpg.ts'
 import { createFileSelection, createWalkReport, statTree } from './selection.ts'
 
-/** Maximum number of files that the preflight inspects, so that a large tree is not walked twice. */
+/** Maximum number of files to inspect in the checks before a backup. The limit keeps the checks fast for a large directory tree. */
 const MAX_SAMPLED_FILES = 50_000
 
 export async function preflight({ config, signal, onProgress }: Job<FilesSourceConfig>): Promise<PreflightResult> {

@@ -66,8 +66,8 @@ async function restoreInto(job: RestoreJob<FilesSourceConfig>, into: string): Pr
 }
 
 /**
- * The restore in place for files. The tree is staged on the file system of the live tree, outside `job.dir`. Staging returns a random token
- * that identifies the staging directory.
+ * The steps that restore a backup over the live directory. The files are first extracted to a staging directory on the same file system,
+ * and then moved into place. `stage` passes `commit` a random token that identifies the staging directory.
  */
 export const inPlace: InPlace<FilesSourceConfig, string> = {
   restoreOptions: ['parts', 'mode'],

@@ -73,7 +73,10 @@ export function selectionSettings({ include, exclude, secrets, maxAge, minAge }:
   return { exclude, secrets, ...(include && { include }), ...(maxAge && { maxAge }), ...(minAge && { minAge }) }
 }
 
-/** Returns the file selection (patterns, age limits and secret rules) that was in effect when the backup was taken. */
+/**
+ * Rebuilds the file filter (include and exclude patterns, age limits, and rules for files with secrets) from the settings in a backup's
+ * manifest. Age limits are relative to the time of the backup.
+ */
 export function recordedSelection({ consistency }: Manifest): FileSelection {
   const settings = consistency['selection'] as SelectionConfig | undefined
   return settings ? createFileSelection(settings, Date.parse(consistency.time)) : SELECT_ALL

@@ -86,7 +86,7 @@ export async function chooseKeptDir(destination: TreeDestination): Promise<strin
 interface TreeSwapJournal {
   method: 'rename' | 'files'
   keptDir: string
-  /** The fingerprint that the operator confirmed. */
+  /** The identity of the destination directory (host, path, device and inode) that the operator confirmed for replacement. */
   confirmed: string
 }
 
@@ -106,8 +106,9 @@ export async function writeRunMarker(keptDir: string, run: string): Promise<void
 }
 
 /**
- * Returns the directory that holds the replaced files if an earlier attempt has already moved the restored tree into place, and otherwise
- * undefined. That directory is recognized by the inode in the confirmed fingerprint, or by a marker file with this run's ID.
+ * Detects whether an earlier attempt has already moved the restored files into place. If so, returns the `pre_restore_` directory that
+ * holds the replaced files. That directory either has the inode of the original destination, which is part of `confirm`, or contains a
+ * marker file with the ID `run`.
  */
 export async function findCompletedSwap(destination: TreeDestination, run: string, confirm: string): Promise<string | undefined> {
   for (const name of await readdir(destination.workDir)) {

@@ -32,10 +32,7 @@ import {
 } from './staging.ts'
 import type { TreeEntry } from './tree-index.ts'
 
-/**
- * A restore job with the operator's confirmation. The last path segment of its scratch directory `dir` is used as the ID of this restore
- * run.
- */
+/** A job that restores files over the live directory, with the operator's confirmation. `basename(dir)` serves as the ID of the restore. */
 type SwapJob = RestoreJob<FilesSourceConfig> & { confirm: string }
 
 /** The directories that are involved in moving a staged tree into its destination. */
@@ -52,7 +49,10 @@ interface SwapPaths {
  */
 export const resolveMode = ({ mode, parts }: DriverRestoreOptions): 'empty' | 'replace' | 'upsert' => mode ?? (parts ? 'upsert' : 'replace')
 
-/** Moves a staged tree into `folder`, replacing the files that `selection` covers. `token` identifies the attempt that staged the tree. */
+/**
+ * Moves restored files from their staging directory into the live `folder`, replacing the files that `selection` covers. `token` identifies
+ * the attempt that prepared the staging directory. Throws if another attempt has replaced that directory.
+ */
 export async function commitStagedTree(
   job: SwapJob,
   folder: string,
@@ -208,8 +208,8 @@ async function moveIntoPlace(paths: SwapPaths, staged: TreeEntry, existing: Tree
 }
 
 /**
- * Keeps the old version of a path that the restore is about to replace. A file is hard-linked, so that its path never disappears. If the
- * old or the new entry is a directory, the old entry is moved instead.
+ * Saves a live file or directory in `paths.keptDir` before the restore replaces it. A file is hard-linked, so that applications never find
+ * it missing. If the old or the new entry is a directory, the old entry is moved instead.
  */
 async function saveReplacedEntry(paths: SwapPaths, staged: TreeEntry, existing: TreeEntry): Promise<void> {
   if (existing.type === 'folder' || staged.type === 'folder') return moveToKeptDir(paths, existing.path)

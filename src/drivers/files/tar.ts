@@ -23,8 +23,8 @@ export interface TreeArchiveOptions {
   /** Called and awaited for each archived entry, in archive order. */
   onEntry(entry: TreeEntry): void | Promise<void>
   /**
-   * Called for each file that contains a secret. Such a file is normally left out of the archive. `isStreamed` is true if the file was too
-   * large to buffer, so that its data is already in the output.
+   * Called for each file in which the scan finds a secret. `rule` names the kind of secret. If `isStreamed` is false, the file is left out
+   * of the archive. If true, the file was too large to buffer during the scan, and the archive already contains it.
    */
   onSecret?(path: BytePath, rule: string, isStreamed: boolean): void
   /** Called for a path that was deleted after the directory listing, before tar could read it. */

@@ -9,7 +9,8 @@ import { formatInPlaceCommand } from '../../core/shell.ts'
 import type { LiveTarget, RestoreDiff } from '../driver.ts'
 
 /**
- * Returns a CONFIRM_MISMATCH error with the command that confirms the restore. The workflow adds the other restore options to that command.
+ * Builds the CONFIRM_MISMATCH error for a restore that would overwrite live data, if the operator's confirmation is missing or wrong. The
+ * error shows a command line with the correct confirmation. The workflow appends the operator's other options to that command line.
  */
 export function confirmMismatch(
   { source, id, createdAt }: Manifest,

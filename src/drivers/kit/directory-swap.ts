@@ -36,8 +36,8 @@ export interface SwapTarget {
   /** How long the processes may take to exit after the stop command has returned. */
   stopTimeoutMs: number
   /**
-   * Returns the path of the server's PID file if `findUsers` cannot detect the server's process. Called before the stop command. The server
-   * counts as stopped once the PID file is deleted.
+   * Returns the path of the server's PID file if the server is running but its processes are not visible, for example because it runs in
+   * another container. Called before the stop command. The restore then waits until the server has deleted that file.
    */
   findHiddenPidFile?(): Promise<string | undefined>
   /**
@@ -54,8 +54,8 @@ export interface StagedDirectory {
   path: string
   inode: string
   /**
-   * The inode of the live directory before the swap. A repeated commit uses this inode to find the old directory after the journal was
-   * removed.
+   * The inode of the live directory before it is replaced by the staged directory. A rename keeps the inode, so a retry that runs after the
+   * replacement has finished can still find the old directory.
    */
   replacedInode?: string
 }
@@ -67,10 +67,11 @@ export interface StagedDirectory {
 export const openSwapJournal = (path: string) => openJournal<{ staged: StagedDirectory; kept: string }>(`${path}.restore-under-way`)
 
 /**
- * Creates a new staging directory with the callback `fill`, and flushes the directory to disk. The work of earlier attempts is undone
- * first. After a failure, the staging directory is removed.
+ * Creates a staging directory next to the live directory, calls `fill` to restore the data into it, and flushes it to disk. The changes of
+ * earlier attempts are undone first. After a failure, the staging directory is removed.
  *
- * @param fill - Returns the `path` that will replace the live directory, which is `dir` or inside it, and any other facts for the commit.
+ * @param fill - Returns `path`, the directory that will replace the live directory: either `dir` or a subdirectory. Any other fields that
+ *   it returns are included in the result.
  */
 export async function stageDirectory<T extends { path: string }>(
   target: SwapTarget,

@@ -38,8 +38,10 @@ export async function readPart(manifest: Manifest, source: ArtifactSource, part:
 }
 
 /**
- * Sums a numeric field over the inventory entries whose name starts with `prefix`. `facts` lists candidate field names; for each entry, the
- * first field that exists is used.
+ * Sums a numeric field over a backup's inventory, which maps each backed-up item, such as a table, to its statistics.
+ *
+ * @param prefix - Only items whose name starts with this prefix are counted.
+ * @param facts - Names of the field to sum, in order of preference. An item that has none of these fields counts as 0.
  */
 export function sumFacts(inventory: Inventory, prefix: string, ...facts: string[]): number {
   return Object.entries(inventory)

@@ -14,10 +14,10 @@ import { ifMissing, pathExists } from '../../repository/stores/missing-files.ts'
 const MARKER_FILE = '.holdfast-scratch'
 
 /**
- * Creates an empty scratch directory with mode 0700 and a marker file. Any contents from an earlier attempt are removed. If the worker runs
- * as root, `osUser` becomes the owner.
+ * Creates an empty temporary directory with mode 0700, and deletes any contents from an earlier attempt. Adds a marker file that identifies
+ * the directory as safe to delete. If the worker runs as root, `osUser` becomes the owner.
  *
- * @throws SOURCE_UNFIT if the path exists and is neither an empty nor a marked directory.
+ * @throws SOURCE_UNFIT if the path is a file, or a non-empty directory without the marker file.
  */
 export async function createMarkedDir(dir: string, osUser?: string): Promise<void> {
   await removeMarkedDir(dir)
@@ -35,9 +35,10 @@ export async function ensureMarkedDir(dir: string): Promise<void> {
 }
 
 /**
- * Removes a scratch directory, and the symlink in /tmp that shortens its socket paths. Does nothing if the directory is missing.
+ * Removes a temporary directory that Holdfast created, and the symlink to it in /tmp that keeps Unix socket paths short. Succeeds if the
+ * directory is missing.
  *
- * @throws SOURCE_UNFIT if the path exists and is neither an empty nor a marked directory.
+ * @throws SOURCE_UNFIT if the path is a file, or a non-empty directory without Holdfast's marker file, and so may be user data.
  */
 export async function removeMarkedDir(dir: string): Promise<void> {
   await requireMarkedDir(dir)
@@ -50,9 +51,9 @@ export async function removeMarkedDir(dir: string): Promise<void> {
 }
 
 /**
- * Checks that a path is safe to use and remove as a scratch directory.
+ * Checks that a path can be used as a temporary directory for a restore and deleted afterwards, without destroying user data.
  *
- * @throws SOURCE_UNFIT if the path exists and is neither an empty nor a marked directory.
+ * @throws SOURCE_UNFIT unless the path is missing, an empty directory, or a directory with the marker file that Holdfast writes.
  */
 export async function requireMarkedDir(dir: string): Promise<void> {
   const stats = await lstat(dir).catch(ifMissing(undefined))

@@ -1,6 +1,6 @@
 /**
- * Starts temporary database servers on restored data, and waits until they are ready. Holdfast later stops these servers if the driver sets
- * `startsServers`.
+ * Starts temporary database servers on restored data, and waits until they are ready. A driver that uses this module must set
+ * `startsServers: true`, so that Holdfast stops the servers before it deletes their directories.
  */
 import { once } from 'node:events'
 import { readFile } from 'node:fs/promises'

@@ -90,8 +90,8 @@ export interface TarVisitor {
   /** Receives a file's data in chunks, without the holes of a sparse file. */
   content?(bytes: Buffer): void
   /**
-   * Called after the content of a tar member was read. `digest` is the BLAKE3 hash of a regular file. Return true to forward a member that
-   * was buffered.
+   * Called after an archive member was read. `digest` is the BLAKE3 hash of its content, for regular files only. If `begin` returned `hold`
+   * for this member, return true to write the member to the output; otherwise it is dropped.
    */
   end(member: TarMember, digest: string | undefined): boolean | undefined | Promise<boolean | undefined>
 }

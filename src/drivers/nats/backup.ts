@@ -87,9 +87,11 @@ async function backUpOrOmitStream(job: NatsBackupJob, js: JetStream, name: strin
 }
 
 /**
- * Returns true if the consumer's configuration sets `num_replicas` above 1. A standalone server, as used for verification, rejects a
- * snapshot with such a consumer. The backup therefore omits consumers from that snapshot, and the restore recreates them from
- * `consumers.json`. No state is lost, because a snapshot from a cluster has no more consumer state than that file.
+ * Returns true if the JetStream consumer sets `num_replicas` above 1.
+ *
+ * A single-node server, such as the server for test restores, rejects a stream snapshot that contains such a consumer. The backup then
+ * takes the snapshot without consumers, and the restore recreates them from `consumers.json`. That file has all the consumer state that a
+ * cluster's snapshot would have.
  */
 const hasOwnReplicaCount = ({ config }: ConsumerInfo): boolean => Number(config['num_replicas'] ?? 0) > 1
 

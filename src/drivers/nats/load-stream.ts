@@ -136,8 +136,8 @@ export async function recreateMissingConsumers(
 }
 
 /**
- * Returns the start position for a recreated consumer. A work queue holds only unacknowledged messages and accepts only `deliver_policy:
- * all`.
+ * Returns the delivery policy that makes a recreated consumer resume after the messages that it had acknowledged. A work queue stream
+ * accepts only `deliver_policy: all`, which has the same effect because such a stream deletes acknowledged messages.
  */
 function getStartPosition({ retention }: StreamConfig, { ack_floor: { stream_seq } }: ConsumerInfo): object {
   if (retention === 'workqueue') return { deliver_policy: 'all' }
@@ -148,8 +148,9 @@ function getStartPosition({ retention }: StreamConfig, { ack_floor: { stream_seq
 export const RESTORE_MARKER_KEY = 'holdfast-restore'
 
 /**
- * Returns a stream configuration without public subjects, sources or expiry, so that a restored stream cannot change before it is verified.
- * A later stream update re-enables these settings. The `mirror` setting is kept, because an update cannot add it back.
+ * Returns a stream configuration under which a restored stream cannot gain or lose messages before it is verified. Its subjects are
+ * replaced with a private subject, and its sources and message expiry are disabled. A later stream update restores these settings. `mirror`
+ * is kept, because NATS does not allow an update to add it back.
  */
 export function isolateStreamConfig(config: StreamConfig, marker: string): StreamConfig {
   const toDisable = ['allow_msg_ttl', 'allow_msg_schedules'].filter((field) => config[field] === true)
@@ -163,8 +164,8 @@ export function isolateStreamConfig(config: StreamConfig, marker: string): Strea
 }
 
 /**
- * Adapts a stream's configuration to a standalone scratch server: file storage, one replica, and no mirror or reserved space. Public
- * subjects, sources and expiry are disabled too.
+ * Adapts a stream's configuration for a test restore on a temporary single-node NATS server. The stream uses file storage and has no size
+ * limit. Mirroring, its original subjects and message expiry are disabled, so that its content does not change.
  */
 export function toScratchStreamConfig(config: StreamConfig): StreamConfig {
   const standalone = omitFields(config, ['mirror', 'mirror_direct', 'placement'])

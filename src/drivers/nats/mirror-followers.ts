@@ -87,9 +87,11 @@ export async function repositionFollowers(js: JetStream, origin: string, restore
 }
 
 /**
- * Returns a stream's `sources` setting with `opt_start_seq` set for each restored source stream, so that copying resumes after the last
- * copied message. If the stream itself is restored (`isRestored`), sources that are not restored are updated too, because they may have
- * been recreated since the backup.
+ * Returns a copy of a NATS stream's `sources` setting (the streams that it copies messages from) for use after a restore. Sets
+ * `opt_start_seq` on each restored source, so that copying resumes after the last copied message.
+ *
+ * Pass `isRestored` if the copying stream itself is restored. All its sources are then updated, because any of them may have been recreated
+ * since the backup.
  */
 export function withResumeSequences(
   config: StreamConfig,

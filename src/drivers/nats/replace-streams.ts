@@ -1,9 +1,9 @@
 /**
- * Commits a restore in place by replacing each live stream with the stream from the recovery point.
+ * Replaces live NATS streams with the streams from a backup. This is the final step of a restore in place.
  *
- * The snapshot is downloaded and checked before the live stream is deleted. The new stream is restored in isolation, verified, and only
- * then opened to clients. An interrupted commit can resume: markers in the stream metadata identify finished streams, and a journal on the
- * server lists the streams that may be deleted.
+ * Each stream's snapshot is downloaded and checked before the live stream is deleted. The new stream is restored and verified before
+ * clients can publish to it. A retry resumes after an interruption: each finished stream is marked in its metadata, and a separate journal
+ * stream lists the live streams that the restore may delete.
  */
 import { randomBytes } from 'node:crypto'
 import { rm } from 'node:fs/promises'
@@ -46,8 +46,8 @@ interface RestoreJournal {
 }
 
 /**
- * Returns the marker that a restore writes to a stream's metadata to record its progress (`begun` or `done`). The marker includes the
- * recovery point ID and a digest of the operator's confirmation, so that it differs between restores.
+ * Returns the text that a restore writes to a stream's metadata, so that a retry can tell whether the stream is `begun` or `done`. The text
+ * includes the backup's ID and a hash of the `--confirm` value, so that a retry can distinguish it from the text of other restores.
  */
 const formatMarker = ({ manifest, confirm }: CommitJob, state: 'begun' | 'done'): string =>
   `${manifest.source}/${manifest.id} ${digestJson(confirm).slice(0, 16)} ${state}`
@@ -138,8 +138,10 @@ async function replaceStream(job: CommitJob, js: JetStream, stream: StoredStream
 }
 
 /**
- * Deletes a live stream so that it can be replaced. Throws unless the operator confirmed this exact stream or this restore created it. The
- * check runs immediately before the deletion, because the API deletes by name alone.
+ * Deletes a live stream so that it can be replaced. The API deletes by name, and an application may have recreated the stream since the
+ * operator confirmed the restore. This function therefore checks the stream's creation time immediately before deleting it.
+ *
+ * @throws STORE_CONFLICT if the stream was recreated, other than by an earlier attempt of this restore.
  */
 async function deleteReplaced(job: CommitJob, js: JetStream, name: string, { replaced }: RestoreJournal): Promise<void> {
   const live = await findStream(js, name)

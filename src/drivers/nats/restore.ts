@@ -18,7 +18,10 @@ export interface RestoredStream {
   recreated: string[]
   /** Configuration fields that the restore changed on purpose. */
   changed?: string[]
-  /** The ranges of message sequence numbers to compare, if the backup's content digest covers only part of the snapshot. */
+  /**
+   * The ranges of message sequence numbers that were hashed at backup time. Verification must hash the same ranges. Set only if the hash
+   * does not cover the whole snapshot, for example because messages were deleted during the backup.
+   */
   compared?: SequenceRange[]
 }
 

@@ -37,7 +37,7 @@ export interface StreamSnapshotOptions {
   /** Creation time of the stream, used to detect that it was deleted and recreated. */
   created: string
   withoutConsumers?: boolean
-  /** Size of the chunks that the server sends. This option and the following ones are set only in tests. */
+  /** Size in bytes of the chunks that the server sends. Only tests override the default. */
   chunkBytes?: number
   windowBytes?: number
   earlyAckIntervalMs?: number
@@ -100,8 +100,10 @@ async function* readChunks(js: JetStream, stream: string, created: string, queue
 }
 
 /**
- * Checks that a snapshot chunk is complete and in order, using the length and chunk number in its reply subject. Returns the amount to add
- * to the expected chunk number: 1, or 0 for the final partial chunk, which has no reply subject.
+ * Checks that a snapshot chunk is complete and has the expected number `index`. The server puts the length and number of each chunk in its
+ * NATS reply subject. The final partial chunk has no reply subject and cannot be checked.
+ *
+ * @returns The increment for `index`: 1, or 0 for the final partial chunk.
  */
 function requireNextChunk(stream: string, { reply, data }: Msg, index: number): number {
   if (!reply) return 0

@@ -42,8 +42,8 @@ interface BackupSnapshot extends Pick<DumpJob, 'signal' | 'onWarning'> {
 }
 
 /**
- * A callback that stores additional parts of a backup while the main dump runs. Returns their artifacts, and entries for the manifest's
- * inventory.
+ * A callback with which a driver stores extra data from the same database snapshot while pg_dump runs. Returns the stored objects
+ * (`artifacts`), and statistics to record in the backup's manifest (`inventory`).
  */
 type BackupExtension = (snapshot: BackupSnapshot) => Promise<{ artifacts: Artifact[]; inventory?: Inventory }>
 
@@ -171,8 +171,8 @@ function recordMissingParts(omissions: OmissionCollector, config: LogicalSourceC
 }
 
 /**
- * Starts one pg_dump process for each configured part of the backup (such as `database` or `schema`), all at the same time. A dump that
- * started later could queue behind a TRUNCATE and then find the table empty.
+ * Starts one pg_dump process for each configured part of the backup, such as `database` or `schema`. All start at once to lock their tables
+ * early: a later dump could wait behind a TRUNCATE, and would then see an empty table despite the shared snapshot.
  */
 function startDumps(job: DumpJob): RunningDump[] {
   return [...new Set(listParts(job.config))]
@@ -242,8 +242,9 @@ const TABLE_NAME_SQL = `case when c.oid is not null then pg_catalog.format('%I.%
 const CATALOG_JOINS = 'left join pg_catalog.pg_class c on c.oid = o.oid left join pg_catalog.pg_namespace n on n.oid = c.relnamespace'
 
 /**
- * Throws `TableRewrittenError` if one pg_dump process of the backup holds all its locks while a second is still waiting for a table lock.
- * This means that a statement such as TRUNCATE is queued between the two processes, where it also blocks the application.
+ * Throws `TableRewrittenError` if one pg_dump process of the backup has locked all its tables while another still waits for a lock. The
+ * dumps do not block each other, so a statement such as TRUNCATE must be queued between them. That statement would wait until the first
+ * dump ends, and would block the application's queries on the table for that long.
  */
 async function requireNoLockQueue(client: Client, applicationName: string, locked: readonly Promise<void>[]): Promise<void> {
   if (locked.length < 2) return

@@ -16,8 +16,8 @@ const lens = z.strictObject({
 })
 
 /**
- * Schema of the `events` section of a source. The section names the event log, outbox and watermark tables, and the lenses. A lens is a
- * database schema that a projector builds from the event log.
+ * Schema of the `events` section, which describes an event-sourced database. It names the event log table, the outbox table and the table
+ * of watermarks (the last event that each projector processed). `lenses` are the database schemas that projectors build from the log.
  */
 const eventsSchema = z.strictObject({
   table: table.default('event_core.event_log'),
@@ -117,7 +117,7 @@ export const logicalSource = z
 export type LogicalSourceConfig = z.infer<typeof logicalSource> & {
   /** How long to wait for a locked table. Defaults to 60 seconds. */
   lockWaitMs?: number
-  /** How long a backup waits for open transactions that may still commit an event. Defaults to 5 seconds. */
+  /** How long a backup waits for open transactions that may still add rows to the event log table. Defaults to 5 seconds. */
   settleMs?: number
   splitSizes?: SplitSizes
 }

@@ -13,7 +13,7 @@ interface DatabaseSwapOptions extends Pick<DriverContext, 'onProgress'> {
   server: string
   live: string
   staging: string
-  /** The expected OID of the staging database. A different OID means that another attempt has recreated the database. */
+  /** The OID of the `staging` database when it was loaded. If the OID differs now, another attempt has recreated that database. */
   oid: string
   /** New name for the replaced database. */
   oldName: string
@@ -96,8 +96,8 @@ const LIST_SETTINGS = [
 ]
 
 /**
- * SQL expression that converts the elements of a list setting, in the column `value`, to string literals. Identifiers would not work:
- * `search_path = ''` is stored as `""`, which is not a valid SQL identifier.
+ * SQL expression that rewrites a list-valued setting in the column `value`, such as `a, "b c"`, as `'a', 'b c'` for use in a SET clause.
+ * The stored form cannot be used directly, because an empty element is stored as `""`, which is invalid SQL.
  */
 const LIST_ELEMENTS_SQL = `(select coalesce(string_agg(quote_literal(coalesce(replace(element[1], '""', '"'), element[2])), ', '), quote_literal(''))
   from regexp_matches(value, '"((?:[^"]|"")*)"|([^[:space:],]+)', 'g') as element)`
@@ -209,8 +209,9 @@ export async function dropSlots(server: string, oldName: string, live: string): 
 }
 
 /**
- * Returns a note for each subscription that is missing or disabled after the swap. A dump restores subscriptions disabled and without their
- * tables, because two subscribers on one slot would each get only part of the changes.
+ * Returns a note for the operator about each logical replication subscription that is missing or disabled in the restored database `live`,
+ * compared with the replaced database `oldName`. pg_dump restores subscriptions as disabled, so that the copy does not consume changes from
+ * the original's replication slot.
  */
 export async function describeStoppedSubscriptions(server: string, oldName: string, live: string): Promise<string[]> {
   const rows = await queryRows<{ name: string; isLost: boolean }>(

@@ -28,7 +28,10 @@ export async function waitForToc(file: string, signal: AbortSignal): Promise<num
   return JSON.parse(await readFile(begun, 'utf8')) as number[]
 }
 
-/** Tells the paused child process that measures a dump whether to continue or abort. Only the first call takes effect. */
+/**
+ * Tells the child process that reads pg_dump's output whether to pass the dump on for storage or to stop. The child process waits for this
+ * decision, which is written to `<file>.answer`. Only the first call takes effect.
+ */
 export async function sendAnswer(file: string, shouldStore: boolean): Promise<void> {
   await writeFile(`${file}.partial-answer`, shouldStore ? 'store' : 'stop')
   await link(`${file}.partial-answer`, `${file}.answer`).catch(ignoreErrno('EEXIST'))

@@ -36,8 +36,8 @@ type InPlaceJob = RestoreJob<LogicalSourceConfig>
 type CheckJob = Omit<ConfirmedJob<LogicalSourceConfig>, 'dir'>
 
 /**
- * The steps that restore a database in place. The source must connect to the primary as a superuser. The replaced database is kept under
- * another name. The stage step passes the OID of the staging database to the commit step.
+ * The steps that replace a live database with a backup. `stage` loads the backup into a temporary database and returns its OID. `commit`
+ * renames that database to the live name, and keeps the old database under another name. Requires a superuser connection to the primary.
  */
 export const databaseInPlace = {
   identify: ({ connection }) => identifyDatabase(connection),
@@ -223,8 +223,8 @@ const findKeptDatabase = (server: string, confirm: string, live: string) =>
   )
 
 /**
- * Returns the names of the live database and the staging database. The result's `server` is a connection string to a third database on the
- * same server.
+ * Returns the names of the live database (`live`) and of the temporary database that the backup is loaded into (`staging`). `server` is a
+ * connection string to `postgres` or `template1`, because a session cannot rename or drop its own database.
  */
 async function readDatabaseNames({ connection, manifest }: InPlaceJob) {
   const live = await queryValue(connection, 'select current_database()::text')

@@ -1,14 +1,14 @@
 /**
- * Child process that computes the row counts and digests of a pg_dump archive. It runs outside the worker because it reads every byte.
+ * Child process that computes the row count and digest of each table in a pg_dump archive. It is CPU-intensive, so it runs outside the
+ * worker. The first argument selects the mode:
  *
- * Modes:
- * - `pass FILE`: copies the archive from stdin to stdout and writes its statistics to FILE. Waits after the TOC until FILE.answer allows it
- *   to continue.
- * - `cut FILE FOLDER OWN OBJECT`: like `pass`, but writes pieces to FOLDER and prints one JSON line per piece. OWN and OBJECT are the
- *   `SplitSizes`.
- * - `only`: discards the archive and prints its statistics.
- * - `folder FILE FOLDER`: measures a directory-format dump.
- * - `rows`: reads the COPY text of one table and prints its row count and digest.
+ * - `pass FILE`: copies the archive from stdin to stdout, and writes the statistics to FILE. Pauses after the table of contents until the
+ *   worker creates FILE.answer.
+ * - `cut FILE FOLDER OWN OBJECT`: like `pass`, but splits the archive into files in FOLDER and prints one JSON line per file. Tables of at
+ *   least OWN bytes get their own files, of at most OBJECT bytes each.
+ * - `only`: reads the archive from stdin and prints the statistics.
+ * - `folder FILE FOLDER`: reads the directory-format dump in FOLDER, and writes the statistics to FILE.
+ * - `rows`: reads the COPY text of one table from stdin, and prints its row count and digest.
  */
 import { existsSync, readFileSync, renameSync, writeFileSync } from 'node:fs'
 import { messageOf } from '../../core/errors.ts'
@@ -19,7 +19,7 @@ import { createSplitter } from './dump/split-and-reuse-tables.ts'
 
 const readStdin = () => readChunksSync(0, Buffer.alloc(256 * 1024))
 
-/** The text that the worker writes to `FILE.answer` to let a paused dump continue. See `sendAnswer` in dump-stats.ts. */
+/** The text that the parent process writes to the `.answer` file to let the dump continue. See `sendAnswer` in dump-stats.ts. */
 const STORE_ANSWER = 'store'
 
 function main([mode, file = '', folder = '', own = '', object = '']: string[]): void {
@@ -52,8 +52,8 @@ function main([mode, file = '', folder = '', own = '', object = '']: string[]): 
 }
 
 /**
- * Blocks until the worker writes the file that says whether to continue the dump, and throws if the answer is no. Meanwhile pg_dump blocks
- * on the pipe and keeps its locks.
+ * Blocks until the parent process creates `file`, and throws unless the file contains `STORE_ANSWER`. While this process waits, pg_dump is
+ * blocked on its output pipe and keeps its table locks.
  */
 function awaitAnswer(file: string): void {
   const clock = new Int32Array(new SharedArrayBuffer(4))

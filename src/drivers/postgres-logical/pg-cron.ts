@@ -17,6 +17,9 @@ export const isCronEntry = ({ kind, schema, name }: TocEntry): boolean =>
   schema === 'cron' ? kind === 'ACL' || CRON_OBJECT.test(name) : ['pg_cron', 'EXTENSION pg_cron', 'SCHEMA cron'].includes(name)
 const CRON_OBJECT = /^(?:job|job_run_details|jobid_seq|runid_seq)(?: |$)/
 
-/** Returns the warning for an in-place restore, which omits pg_cron because the staging database has a different name. */
+/**
+ * Returns the warning that a restore in place did not restore pg_cron. The restore first loads a database with a temporary name, and
+ * pg_cron can be created only in the database that `cron.database_name` names.
+ */
 export const cronOmittedWarning = ({ source, id }: Manifest): string =>
   `pg_cron was not restored, so none of its jobs run. To restore them, run "create extension pg_cron" in the database, repeat your grants on the schema cron, then: holdfast restore ${source} ${id} --table cron.job`

@@ -107,7 +107,7 @@ async function analyze({ binDir, signal }: LoadJob, { connection, database }: Re
   return slow ? [`queries on the restored database may be slow, because it has no statistics: ${slow}`] : []
 }
 
-/** Starts the instance in a scratch folder, unless it is already running. */
+/** Starts the temporary PostgreSQL server whose data directory is `<dir>/data`, unless it is already running. */
 export const startScratchInstance = ({ config, dir, signal }: ScratchJob<LogicalSourceConfig>, binDir: string) =>
   startInstance({ dataDir: join(dir, 'data'), binDir, osUser: config.osUser, settings: SCRATCH_SETTINGS, signal })
 

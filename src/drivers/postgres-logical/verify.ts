@@ -40,8 +40,8 @@ export async function verifyDatabase(job: VerifyJob<LogicalSourceConfig>): Promi
 }
 
 /**
- * Returns an error handler that converts an error to a failed check, because corruption can make a query fail or crash the server. A
- * `HoldfastError`, such as a connection failure, is rethrown unless the `isDamaged` callback confirms corruption.
+ * Returns a `catch` handler that reports a query error as a failed verification check, because corrupt data can make a query fail. A
+ * `HoldfastError`, such as a lost connection, usually has another cause and is rethrown, unless `isDamaged` returns true.
  */
 const reportAsUnreadable =
   (signal: AbortSignal, isDamaged = async () => false) =>
@@ -51,8 +51,8 @@ const reportAsUnreadable =
   }
 
 /**
- * Compares the restored content with the manifest while pg_amcheck runs. The comparison takes its snapshot first, and so does not see the
- * amcheck extension.
+ * Compares the restored database with the backup's manifest, and concurrently checks it for corruption with pg_amcheck. pg_amcheck installs
+ * the amcheck extension. The comparison uses an earlier snapshot, so that it does not report the extension as a difference.
  */
 async function compareWithAmcheck(check: ContentCheck): Promise<readonly [VerificationCheck[], VerificationCheck]> {
   const failed = new AbortController()

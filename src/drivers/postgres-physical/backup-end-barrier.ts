@@ -43,12 +43,15 @@ const RETRYABLE_SQLSTATES = ['55P03', '57014', '40P01', '42P01']
 const DUMP_CANNOT_LOCK = /LOCK TABLE|IN ACCESS SHARE MODE/
 
 /**
- * Writes a restore point after a finished backup, and waits until its WAL is archived. With `barrier: true`, briefly blocks writes in order
- * to record the table contents too. If blocking fails, writes only the restore point and adds a warning.
+ * Writes a restore point (a named marker in the WAL) after a finished backup, and waits until that WAL is archived.
  *
- * @param isRetry - True if an earlier attempt may have written the restore point. A new name is used then, because replay stops at the
- *   first restore point with a given name.
- * @returns The restore point. All transactions that completed before the backup ended have IDs below its `nextXid`.
+ * If the source sets `barrier: true`, also blocks writes briefly and records the table contents at the marker, for later verification. If
+ * the tables cannot be locked, writes only the marker and returns a warning.
+ *
+ * @param isRetry - True if an earlier attempt may have written the marker. A new name is then used, because replay stops at the first
+ *   marker with a given name.
+ * @returns The marker's WAL `position`, the recorded `content` and `warnings`. All transactions that completed before the backup ended have
+ *   IDs below `position.nextXid`.
  */
 export async function markBackupEnd(job: PhysicalBackupJob, archive: WalArchive, isRetry: boolean) {
   const { connection, config, request } = job

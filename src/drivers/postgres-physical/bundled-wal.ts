@@ -32,8 +32,9 @@ export function listSegmentsToRestorePoint(after: string, lsn: string, segmentBy
 }
 
 /**
- * Returns true if a recovery point can be replayed to its restore point even after the WAL archive is pruned. The required WAL must be
- * stored in the recovery point itself, or retained by pgBackRest for the backup.
+ * Returns true if a backup can be restored completely without the continuous WAL archive, which may be pruned. That requires all WAL up to
+ * the restore point that was created for the backup. Each segment must either be stored with the backup, or be part of the range that
+ * pgBackRest keeps for it.
  */
 export function hasBundledWal(manifest: Manifest): boolean {
   const { restorePoint, lsn } = manifest.consistency

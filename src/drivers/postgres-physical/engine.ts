@@ -23,8 +23,8 @@ export interface PhysicalEngine<C = PhysicalSourceConfig> {
   /** Opens the archive that the server currently writes to. */
   openArchive(source: SourceContext<C>): WalArchive
   /**
-   * Opens the backup of a recovery point for a restore. Pass false for `needsArchive` if replay ends at the backup's own restore point and
-   * needs no later WAL.
+   * Opens the backup of a recovery point for a restore. `needsArchive` is true if the restore replays archived WAL beyond the end of the
+   * backup, as in point-in-time recovery.
    */
   openBackup(job: RestoreJob<C>, needsArchive: boolean): Promise<RestorableBackup>
   /** Lists the tablespaces of a backup that are outside the data directory. An engine that cannot back up tablespaces omits this method. */

@@ -27,18 +27,21 @@ export interface InPlaceRecoveryTarget {
   /** Describes the target in the restore report. */
   description: string
   /**
-   * The target at which the staging instance stops WAL replay. Defaults to the backup's restore point, where the contents can be compared
-   * with the manifest.
+   * The target at which WAL replay stops on the temporary server that prepares the restored data directory. By default, replay stops at the
+   * end of the backup, where the data can be compared with the manifest.
    */
   stagingTarget?: ReplayStopTarget
-  /** The target at which the live server stops WAL replay. Set only if the live server must replay further than the staging instance. */
+  /**
+   * The recovery settings for the live server, which continues WAL replay after its data directory was replaced. Set only for the target
+   * `latest`. For other targets, a temporary server has already replayed all required WAL.
+   */
   liveRecovery?: Recovery
   /** The newest WAL segment in the archive, which the live server must reach. Set only for the target `latest`. */
   lastSegment?: { name: string; timeline: number; segmentBytes: number }
 }
 
 /**
- * Resolves the target of a restore in place. Without the option `to`, the target is the restore point of the recovery point.
+ * Determines how far a restore in place replays WAL. Without the option `to`, replay stops at the end of the backup.
  * @throws TARGET_OUT_OF_RANGE if the backup and the archive cannot reach the target.
  * @throws TARGET_AMBIGUOUS if no single timeline can be chosen.
  */
@@ -76,8 +79,8 @@ function selectTimeline(listing: WalArchiveListing, manifest: Manifest, to: Repl
 }
 
 /**
- * Returns the newest timeline that branched off after the backup's restore point. Without such a branch, returns the timeline of the
- * backup.
+ * Returns the newest timeline in the WAL archive whose history includes the whole backup, up to the restore point that marks its end.
+ * Returns the backup's own timeline if no later timeline qualifies.
  */
 function findNewestTimeline(listing: WalArchiveListing, manifest: Manifest): number {
   const base = pitrBaseFromManifest(manifest)

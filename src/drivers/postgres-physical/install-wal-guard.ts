@@ -12,9 +12,11 @@ import { quoteCommandWord } from './recovery-settings.ts'
 import { GUARD } from './wal-guard.mjs'
 
 /**
- * A function that wraps a `restore_command` so that wal-guard.mjs clears the tablespace paths in each fetched file. If that script fails,
- * the command exits with 255 to stop the server, because PostgreSQL treats ordinary failures as the end of the archive. The option
- * `mayLackNode` skips the script if Node.js is missing, for example in the server's own container.
+ * Extends a PostgreSQL `restore_command` to run wal-guard.mjs on each fetched WAL file. The script clears tablespace paths, so that replay
+ * cannot write outside the data directory.
+ *
+ * If the script fails, the command exits with 255, which stops the server. PostgreSQL would treat an ordinary failure as the end of the
+ * archive. With `mayLackNode`, the command skips the script where Node.js is not installed, such as in a database container.
  */
 export type RestoreCommandGuard = (restoreCommand: string, options?: { mayLackNode: boolean }) => string
 

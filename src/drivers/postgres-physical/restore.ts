@@ -88,7 +88,10 @@ export async function createInstanceDirs(dir: string, osUser?: string): Promise<
   return { dataDir: join(dir, 'data'), workDir }
 }
 
-/** Restores a backup into `job.dir` and replays the WAL. The result includes the parameters that a restore in place needs to continue. */
+/**
+ * Restores a physical backup into `job.dir`, starts PostgreSQL on it and replays the WAL. Returns the instance and the position where
+ * replay stopped, plus the directories and recovery settings that are needed to replace the live cluster with this copy.
+ */
 export async function restoreAndReplay(job: PhysicalRestoreJob, backup: RestorableBackup) {
   const { dir, manifest, stopAt } = job
   const { osUser } = job.config
@@ -132,8 +135,8 @@ export const toTargetTimeline = (timeline: number, { histories }: WalArchiveList
   timeline === 1 || histories[timeline] ? timeline : 'current'
 
 /**
- * Decides where WAL replay stops. Without a target, replay stops at the backup's restore point. If the WAL up to that point is no longer
- * available, replay stops at the end of the backup.
+ * Decides where WAL replay stops: at `to` if given, and otherwise at the named restore point that the backup created when it finished. If
+ * the WAL up to that restore point is no longer available, replay stops as soon as the data is consistent.
  */
 export function planReplay(
   listing: WalArchiveListing,

@@ -39,8 +39,8 @@ export function findCreations(wal) {
   if (page < 1024 || page > 65536) throw new Error('it is not a WAL segment')
 
   /**
-   * Advances the offset `from` by `bytes` of record data, skipping page headers, and returns the new offset. Stops early at a page that
-   * does not continue the record.
+   * Returns the offset in the WAL segment after skipping `bytes` bytes of record data, starting at `from`. Page headers in between do not
+   * count. If a page is not marked as continuing the record, returns the start of that page's data instead.
    * @param {number} from @param {number} bytes
    */
   function advance(from, bytes) {
@@ -58,8 +58,8 @@ export function findCreations(wal) {
   }
 
   /**
-   * Locates the tablespace path in a CREATE TABLESPACE record. `kind` is the offset of the record's kind field, and `length` is the number
-   * of bytes after the record header.
+   * Returns the offsets of the path and the checksum of a CREATE TABLESPACE record in the WAL, or undefined if the path is empty. `kind` is
+   * the offset of the header field that holds the record's type. `length` is the record's size in bytes without the header.
    * @param {number} kind @param {number} length
    */
   function creationAt(kind, length) {
@@ -109,8 +109,8 @@ export function findCreations(wal) {
 const aligned = (at) => Math.ceil(at / 8) * 8
 
 /**
- * Clears the tablespace path in a WAL record and corrects the record's checksum. A CRC is linear, so the correction depends only on the
- * changed bits.
+ * Empties the path in a CREATE TABLESPACE record of the WAL by replacing its leading slash with a NUL byte. The record's CRC is updated
+ * from the changed byte and its position alone, so the rest of the record is not read.
  * @param {Buffer} wal @param {import('./wal-guard.mjs').Creation} creation
  */
 export function removeLocation(wal, { checksum, pathStart, covered }) {

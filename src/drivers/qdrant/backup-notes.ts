@@ -32,13 +32,13 @@ export interface SnapshotNote {
   /** Names of the snapshots that existed before the request. */
   seen: string[]
   created?: SnapshotFile
-  /** True if the request was never sent or the server rejected it, so that no snapshot exists. */
+  /** True if the snapshot request was never sent, or Qdrant rejected it. Cleanup then has no snapshot to delete. */
   refused?: true
 }
 
 /**
- * The settings, digests and sample of a collection, read just before it is snapshotted. `from` and `to` are its point counts before and
- * after the snapshots.
+ * The state of a Qdrant collection at backup time, against which a restore is verified: its settings, content digests and a sample of its
+ * points. `from` and `to` are the numbers of points before and after the snapshots were taken.
  */
 export interface CollectionNote {
   kind: 'collection'

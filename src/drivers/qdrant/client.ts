@@ -28,7 +28,7 @@ type Result<Operation extends keyof Api> = Operation extends 'root'
 interface RequestOptions {
   /** The timeout setting to apply. Defaults to `request`. */
   timeout?: 'request' | 'snapshot'
-  /** If true, the request is sent even if the job was cancelled. Used to record snapshots that cleanup must find later. */
+  /** If true, the request is sent even after the job was cancelled. Used to save the names of snapshots that must be deleted later. */
   ignoresCancellation?: boolean
 }
 

@@ -55,9 +55,9 @@ export const inPlace: InPlace<QdrantSourceConfig, CollectionPlan[]> = {
   stage: stageCollections,
 
   /**
-   * Makes the staged collections live. If clients reach a collection through aliases, the aliases are switched to the staging collection in
-   * one atomic request. Any other collection is overwritten by loading the backup again under the live name. Its staging collection is then
-   * deleted, which tells a retry that the collection is done.
+   * Replaces the live collections with the temporary collections into which the backup was restored. Aliases are switched to the restored
+   * collections in one atomic request. A collection without an alias is instead overwritten by loading the backup again under the live
+   * name. Its temporary collection is then deleted, so that a retry skips it.
    */
   async commit(job, plan) {
     const target = await identify(job)
@@ -114,8 +114,8 @@ async function identify(job: QdrantJob): Promise<LiveTarget> {
 }
 
 /**
- * Returns true if two fingerprints identify the same Qdrant server. Only the host and peer IDs are compared, because staging may already
- * have changed the digest of the collections.
+ * Returns true if two fingerprints (`host:port/peer IDs/digest of the collections`) identify the same Qdrant server. The digest is ignored,
+ * because the restore itself may have changed the collections since the operator confirmed the fingerprint.
  */
 function isSameServer(fingerprint: string, confirm: string): boolean {
   const [host, peers] = fingerprint.split('/')

@@ -23,7 +23,10 @@ export const isExportRestore = ({ options }: Pick<QdrantRestoreJob, 'options'>):
  */
 export const getRunTag = ({ manifest, dir }: QdrantRestoreJob): string => `${manifest.id}_${blake3(dir).toString('hex').slice(0, 12)}`
 
-/** Returns the file name under which this restore uploads snapshots. The server keeps uploaded files until they are explicitly deleted. */
+/**
+ * Returns the file name for the snapshots that this restore uploads to Qdrant. The name is the same in every attempt, so that cleanup can
+ * find the files. Qdrant does not delete them by itself.
+ */
 export const uploadFileName = (job: QdrantRestoreJob): string => `holdfast-${getRunTag(job)}.snapshot`
 
 /**
@@ -55,7 +58,8 @@ const BATCH_BYTES = 8 * 1024 * 1024
 const BATCH_POINTS = 1000
 
 /**
- * Upserts all exported points of `collection` into `name`, and keeps existing points with other IDs.
+ * Upserts the points (Qdrant records) that the backup exported from `collection` into the server's collection `name`. Existing points with
+ * other IDs are kept.
  *
  * @param onCreated - Called before any point is written, if the collection was missing and has been created.
  */
@@ -116,8 +120,8 @@ async function createCollection(server: QdrantServer, collection_name: string, r
 }
 
 /**
- * Reads the sample of a collection's points that the backup stored for verification, as JSON lines. Returns an empty string for a restore
- * from the export, because the sample describes the snapshot.
+ * Reads the sample of a collection's points (Qdrant records) that the backup stored for verification, as JSON lines. The sample matches the
+ * snapshot, so the result is empty if the job restores the separately exported points instead.
  */
 export async function readStoredSample(job: QdrantRestoreJob, collection: string): Promise<string> {
   const [artifact] = findArtifacts(job.manifest, collection, 'sample')
@@ -136,9 +140,10 @@ function compareVersions(manifest: Manifest, server: string): number[] {
 export const getBackupVersion = ({ versions }: Manifest): string => versions['qdrant'] ?? ''
 
 /**
- * Checks that a Qdrant server is recent enough for a scratch restore of the snapshots. Any newer server is allowed, and verification shows
- * whether the restore worked.
- * @throws VERSION_UNFIT if the server is older than the snapshots.
+ * Checks that a Qdrant server can be used for a test restore of the backup's snapshots. Any newer version is accepted, even without a
+ * compatibility guarantee, because the restored data is verified afterwards.
+ *
+ * @throws VERSION_UNFIT if the server is older than the server that took the snapshots.
  */
 export function requireSameOrNewerVersion(manifest: Manifest, server: string, url: string): void {
   const [major, minor, patch = 0] = compareVersions(manifest, server)

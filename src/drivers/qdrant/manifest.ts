@@ -6,8 +6,8 @@ import type { CollectionSettings } from './collections.ts'
 import { digestJson } from './sample-points.ts'
 
 /**
- * The kinds of artifact that a backup stores for each collection. A snapshot artifact also has the fields `snapshot` (its name), `sha256`,
- * `peer` and `shards`.
+ * The kinds of object that a backup stores for a Qdrant collection: a server snapshot, the collection's settings, a sample of points for
+ * verification, and an export of all points.
  */
 type QdrantArtifactRole = 'snapshot' | 'config' | 'sample' | 'export'
 
@@ -34,8 +34,8 @@ export function requireArtifact(manifest: Manifest, collection: string, role: Qd
 }
 
 /**
- * Returns the collections to restore: `parts`, or all by default.
- * @throws INPUT_INVALID if a part is unknown, or if `into` is set and the selection is not exactly one collection.
+ * Returns the names of the collections to restore: the user's selection in `parts`, or all collections in the backup.
+ * @throws INPUT_INVALID if the backup lacks a selected collection, or if a new name (`into`) is given without exactly one collection.
  */
 export function selectCollectionsToRestore(manifest: Manifest, { parts, into }: DriverRestoreOptions): string[] {
   const known = manifest.artifacts.filter(({ role }) => role === 'config').map(getArtifactCollection)

@@ -41,8 +41,8 @@ function getScratchEndpoint({ scratch, nodes, url = '', apiKey }: QdrantSourceCo
 }
 
 /**
- * Creates a client for the server that a scratch restore used, even if the configuration now names another server. Uses the currently
- * configured API key.
+ * Creates a client for the Qdrant server on which an earlier test restore created its collections. The URL comes from that restore's
+ * record, because the configuration may have changed since. The API key comes from the current configuration.
  */
 export const openRecordedServer = (job: QdrantJob, { url }: ScratchRecord) => openServer(job, { ...getScratchEndpoint(job.config), url })
 
@@ -96,8 +96,8 @@ function requireStandaloneScratch({ config, manifest }: QdrantRestoreJob, collec
 }
 
 /**
- * Deletes the temporary collections of a scratch restore. If the server is unreachable, the restore's directory is kept, so that a later
- * cleanup can find the collections.
+ * Deletes the temporary Qdrant collections that a test restore created. Their names are read from a file in `job.dir`. Throws if the server
+ * is unreachable; the directory must then be kept for a later cleanup.
  */
 export async function cleanup(job: ScratchJob<QdrantSourceConfig>): Promise<void> {
   const record = await openScratchRecord(job.dir).read()

@@ -155,8 +155,8 @@ function sortSparseVectors(vector: unknown): unknown {
 }
 
 /**
- * The point IDs at which sampling starts to read pages. The numeric offsets grow exponentially, because numeric IDs usually count up from 0
- * with no known maximum. The UUID offsets are spread evenly.
+ * The IDs from which pages of Qdrant points are read, so that a sample covers the whole collection. The numeric IDs are powers of 4,
+ * because such IDs usually count up from 0 to an unknown maximum. The UUIDs are evenly spaced.
  */
 const SAMPLE_OFFSETS: readonly (QdrantPointId | undefined)[] = [
   undefined,
@@ -180,7 +180,7 @@ export async function takeSample(server: QdrantServer, collection: string, size:
   return getPoints(server, collection, ids.slice(0, size))
 }
 
-/** Returns the sample points that still match their earlier digests. */
+/** Reads the Qdrant points listed in `before` again, and returns those whose digest has not changed. */
 export async function filterUnchangedPoints(
   server: QdrantServer,
   collection: string,

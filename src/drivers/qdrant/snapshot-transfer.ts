@@ -55,7 +55,7 @@ export interface SnapshotUpload {
   bytes: number
   sha256?: string
   stream: Readable
-  /** Called before the closing boundary is sent. If it throws, the upload is truncated and the server does not apply it. */
+  /** Called after the snapshot data is sent, but before the multipart request is completed. Throw to make the server discard the upload. */
   beforeEnd?(): Promise<void>
 }
 

@@ -1,4 +1,7 @@
-/** Creates and removes the server-side snapshots of a backup, and records each request beforehand so that cleanup can find its snapshot. */
+/**
+ * Creates and deletes the snapshots that a backup takes on the Qdrant servers. Each snapshot request is recorded before it is sent, so that
+ * a cleanup can find the snapshot even if the worker crashes.
+ */
 import { setTimeout as delay } from 'node:timers/promises'
 import { errors, HoldfastError } from '../../core/errors.ts'
 import { parsePointId } from '../../core/ids.ts'
@@ -28,7 +31,8 @@ import {
 import { digestCollection, digestJson, takeSample } from './sample-points.ts'
 
 /**
- * Snapshots each selected collection on each node. The result names the temporary collection that lists the snapshots for the upload step.
+ * Creates a snapshot of each selected collection on each Qdrant node. The snapshots are recorded in a temporary collection, whose name is
+ * returned in `notes` so that the upload activity can find them.
  */
 export async function createSnapshots(job: QdrantJob, { id, attempt }: BackupRequest): Promise<SnapshotHandle> {
   const nodes = await openNodes(job)
@@ -101,7 +105,7 @@ async function snapshotOnNode(node: QdrantServer, collection: string, writeNote:
 }
 
 /**
- * Deletes a backup's snapshots from the Qdrant nodes, even if the attempt that requested them was killed.
+ * Deletes the snapshots that the backup `id` created on the Qdrant nodes, even if the attempt that requested them was killed.
  * @throws PROCESS_TIMEOUT if the server may still be creating a snapshot.
  */
 export async function removeSnapshots(job: QdrantJob, id: string): Promise<void> {
@@ -116,7 +120,7 @@ export async function removeSnapshots(job: QdrantJob, id: string): Promise<void>
 
 const ageMs = (time: string | Date | undefined): number => Date.now() - new Date(time ?? 0).getTime()
 
-/** Age after which a backup counts as abandoned, so that the next backup removes its snapshots and notes from the server. */
+/** Age after which a backup counts as abandoned. The next backup then deletes its temporary data from the Qdrant server. */
 const ABANDONED_AFTER_MS = 12 * 3600 * 1000
 
 /**
@@ -136,8 +140,8 @@ async function removeAbandonedSnapshots({ source }: QdrantJob, nodes: QdrantNode
 }
 
 /**
- * Deletes a backup's snapshots, and then the temporary collection `notes` that lists them. If the server may still be creating a snapshot,
- * `notes` is kept for a later cleanup.
+ * Deletes the Qdrant snapshots of a backup. `notes` names the temporary collection in which the backup recorded its snapshot requests. That
+ * collection is deleted too, unless a snapshot may still be in progress and needs a later cleanup.
  *
  * @returns The names of the collections whose snapshots may still be in progress.
  * @throws SOURCE_UNFIT if it is unclear which snapshots belong to the backup, or if a node is no longer configured.
@@ -175,8 +179,9 @@ async function removeNotedSnapshots(nodes: QdrantNodes, notes: string): Promise<
 const SNAPSHOT_APPEAR_MS = 20_000
 
 /**
- * Waits for the snapshots of requests that got no response, and returns all snapshot names that are not in `known`. The result may include
- * snapshots of other users. `unanswered` must be sorted by time.
+ * Polls a collection's snapshots after creation requests got no response, because the server may still complete those requests. Returns the
+ * snapshot names that are not in `known`, which may include snapshots that other clients created. `unanswered` lists the requests, oldest
+ * first.
  */
 async function waitForUnrecordedSnapshots(node: QdrantServer, collection: string, known: string[], unanswered: SnapshotNote[]) {
   for (;;) {

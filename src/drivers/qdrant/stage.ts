@@ -28,30 +28,33 @@ import {
 import { ALIASES, findArtifacts, selectCollectionsToRestore } from './manifest.ts'
 import { compareCollection } from './verify.ts'
 
-/** How one collection is restored in place. The plan is fixed before any change and passed from staging to the commit. */
+/**
+ * The plan for restoring one Qdrant collection to the live server. The staging step, which loads and verifies a copy, creates the plan. The
+ * commit step, which replaces the live data, follows it.
+ */
 export interface CollectionPlan {
   /** The collection's name in the recovery point. */
   collection: string
-  /** Name of the staging collection. Undefined for cluster snapshots, which can be restored only to their original shards. */
+  /** Name under which a copy is restored and verified first. Undefined for cluster snapshots, which fit only their original shards. */
   staging?: string
   /**
-   * Name of the collection after the restore. It equals `staging` if the staging collection becomes the live collection. Otherwise it is
-   * the original name, and the commit restores the data a second time under that name.
+   * Name of the collection after the restore. If it equals `staging`, the verified staging copy becomes the live collection. Otherwise it
+   * is the original name, and the commit step, which replaces the live data, loads the backup under that name.
    */
   final: string
-  /** The aliases to switch to the restored collection. `kept` lists the collections that they point to now, which are not deleted. */
+  /** The aliases to point at the restored collection. `kept` lists their current collections, which the restore leaves on the server. */
   aliases: string[]
   kept: string[]
 }
 
 /**
- * Returns the name prefix of this restore's temporary staging collections. With `--into`, the restore also creates an alias of this name
- * for the new collection, so that a rollback can recognize the collection.
+ * Returns the name prefix of the temporary collections in which this restore verifies the data. If the user names the new collection with
+ * `--into`, its name lacks the prefix. It then gets the prefix as an alias, so that a rollback can still recognize it.
  */
 export const stagingPrefix = (job: QdrantRestoreJob): string => `${INTERNAL_PREFIX}staging_${getRunTag(job)}`
 /**
- * Returns the `_restored_<tag>` part of a staging collection's name. Used if the staging collection will become the live collection through
- * an alias switch.
+ * Returns `_restored_<tag>`, where the tag identifies this run. It is part of the name of a restored collection that is created next to the
+ * live collection, and that clients reach once their aliases are switched to it.
  */
 const restoredInfix = (job: QdrantRestoreJob): string => `_restored_${getRunTag(job)}`
 
@@ -119,8 +122,8 @@ async function stageCollection(job: QdrantRestoreJob, server: QdrantServer, coll
 }
 
 /**
- * Removes the staging collections and uploaded snapshots of this restore, even after a cancellation. A collection is kept if an
- * application's alias already points to it.
+ * Removes the temporary collections and uploaded snapshots that this restore created, even after a cancellation. A collection that an
+ * application's alias points to is kept, because it is already in use.
  */
 export async function removeStagedCollections(job: QdrantRestoreJob): Promise<void> {
   const nodes = await openNodes({ ...job, ...createSilentContext() })

@@ -29,8 +29,8 @@ export async function verify(job: VerifyJob<QdrantSourceConfig>): Promise<Verifi
 }
 
 /**
- * Returns the counts and digests that a restored collection must match. A restore from the export has its own values, because the export is
- * read after the snapshots.
+ * Returns the point count and digests that the backup recorded for a collection. A backup can hold both a snapshot and a later export of
+ * the points, and their contents may differ. `isExport` selects the values of the export.
  */
 export function getExpectedFacts({ inventory = {} }: Manifest, collection: string, isExport: boolean): Inventory[string] {
   const facts = inventory[collectionInventoryKey(collection)] ?? {}
@@ -69,7 +69,10 @@ interface RestoredCollection {
   collection: string
   name: string
   isExport: boolean
-  /** The sample of points that the backup stored for comparison, as JSON lines. Empty if the backup has no sample for this restore. */
+  /**
+   * A sample of the collection's points (Qdrant records) at backup time, as JSON lines, to compare with the restored collection. Empty if
+   * the backup has no sample, or if the collection was restored from exported points instead of a snapshot.
+   */
   sample: string
 }
 

@@ -39,8 +39,8 @@ export const inPlace: InPlace<RaftClusterConfig, StagedData> = {
   restoreOptions: ['to'],
 
   /**
-   * Identifies the live cluster, so that the operator can confirm a restore in place. The fingerprint uses the inode of the first node's
-   * Raft directory, which is readable even if the cluster is down.
+   * Returns an identifier of the live cluster (its fingerprint), which the operator must enter to confirm that the cluster may be
+   * overwritten. It contains the inode number of the first node's Raft directory, which can be read even if the cluster is down.
    */
   async identify(job) {
     const [first] = listNodes(job)

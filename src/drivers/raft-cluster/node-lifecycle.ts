@@ -50,7 +50,10 @@ export async function stopAllNodes(cluster: Cluster): Promise<void> {
   }
 }
 
-/** Starts the first node on the restored data, and then the other nodes. Waits until all have the same entry count and are healthy. */
+/**
+ * Starts the node `first`, which holds the restored data, and then the other nodes. Waits until all nodes are healthy and report the same
+ * number of Raft log entries.
+ */
 export async function startCluster(job: RaftRestoreJob, first: RaftNode): Promise<void> {
   const { config, signal, onProgress } = job
   const nodes = listNodes(job)

@@ -2,7 +2,7 @@
  * Pauses and resumes the cluster's writes for a cold backup.
  *
  * Before pausing, Holdfast writes a marker file to the nodes, so that a later attempt can resume writes after a crash. If writes are paused
- * and there is no marker file, someone else paused them, and Holdfast leaves them paused.
+ * and no marker file exists, someone else paused them, and Holdfast leaves them paused.
  */
 import { join } from 'node:path'
 import { errors, messageOf } from '../../core/errors.ts'
@@ -28,7 +28,8 @@ export interface WritePause {
 }
 
 /**
- * The content of the marker file that records a write pause: the recovery point's ID, and the names of all nodes that received the file.
+ * The content of the file that Holdfast writes to the nodes before it pauses writes for a backup. `id` is the ID of that backup, and
+ * `nodes` has the names of all nodes that received the file.
  */
 interface PauseMarker {
   id: string

@@ -40,7 +40,10 @@ async function listOldSnapshots(node: RaftNode, folder: string, keepSeconds: num
   return snapshots.filter((snapshot) => Number(now) - snapshot.at > keepSeconds && !newest.includes(snapshot)).map(({ name }) => name)
 }
 
-/** Selects the WAL segments to prune: the segments that precede the oldest recovery point that uses the archive. */
+/**
+ * Selects the archived Raft log (WAL) segments to delete. A restore replays the log from the end of a backup, so segments that precede the
+ * oldest backup of this archive are no longer needed. The result also reports gaps in the log after that backup.
+ */
 export function planWalPruning({ config: { wal } }: Cluster, { archive, files, points, before }: WalPruneRequest): WalPrunePlan {
   const [oldest] = points
     .filter((manifest) => getInventoryValue(manifest, 'wal', 'archive') === archive)
@@ -58,5 +61,8 @@ export function planWalPruning({ config: { wal } }: Cluster, { archive, files, p
   return oldest && gaps.length > 0 ? { ...plan, missing: { gaps, after: oldest.id } } : plan
 }
 
-/** Returns the index of the last Raft log entry in a recovery point. Returns 0 if none is recorded, so that no WAL segment is pruned. */
+/**
+ * Returns the index of the last Raft log entry that a backup contains. Returns 0 if the index is unknown, which makes pruning keep all log
+ * segments.
+ */
 const getLastEntry = (manifest: Manifest): number => Number(getInventoryValue(manifest, 'snapshot', 'index') ?? 0)

@@ -32,11 +32,14 @@ const oldDataDir = ({ dataDir }: RaftNode, stamp: string): string => `${dataDir}
 /** Name of the marker file which shows that all of a node's old data has been moved to its `.pre_restore_*` directory. */
 const MOVED_MARKER = '.moved'
 /**
- * Name of the marker file which shows that all nodes except the first were found empty and may be started. The file is in the first node's
- * old data directory.
+ * Name of the file that records that a restore has found all nodes except the first empty. A retry then skips that check, because the nodes
+ * may since have replicated the restored data. The file is in the directory that keeps the first node's old data.
  */
 const CLEARED_MARKER = '.cleared'
-/** Marker file in the first node's old data directory, created when the commit is complete. */
+/**
+ * Name of the file that records that a restore has finished replacing the cluster's data. It is written to the directory that keeps the
+ * first node's old data, and contains the path from which the restored data was moved.
+ */
 const DONE_MARKER = '.replaced-by'
 
 export async function replaceCluster(job: ConfirmedJob<RaftClusterConfig>, staged: StagedData): Promise<InPlaceCommitResult> {
@@ -55,8 +58,8 @@ export async function replaceCluster(job: ConfirmedJob<RaftClusterConfig>, stage
 }
 
 /**
- * Checks whether an earlier attempt has already moved the staging directory `dir` into place. If so, returns the timestamp in the name of
- * its `.pre_restore_*` directory.
+ * Checks whether an earlier attempt has already replaced the cluster's data with the restored data from `dir`. If so, returns the timestamp
+ * in the name of the `.pre_restore_<timestamp>` directory that keeps the old data. Otherwise returns undefined.
  */
 async function findCompletedCommit(first: RaftNode, dir: string): Promise<string | undefined> {
   const prefix = oldDataDir(first, '')
@@ -147,8 +150,8 @@ async function requireCleared(node: RaftNode): Promise<void> {
 }
 
 /**
- * Rolls back an interrupted restore in place: moves the old data back and restarts the nodes. Does nothing unless a reachable node has the
- * journal file of such a restore. Runs even after a cancellation.
+ * Rolls back an interrupted replacement of the cluster's data: moves the old data back and restarts the nodes. A journal file on one node
+ * records that a replacement is in progress. If no reachable node has that file, this function does nothing. It cannot be cancelled.
  */
 export async function rollBackCommit(config: RaftClusterConfig): Promise<void> {
   for (const first of await listReachableNodes({ config })) {
@@ -168,9 +171,10 @@ export async function rollBackCommit(config: RaftClusterConfig): Promise<void> {
 }
 
 /**
- * Moves a node's old data back during a rollback. First deletes restored directories that have no old counterpart, then deletes the
- * `.moved` marker file, and finally moves the old directories. This order prevents a retry from deleting old data that it mistakes for
- * restored data.
+ * Moves a node's old data from `oldDir` back into its data directory, during the rollback of a restore. Safe to retry.
+ *
+ * While the `.moved` marker file exists, all old data is in `oldDir`, so anything in the data directory came from the restore and may be
+ * deleted. The marker is removed before any old data moves back, so that a retry cannot mistake that data for restored data.
  */
 async function restoreOldData(node: RaftNode, oldDir: string): Promise<void> {
   const marker = join(oldDir, MOVED_MARKER)

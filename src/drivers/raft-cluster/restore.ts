@@ -41,8 +41,8 @@ export async function restore(job: RaftRestoreJob): Promise<RestoreOutput> {
 }
 
 /**
- * Unpacks each node's configuration to `config/<node>`. If the nodes keep their configuration inside the data directory, the first
- * available configuration goes into the restored data directory instead, because offline admin commands may need it.
+ * Unpacks the backed-up configuration files of each node to `<job.dir>/config/<node>`. Exception: if the cluster keeps its configuration
+ * inside the data directory, the files of the first backed-up node go into the restored data directory, where admin commands may need them.
  */
 async function unpackConfigs(job: RaftRestoreJob): Promise<void> {
   const parts = job.manifest.artifacts.filter(({ role }) => role === 'config').map(({ part }) => part)

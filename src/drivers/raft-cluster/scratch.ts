@@ -19,8 +19,8 @@ const START_MS = 300_000
 export const addressFilePath = (dir: string): string => join(dir, 'node.json')
 
 /**
- * Describes the worker itself as a single-node cluster, so that functions written for remote nodes can run locally. Without `addr`, the
- * node supports shell commands but not admin API calls.
+ * Returns a `RaftNode` for the temporary node that runs restored data on this worker, so that code for remote nodes can operate on it.
+ * Admin API calls need the node's `addr`; shell commands work without it.
  */
 export function describeLocalNode({ config, dir, signal }: RaftScratchJob, addr = '127.0.0.1'): RaftNode {
   const dataDir = scratchNodeDir(dir)

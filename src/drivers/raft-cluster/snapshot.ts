@@ -36,8 +36,8 @@ interface CompletedSnapshot {
   name: string
   index: number
   /**
-   * The cluster's entry count before the snapshot was requested. The snapshot holds at least this many entries, and at most
-   * `entriesAtMost`.
+   * A lower bound for the number of log entries in the snapshot: the cluster's count just before the snapshot was requested. The exact
+   * number is unknown, because writes may continue during the snapshot.
    */
   entriesAtLeast: number
   entriesAtMost: number
@@ -49,7 +49,10 @@ interface StagedSnapshot extends CompletedSnapshot {
   node: string
   /** The raw output of the admin command `cluster-info`, which lists the cluster's members. */
   clusterInfo: string
-  /** How long writes were paused, and whether someone else had already paused them. Set only for a cold backup. */
+  /**
+   * How long the cluster's writes were paused. `byOthers` is true if they were already paused when the backup began. Set only for a cold
+   * backup, which pauses writes to copy the node's data files.
+   */
   pause?: { seconds: number; byOthers: boolean }
   /** Combined SHA-256 digest of the names and contents of the staged files. */
   sha256: string

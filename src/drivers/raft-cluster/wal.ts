@@ -34,7 +34,7 @@ interface SegmentTimes {
   /** The time at which the archiver recorded the segment. The storage backend's timestamp for the file may be later. */
   archivedAt: Date
   /**
-   * The time up to which this WAL segment and its predecessors contain all of the cluster's writes. If archiving was delayed, this time is
+   * Every write that the cluster made up to this time is in this WAL segment or an earlier segment. If archiving was delayed, this time is
    * well before `archivedAt`.
    */
   completeUntil: Date
@@ -55,10 +55,7 @@ interface RaftWalArchive {
   fetch(segment: EntrySegment, into: string, signal: AbortSignal): Promise<void>
 }
 
-/**
- * Returns the name under which recovery points record the WAL archive. A restored cluster needs a new archive, because it reuses the
- * segment names of the old cluster.
- */
+/** Returns the identifier of the configured WAL archive, as stored in manifests: the archive's name, or the path of its directory. */
 export const getArchiveName = (wal: NonNullable<RaftClusterConfig['wal']>): string => ('archive' in wal ? wal.archive : wal.dir)
 
 /**
@@ -157,8 +154,8 @@ interface WalReplayPlan extends SegmentChain {
 }
 
 /**
- * Plans the replay from a recovery point to a target.
- * @throws TARGET_OUT_OF_RANGE if the recovery point is newer than the target, or if entries before the target may be missing.
+ * Selects the archived WAL segments to replay on top of a recovery point, in order to reach the target `to` (a time or `latest`).
+ * @throws TARGET_OUT_OF_RANGE if the recovery point is newer than the target, or if the archive has a gap that may precede the target.
  */
 export async function planReplay(source: RaftSource, to: ReplayStopTarget, manifest: Manifest): Promise<WalReplayPlan> {
   requireTimeOrLatest(to)
@@ -264,8 +261,8 @@ export async function listRecoveryWindows(source: RaftSource): Promise<RecoveryW
 const restoreMarkerPath = ({ dataDir }: RaftNode): string => `${dataDir}.restored-from-archive`
 
 /**
- * Returns the name of the WAL archive to record in a new recovery point. Returns a warning instead if the cluster was restored and still
- * uses its old archive, which makes point-in-time recovery unsafe.
+ * Returns the name of the cluster's WAL archive, for the manifest of a new backup. Returns a warning instead if the cluster was restored
+ * and still uses the archive from before the restore. That archive mixes WAL from two histories, so it must not be replayed.
  */
 export async function getArchiveForBackup(node: RaftNode): Promise<{ archive?: string; warning?: string }> {
   if (!node.config.wal) return {}
@@ -277,9 +274,9 @@ export async function getArchiveForBackup(node: RaftNode): Promise<{ archive?: s
 }
 
 /**
- * Checks that a restored cluster will use a new WAL archive. Neither the source's `wal` setting nor a node's configuration may name the
- * archive that the recovery point uses.
- * @throws SOURCE_UNFIT if the restored cluster would write to the old archive.
+ * Checks that a restored cluster will not write to the WAL archive of the original cluster. The restored cluster reuses log entry numbers,
+ * so its segment names would collide with the archived segments.
+ * @throws SOURCE_UNFIT if the source's `wal` setting or a node's configuration still names the old archive.
  */
 export async function requireNewArchive(cluster: Cluster, manifest: Manifest): Promise<void> {
   const old = getRecordedArchive(manifest)
@@ -303,8 +300,8 @@ export async function requireNewArchive(cluster: Cluster, manifest: Manifest): P
 }
 
 /**
- * Writes the name of the recovery point's WAL archive to a file on every node, so that later backups do not rely on that archive. Call this
- * function before the first node restarts.
+ * Writes the name of the cluster's old WAL archive to a marker file on every restored node. Later backups read this file to detect that the
+ * cluster still uses the old archive, whose WAL no longer matches its data. Call this function before the first node restarts.
  */
 export async function markRestored(job: RaftRestoreJob): Promise<void> {
   const old = getRecordedArchive(job.manifest)

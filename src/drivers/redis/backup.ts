@@ -31,8 +31,8 @@ const tempPath = ({ config, source }: RedisJob, purpose: string, suffix: string)
   join(config.scratchDir ?? tmpdir(), `holdfast-${purpose}-${source}-${suffix}`)
 
 /**
- * The snapshot step of a Redis backup. `create` records the server's change counters. With `fetch: folder`, it also makes the server save
- * an RDB file and keeps that file, so that a retried upload needs no new save. `remove` deletes the file.
+ * The first step of a Redis backup, before the upload. `create` records the server's write counters, to detect writes during the backup. If
+ * the source is configured with `fetch: folder`, it also saves an RDB file, which every upload attempt reuses. `remove` deletes that file.
  */
 export const snapshots: Snapshots<RedisSourceConfig> = {
   async create(job, { id }): Promise<SnapshotHandle> {

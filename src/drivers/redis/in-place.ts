@@ -14,8 +14,9 @@ import { checkServer, commitServer, rollBackServer, stageServer } from './replac
 import type { RedisRestoreJob } from './restore.ts'
 
 /**
- * The steps of a Redis restore in place. The `stage` step returns the replication ID of the temporary server that holds the restored data,
- * and `commit` receives it. The value is null if only selected graphs or users are restored.
+ * The steps that restore a backup into a live Redis server. For a whole server, `stage` loads the backup into a temporary server and
+ * returns that server's replication ID. `commit` receives the ID and replaces the live data. If only selected graphs or users are restored,
+ * `stage` returns null.
  */
 export const inPlace: InPlace<RedisSourceConfig, string | null> = {
   restoreOptions: ['parts', 'into', 'mode'],

@@ -99,7 +99,10 @@ function checkLastSave(address: string, info: RedisInfo, refusal: string | undef
   return warningCheck('last save', ok, ok ? 'succeeded' : 'the last save of the server failed', next)
 }
 
-/** True if a replication transfer goes through the server's disk, and a failed save would make the server refuse writes. */
+/**
+ * Returns true if a backup could make Redis refuse writes. A backup fetches the data like a replica does. Without diskless replication, the
+ * server first saves an RDB file, and with `stop-writes-on-bgsave-error` a failed save blocks writes.
+ */
 async function canTransferBlockWrites(client: RedisClient, engine: RedisEngine): Promise<boolean> {
   // Valkey 9.1 always sends the data to `valkey-cli` without using its disk, regardless of `repl-diskless-sync`.
   if (engine.name === 'valkey' && compareVersions(engine.version, '9.1') >= 0) return false

@@ -127,8 +127,9 @@ async function requireVersions({ config, manifest }: CheckJob, client: RedisClie
 }
 
 /**
- * Loads the recovery point into a scratch server, verifies the data, and makes that server a master for the live server to replicate from.
- * The result includes the replication ID, so that the commit can detect if a stale attempt has replaced the scratch server.
+ * Prepares a restore in place: loads the backup into a temporary Redis server, verifies the data, and makes that server a master. The live
+ * server later replicates from it. The result's `staged` field is the temporary server's replication ID. The next step uses the ID to
+ * detect whether a timed-out attempt has replaced that server in the meantime.
  */
 export async function stageServer(job: RedisRestoreJob): Promise<StageResult<string>> {
   const { manifest, dir } = job

@@ -142,7 +142,7 @@ function buildServerConfig({ config, dir }: RedisServerJob, { databases, listen,
 }
 
 /**
- * Returns true if a module path is the FalkorDB module. That module is loaded with `CMD_INFO no`, because querying a graph would otherwise
- * add a telemetry key.
+ * Returns true if a Redis module path points to FalkorDB. The caller loads FalkorDB with the option `CMD_INFO no`. Otherwise each
+ * graph query would write a telemetry key, and so change the restored data.
  */
 const isFalkor = (path: string): boolean => /falkordb[^/]*\.so$/.test(path)

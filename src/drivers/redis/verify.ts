@@ -49,8 +49,10 @@ async function checkRdbFile({ config, manifest, dir, signal }: RedisVerifyJob): 
 }
 
 /**
- * Compares an inventory with the manifest. Content digests are comparable only within one engine version. If the version differs, or the
- * backup did not load the RDB, the expected values come from loading the RDB file in `job.dir` again.
+ * Compares the counts and digests of a restored Redis server (`actual`) with those recorded at backup time.
+ *
+ * Digests from different Redis versions are not comparable, and some backups record none. In both cases, the expected values are computed
+ * by loading the backup's RDB file into a second temporary server.
  */
 export async function compareWithManifest(job: RedisVerifyJob, actual: Inventory): Promise<VerificationCheck[]> {
   const { rdb: _, content, ...recorded } = job.manifest.inventory ?? {}

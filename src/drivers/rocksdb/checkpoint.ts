@@ -22,10 +22,7 @@ export type Checkpoint = {
   walDir?: string
   /** True if no checkpoint could be created, and the files of the closed store were copied instead. */
   isRawCopy?: true
-  /**
-   * True if the checkpoint was not checked for completeness, because its number of unflushed writes could not be compared with the live
-   * store.
-   */
+  /** True if the check for missing writes was skipped, because the unflushed writes of the live store could not be counted reliably. */
   isUncompared?: true
 }
 
@@ -116,8 +113,8 @@ async function readBaseline(job: RocksdbJob) {
 }
 
 /**
- * Maximum number of attempts to compare a checkpoint with a live store that flushes often. After the last attempt, a consistent checkpoint
- * is accepted with a warning.
+ * Maximum number of checkpoints to take while trying to compare their unflushed writes with the live store. A flush during an
+ * attempt makes the comparison impossible. After the last attempt, the checkpoint is used without that check, and the backup has a warning.
  */
 const COMPARISON_ATTEMPTS = 3
 
@@ -176,8 +173,8 @@ async function readManifestState(path: string): Promise<string | undefined> {
 /**
  * Counts the writes (puts, deletes and merges) that exist only in the WAL, by column family. Throws INTEGRITY if `ldb` cannot open `db`.
  *
- * While the MANIFEST is unchanged, a checkpoint and its source have the same SST files and can differ only in these writes. Counting them
- * is cheap, and works while a writer is running: a read-only open replays the WAL into memtables.
+ * The counts show whether a checkpoint is complete. While RocksDB's MANIFEST is unchanged, a checkpoint has the same SST files as the live
+ * store, so only these writes can be missing. `ldb` opens `db` read-only and replays the WAL in memory, which is safe during writes.
  */
 async function countUnflushed(job: RocksdbJob, db: string): Promise<Map<string, number>> {
   const counts = new Map<string, number>()

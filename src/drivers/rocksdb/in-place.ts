@@ -28,8 +28,9 @@ type InPlaceJob = Omit<RestoreJob<RocksdbSourceConfig>, 'dir'>
 
 export const inPlace: InPlace<RocksdbSourceConfig, StagedDirectory> = {
   /**
-   * Identifies the live store by its path and inode, so that another directory at the same path does not match. If an interrupted restore
-   * has already moved the store away, uses the inode of the moved directory.
+   * Identifies the RocksDB directory that the restore will replace, so that the operator can confirm it. The fingerprint includes the
+   * inode, so it changes if the directory is recreated. If an interrupted restore has already renamed the directory, the inode of the
+   * renamed directory is used, so that the operator's confirmation stays valid.
    */
   async identify({ config: { path } }) {
     const swap = await openSwapJournal(path).read()

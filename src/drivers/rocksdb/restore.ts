@@ -46,7 +46,10 @@ async function restoreInto(job: RestoreJob<RocksdbSourceConfig>, into: string): 
   await renameDurably(stagingDir, into)
 }
 
-/** Removes the staging directory of a restore with `--into`. A store that was already renamed to its destination is kept. */
+/**
+ * Removes the temporary download directory that an unfinished restore with `--into <directory>` left next to its destination. The
+ * destination itself is never removed.
+ */
 export async function removeStagingDir({ dir }: { dir: string }): Promise<void> {
   const stagingDir = await readFile(join(dir, STAGING_PATH_FILE), 'utf8').catch(ifMissing(undefined))
   if (stagingDir) await rm(stagingDir, { recursive: true, force: true })

@@ -83,9 +83,8 @@ async function listLockingPids(inode: number): Promise<Set<number>> {
 }
 
 /**
- * Returns true if a process has the store's lock file open. The check reads the process's file descriptors, because the inode numbers in
- * `/proc/locks` may belong to another device. If the descriptors are unreadable, falls back to `lockingPids`, the process IDs from
- * `/proc/locks`.
+ * Returns true if the process has RocksDB's lock file open, according to `/proc/<pid>/fd`. If that directory is unreadable, returns whether
+ * `pid` is in `lockingPids`. That set comes from `/proc/locks` and is less reliable, because it is matched by inode number alone.
  */
 async function isLockHolder(pid: number, lockPath: string, lockingPids: Set<number>): Promise<boolean> {
   const handles = await readProc(readdir(`/proc/${pid}/fd`))
@@ -109,7 +108,7 @@ export const statIfExists = (path: string): Promise<Stats | undefined> => stat(p
 /** Files that RocksDB never modifies after it has written them. */
 const IMMUTABLE_FILE = /\.(sst|blob)$/
 
-/** Replaces `to` with a clone of a store that is safe to write to. Immutable files are hard-linked if possible, and all others are copied. */
+/** Replaces `to` with a clone of a store that is safe to write to. Immutable files are hard-linked if possible; the rest are copied. */
 export async function cloneStoreFiles(from: string, to: string, exclude?: RegExp): Promise<void> {
   await rm(to, { recursive: true, force: true })
   for (const { name } of await listStoreFiles(from)) {

@@ -29,7 +29,10 @@ import { hashSchedule, isPaused, readSchedules, summarizeSchedules } from './sch
 
 type TemporalBackupJob = BackupJob<TemporalSourceConfig>
 
-/** Limit on the total size of the histories fetched concurrently. It leaves room for one history of the maximum size. */
+/**
+ * Maximum total size in bytes of the workflow histories that are downloaded at the same time. It is large enough for the largest history
+ * that Temporal allows.
+ */
 const MAX_IN_FLIGHT_BYTES = 64 * 1024 * 1024
 
 const IS_CLOSED = `(${CLOSED_STATUSES.map((status) => `ExecutionStatus = "${status}"`).join(' OR ')})`

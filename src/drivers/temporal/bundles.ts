@@ -197,7 +197,10 @@ interface BundleRecord {
 
 /** Describes which workflow histories a recovery point contains. Stored in the `consistency` field of the manifest. */
 export interface HistoryCoverage {
-  /** Cutoff time of the export. Runs that closed earlier are stored as `closed`, and later incremental backups do not export them again. */
+  /**
+   * The close time that separates the workflow runs of this backup. Runs that closed earlier are stored in the group `closed`, and later
+   * incremental backups do not export them again. Runs that closed later are stored in the group `recent`.
+   */
   through?: string
   bundles: BundleRecords
 }

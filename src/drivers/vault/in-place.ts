@@ -17,8 +17,8 @@ import { validateSnapshotFile } from './snapshot-archive.ts'
 type CommitJob = ConfirmedJob<VaultSourceConfig>
 
 /**
- * The steps of a Vault restore in place. The `stage` step returns the digest of the snapshot's SHA256SUMS file, which `commit` uses to
- * detect a changed snapshot.
+ * The steps that restore a snapshot to the live Vault. `stage` downloads and validates the snapshot, and returns its checksum. `commit`
+ * checks that the file still has this checksum, and uploads it to the server.
  */
 export const inPlace: InPlace<VaultSourceConfig, string> = {
   restoreOptions: ['mode'],
@@ -57,8 +57,8 @@ export const inPlace: InPlace<VaultSourceConfig, string> = {
 }
 
 /**
- * Opens the journal file for restoring a snapshot from another cluster. The journal records which node received the snapshot and whether
- * the node accepted it. The scratch server has a separate journal, so that `cleanup` never seals a live server.
+ * Opens the file that records which live Vault node was sent a snapshot of another cluster, and whether it accepted the snapshot. Test
+ * restores record their server in a different file, because `cleanup` seals the server that their file names.
  */
 export const openCommitJournal = (dir: string) => openJournal<{ url: string; accepted?: true }>(join(dir, 'commit.json'))
 
@@ -72,7 +72,10 @@ const describeTarget = ({ url }: VaultSourceConfig, cluster: string): LiveTarget
 
 const REPLACE_ADVICE = 'make sure that you have these keys, then repeat the command with --mode replace'
 
-/** Requires `--mode replace` for a snapshot of another cluster, because afterwards only the source's keys can unseal the server. */
+/**
+ * Validates the `--mode` option. A snapshot of another Vault cluster requires `--mode replace`, because the restore seals the server and
+ * only the unseal keys of that other cluster can unseal it.
+ */
 function requireValidMode({ manifest, options: { mode } }: Pick<CommitJob, 'manifest' | 'options'>, cluster: string): void {
   if (mode === 'empty' || mode === 'upsert')
     throw errors.inputInvalid(`Cannot use --mode ${mode}: a Vault is always restored as a whole`, {
@@ -95,8 +98,9 @@ function describeUnsealKeys({ inventory = {} }: Manifest): string {
 }
 
 /**
- * Returns true if an earlier attempt already restored a snapshot from another cluster, which leaves the server sealed. A restart also seals
- * the server, so the journal must show that the snapshot was accepted.
+ * Returns true if an earlier attempt of this activity already restored a snapshot from another cluster, which seals Vault. A restart also
+ * seals Vault, so the earlier attempt must have recorded that the server accepted the snapshot. Throws if the server is sealed and the
+ * earlier attempt got no response to its upload.
  */
 async function isSealedByEarlierAttempt(job: CommitJob): Promise<boolean> {
   const journal = await openCommitJournal(job.dir).read()
@@ -119,8 +123,8 @@ const forcedRestoreResult = (manifest: Manifest): InPlaceCommitResult => ({
 })
 
 /**
- * Restores a snapshot of the same cluster, which leaves the server unsealed. If the unseal keys changed after the backup, the restore must
- * be forced with `--mode replace`.
+ * Restores a snapshot to the Vault cluster from which it was taken. The server stays unsealed. If the unseal keys changed after the backup,
+ * the restore requires `--mode replace`, because only the old keys can unseal the server after its next restart.
  */
 async function restoreSameCluster(job: CommitJob, vault: VaultClient): Promise<InPlaceCommitResult> {
   const { manifest } = job

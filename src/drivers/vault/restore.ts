@@ -34,7 +34,10 @@ export async function restore(job: RestoreJob<VaultSourceConfig>): Promise<Resto
   }
 }
 
-/** Seals the scratch server if this restore has used it. The server keeps the restored data until the next restore replaces it. */
+/**
+ * Seals the Vault server that is configured for test restores, if this restore used it. Sealing makes the restored secrets unreadable, but
+ * they remain on that server until the next restore replaces them.
+ */
 export async function cleanup(job: ScratchJob<VaultSourceConfig>): Promise<void> {
   const { scratch } = job.config
   if (scratch && (await openScratchJournal(job.dir).read())?.url === scratch.url) await sealScratch(job, scratch)

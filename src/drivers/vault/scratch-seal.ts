@@ -39,9 +39,10 @@ export async function requireNotSourceNode(job: RestoreJob<VaultSourceConfig>, v
 const stripScheme = (address: string): string => address.replace(/^https?:\/\//, '')
 
 /**
- * Seals the scratch server. Idempotent.
+ * Seals the Vault server that is used for test restores. Uses the token for the restored data, or else that server's token.
+ * Idempotent.
  *
- * @throws SOURCE_UNFIT if neither token has the permission.
+ * @throws SOURCE_UNFIT if neither token is allowed to seal the server.
  */
 export async function sealScratch(job: VaultJob, scratch: ScratchServerConfig): Promise<void> {
   for (const endpoint of [withRestoredToken(job, scratch), scratch]) {

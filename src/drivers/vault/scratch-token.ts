@@ -1,4 +1,7 @@
-/** Checks that a token will be able to seal the scratch server (the second Vault, used to verify backups) after a restore. */
+/**
+ * Checks that the configured Vault token will still be valid in a restored backup. Backups are verified on a second Vault server (the
+ * scratch server), and the token is needed to seal that server afterwards.
+ */
 import { hash } from 'node:crypto'
 import { errors, messageOf } from '../../core/errors.ts'
 import type { Inventory } from '../../core/records.ts'
@@ -26,10 +29,10 @@ const restoredTokenReference = ({ config }: VaultJob): string => config.scratch?
 export const withRestoredToken = (job: VaultJob, { url, tls }: VaultEndpoint) => ({ url, tls, token: restoredTokenReference(job) })
 
 /**
- * Checks that the configured token will be able to seal the scratch server after the restore. Call this function before unsealing.
+ * Checks that the temporary Vault server used for a restore can be sealed again afterwards. Call this function before unsealing it.
  *
- * The restored server knows only the tokens that the source had at backup time. A newer or expired token could not seal the server, which
- * would leave the restored secrets readable.
+ * A restored server accepts only the tokens that existed at backup time. If the configured token is newer or has expired, sealing fails and
+ * the restored secrets stay readable.
  *
  * @throws SOURCE_UNFIT if the token may not be valid after the restore.
  */
@@ -66,8 +69,8 @@ function findTokenProblem(token: TokenInfo | undefined, backupTime: number): str
 }
 
 /**
- * Returns an inventory entry with the digest and expiry of the token that seals the scratch server. A verification uses the entry if the
- * source is down. A failed token lookup does not fail the backup.
+ * Returns the digest and expiry time of the Vault token that a test restore will use, for the backup's manifest. With these values, a test
+ * restore can validate the token even if the live Vault server is down. Returns an empty object if the token lookup fails.
  */
 export async function recordToken(job: VaultJob): Promise<Inventory> {
   const token = job.config.scratch && (await lookUpToken(job).catch(() => undefined))
@@ -82,8 +85,8 @@ export async function recordToken(job: VaultJob): Promise<Inventory> {
 const digestToken = async (job: VaultJob): Promise<string> => hash('sha256', await job.secret(restoredTokenReference(job))).slice(0, 8)
 
 /**
- * Asks the source for the creation and expiry times of the token that seals the scratch server. Returns undefined if the source rejects the
- * token.
+ * Looks up the creation and expiry times of a token on the live Vault server. The token is later used to seal the temporary Vault server
+ * that a backup is restored to. Returns undefined if the live server rejects the token.
  */
 async function lookUpToken(job: VaultJob): Promise<TokenInfo | undefined> {
   const vault = await openVault(job, withRestoredToken(job, job.config))

@@ -1,4 +1,7 @@
-/** Writes and reads test rows in `holdfast.canary`, which record the time and fencing epoch of successful writes. */
+/**
+ * Tests that a database accepts and replicates writes, by writing and reading rows in the table `holdfast.canary`. Each row records its
+ * time and the epoch, a counter that increases with every failover.
+ */
 import { setTimeout as delay } from 'node:timers/promises'
 import { errors, type HoldfastError } from '../../core/errors.ts'
 import { type Client, queryRows, queryValue } from '../../postgres/client.ts'
@@ -114,7 +117,8 @@ export async function readCanary(site: Site): Promise<CanaryRow | undefined> {
 }
 
 /**
- * Returns true if the site has the given test row. The newest row is not a reliable substitute, because the clocks of the sites may differ.
+ * Returns true if the given test row exists on the site, which shows that the row has been replicated there. Searches for this exact row
+ * instead of reading the newest row, because timestamps from different sites are not comparable.
  */
 export async function hasCanary(site: Site, { at, epoch, note }: CanaryRow): Promise<boolean> {
   return withSite(site, async (client) => {

@@ -92,7 +92,7 @@ export function dnsCacheExpiresAt(previous: DnsRecordState, changed: boolean): s
   return new Date(Date.now() + Math.max(0, ...ttls) * 1000).toISOString()
 }
 
-/** Builds the error for a record that has neither the expected nor the requested value. */
+/** Creates the TRAFFIC_CONFLICT error for a DNS record that the failover refuses to change, because its current value is unexpected. */
 export function recordConflictError(name: string, expected: DnsRecordState, found: DnsRecordState): HoldfastError {
   return errors.trafficConflict(
     `Cannot change ${name}: it should be ${describeRecordState(expected)}, but is ${describeRecordState(found)}; nothing was changed`,

@@ -108,7 +108,8 @@ export interface UpdateServer {
 }
 
 /**
- * Atomically replaces the record sets if they still equal `from`. Returns `lost` and changes nothing if another update has changed them.
+ * Atomically replaces the DNS records `from` with `to`. Returns `'applied'` on success. Returns `'lost'` and changes nothing if the
+ * server's records no longer equal `from`, because a concurrent update won the race.
  */
 export async function compareAndSetRecords(
   target: UpdateServer,

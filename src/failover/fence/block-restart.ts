@@ -1,8 +1,8 @@
 /**
- * Fences a site: stops PostgreSQL, blocks every restart, and verifies both.
+ * Fences a site: stops its PostgreSQL server and prevents any restart, so that it cannot accept writes after a failover.
  *
- * The steps are: raise the epoch, mask the service, stop the server, verify the stop, rename the control file, and verify that a start
- * fails. A failing client write is not accepted as evidence.
+ * Fencing first raises the site's epoch, a counter that locks out older failover runs. It then masks (disables) the service, stops the
+ * server, verifies the stop, renames the control file, and verifies that a start fails.
  */
 import { rm } from 'node:fs/promises'
 import { dirname, join } from 'node:path'
@@ -135,7 +135,10 @@ export async function fenceSite(site: Site, options: FenceOptions): Promise<Fenc
   }
 }
 
-/** Runs one of the site's supervisor commands under the epoch lock. */
+/**
+ * Runs the site's configured command to start, stop, mask or unmask the PostgreSQL service. The command holds a file lock, and runs only if
+ * `epoch` is still the site's current epoch. This prevents an outdated failover run from changing the site.
+ */
 export async function runSupervisorCommand(site: Site, epoch: number, verb: 'start' | 'stop' | 'mask' | 'unmask', accept = [0]) {
   const [program, ...args] = site.supervisor[verb] as [string, ...string[]]
   return runUnderEpoch(site, epoch, { program, args }, { accept, timeoutMs: 180_000, leavesServer: verb === 'start' })
@@ -161,10 +164,10 @@ async function verifyStopped(site: Site, probes: ConnectionProbes, segment: Shar
 }
 
 /**
- * Blocks server starts by renaming the control file, and then checks again for server processes.
+ * Prevents PostgreSQL from starting by renaming its control file, and then kills any server that started since the stop.
  *
- * A server changes into its data directory before it reads the control file. The second check therefore finds any server that read the file
- * before the rename, even if the supervisor began a start just before the mask.
+ * The process check cannot miss such a server. It finds processes by their working directory, and PostgreSQL changes into the data
+ * directory before it reads the control file.
  */
 async function blockStartAndRecheck(site: Site, { epoch, mode }: FenceOptions, stopped: SiteStopResult): Promise<void> {
   await blockStart(site, epoch)
@@ -176,8 +179,8 @@ async function blockStartAndRecheck(site: Site, { epoch, mode }: FenceOptions, s
 }
 
 /**
- * Verifies that the server cannot start without its control file: unmasks the service, runs the start command, and masks the service again.
- * If the worker dies in between, the server still cannot start, and the next fence masks the service.
+ * Verifies that PostgreSQL cannot start while its control file is renamed. Temporarily unmasks (enables) the service, runs the start
+ * command, and expects it to fail. If the worker dies before it masks the service again, the renamed file still prevents a start.
  */
 async function verifyStartFails(site: Site, epoch: number): Promise<{ exitCode: number; message: string }> {
   await runSupervisorCommand(site, epoch, 'unmask')
@@ -220,8 +223,8 @@ const durableRenameCommand = (from: string, to: string): Command => ({
 })
 
 /**
- * Renames the control file, so that the cluster cannot start by any means. Idempotent, and reversible with `unblockStart`.
- * @throws EPOCH_STALE if a newer run owns the site.
+ * Renames the control file `pg_control`, so that PostgreSQL cannot start by any means. Idempotent, and reversible with `unblockStart`.
+ * @throws EPOCH_STALE if a newer failover run has taken over the site.
  */
 async function blockStart(site: Site, epoch: number): Promise<void> {
   if (!(await isStartBlocked(site))) await runUnderEpoch(site, epoch, durableRenameCommand(controlFile(site), blockedControlFile(site)))
@@ -231,7 +234,10 @@ async function blockStart(site: Site, epoch: number): Promise<void> {
     })
 }
 
-/** Undoes the rename of pg_control with which fencing prevents a start. Idempotent. Fails if `epoch` is not the site's fencing epoch. */
+/**
+ * Allows a fenced PostgreSQL server to start again, by renaming its control file back to `pg_control`. Idempotent. Fails if `epoch` differs
+ * from the site's current epoch, a counter that prevents outdated failover runs from changing the site.
+ */
 export async function unblockStart(site: Site, epoch: number): Promise<void> {
   if (await isStartBlocked(site)) await runUnderEpoch(site, epoch, durableRenameCommand(blockedControlFile(site), controlFile(site)))
 }

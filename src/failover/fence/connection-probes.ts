@@ -5,9 +5,8 @@ import { type Client, closeSession, connect as openSession, queryColumn } from '
 import { querySite, type Site, siteConnectionString } from '../site.ts'
 
 /**
- * Two test connections that verify that a server has stopped. Both are opened before the stop, and the stop must close them. The first is
- * an authenticated session. The second is a TCP connection that has not logged in yet, which detects a server that still accepts logins on
- * existing connections.
+ * Two connections that are opened before a PostgreSQL server is stopped. If either survives, the server has not fully stopped. `session` is
+ * logged in. `socket` is a TCP connection that has not logged in yet, and detects whether the server could still complete a login.
  */
 export interface ConnectionProbes {
   session: 'open' | 'none'
@@ -70,8 +69,8 @@ async function respondsToQuery(session: Client): Promise<boolean> {
 }
 
 /**
- * Sends a PostgreSQL startup packet. Resolves to true on a reply, and to false if the connection closes. A shutdown message does not count
- * as a reply, because a backend may have sent that message earlier, when its postmaster died.
+ * Sends a PostgreSQL startup packet to test whether the server is alive. Resolves to true on a reply, and to false if the connection
+ * closes. Ignores a shutdown error message, which the server may have sent as it terminated.
  */
 function respondsToStartup(socket: Socket): Promise<boolean> {
   if (socket.destroyed || socket.readableEnded) return Promise.resolve(false)
@@ -135,11 +134,11 @@ export async function probePort(site: Site, timeoutMs = 3_000): Promise<'refused
 }
 
 /**
- * Tests an operator's claim that the old primary is down, to avoid a failover that leaves two primaries. Returns any evidence that the old
- * primary is alive: its server answers, or the standby still receives its WAL.
+ * Tests an operator's claim that the old primary is down, so that a failover does not leave two primaries. Can take about 35 s, because a
+ * lost replication connection is detectable only by a long period without messages.
  *
- * Can take about 35 s, because a cut connection shows only as silence. `brief` watches the standby for only a second, for use after a fence
- * command has confirmed the isolation.
+ * @param options - `brief` shortens that period to one second. Use it after a command has already isolated the old primary.
+ * @returns A message if the old primary answers or the standby still receives its WAL, and otherwise an empty list.
  */
 export async function findSignsOfLife(old: Site, standby: Site, { brief = false } = {}): Promise<string[]> {
   if (await isListening(old)) return [`its server answers at ${old.address}:${old.port}`]
@@ -163,10 +162,10 @@ const RECEIVER_POLL_MS = 500
 const BRIEF_WATCH_MS = 1_000
 
 /**
- * Returns true if the standby receives a new message from its primary.
+ * Waits for a new replication message from the primary, and returns true if the standby receives one.
  *
- * The receiver keeps reporting `streaming` for `wal_receiver_timeout` after the primary was cut off, or forever if that timeout is
- * disabled. After half the timeout it requests a reply from an idle primary, so longer silence means that the primary is unreachable.
+ * The status `streaming` is not sufficient, because it persists for `wal_receiver_timeout` after the connection is lost. The standby pings
+ * an idle primary after half of that timeout, so a longer period without messages means that the primary is unreachable.
  */
 async function isStillReceiving(standby: Site, maxWaitMs: number): Promise<boolean> {
   const readReceiver = async () => (await querySite<WalReceiverRow>(standby, WAL_RECEIVER_SQL))[0]

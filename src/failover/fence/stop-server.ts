@@ -1,6 +1,6 @@
 /**
- * Stops the server of a site and tracks its processes and shared memory. `stopSite` uses force only in an unplanned failover, which
- * already accepts data loss.
+ * Stops the PostgreSQL server of a failover site, and checks that its processes have exited. Processes that do not exit are killed only in
+ * an unplanned failover, which already accepts data loss.
  */
 import { readFile } from 'node:fs/promises'
 import { join } from 'node:path'
@@ -145,11 +145,11 @@ async function awaitServerExit(site: Site, timeoutMs: number): Promise<void> {
 }
 
 /**
- * Starts a background task that terminates the WAL archiver once the shutdown checkpoint is written. Call `end` to stop the task.
+ * Speeds up a server shutdown by terminating PostgreSQL's WAL archiver as soon as the shutdown checkpoint is written. Runs in the
+ * background until `end` is called.
  *
- * A stopping server would otherwise archive its whole backlog while clients wait. The archiver finishes its current segment, and Holdfast
- * archives the rest once the other site serves clients. Does nothing if the site has no `archive_command`, because Holdfast needs that
- * command.
+ * Otherwise the shutdown, and thus the downtime, would last until all pending WAL is archived. Holdfast archives that WAL later with the
+ * site's `archive_command`, so this function does nothing if the site has no such command.
  */
 function stopArchiverEarly(site: Site, epoch: number): { end(): Promise<void> } {
   const stopped = new AbortController()

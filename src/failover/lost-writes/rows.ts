@@ -71,7 +71,7 @@ export async function exportDatabase(query: LossQuery, loss: LostRows): Promise<
   }
 }
 
-/** Returns the change counts of one database by file node. */
+/** Selects the row change counts of the database with the OID `database`. The result is keyed by each table's `relfilenode`. */
 export function selectDatabaseChanges(changes: LossQuery['changes'], database: number): Map<string, RowChangeCounts> {
   const prefix = `${database}/`
   return new Map(

@@ -107,7 +107,8 @@ async function findAllChanges(scan: WalScan, firstTally: CommitTally): Promise<P
 }
 
 /**
- * Returns true if the timeline began in or after the segment at `position`. Earlier segments then contain no transactions of that timeline.
+ * Returns true if the scanned timeline began at or after the WAL position `position`. The scan then does not need earlier segments, because
+ * no transaction continues across a timeline switch.
  */
 async function isTimelineStart({ walDir, timeline, segmentBytes }: WalScan, position: bigint): Promise<boolean> {
   if (timeline === 1) return position <= BigInt(segmentBytes)

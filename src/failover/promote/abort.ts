@@ -17,10 +17,10 @@ export interface RevokeResult {
 }
 
 /**
- * Ensures that no pending or delayed request can promote the standby, and reports whether the standby is already promoted. Raises the
- * standby's fencing epoch to `to`, which locks out older attempts, and kills any attempt that holds the epoch's file lock. If PostgreSQL
- * may already have received a promotion request, restarts the standby to discard the request.
+ * Cancels any pending promotion of the standby, and reports whether the standby was already promoted. Kills a promotion command that is
+ * still running. If PostgreSQL may already have received the request, restarts the standby to discard it.
  *
+ * @param to - The new fencing token (epoch). The standby then rejects delayed commands that carry a lower token.
  * @throws EPOCH_STALE if the standby already has a higher epoch.
  * @throws STANDBY_UNHEALTHY if the standby runs but does not answer.
  */
@@ -49,10 +49,11 @@ async function restart(site: Site, epoch: number): Promise<void> {
 }
 
 /**
- * Lifts the fence of a site: restores its control file, unmasks and starts its service, and waits until the server answers. Call this
- * function only with a new epoch, after the standby's promotion has been revoked. Idempotent.
+ * Restarts a primary that an aborted failover had stopped and blocked from starting (fenced), and waits until it answers. Idempotent. To
+ * avoid two primaries, call `revokePromotion` on the standby first.
  *
- * @throws EPOCH_STALE if a newer run owns the site.
+ * @param epoch - The fencing token. It must be higher than the token that the failover used.
+ * @throws EPOCH_STALE if a newer workflow run has taken over the site.
  */
 export async function unfenceSite(site: Site, epoch: number, { timeoutMs = 120_000 } = {}): Promise<SiteState> {
   await raiseEpoch(site, epoch)

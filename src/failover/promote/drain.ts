@@ -30,8 +30,8 @@ export interface DrainResult {
   /** Files that this call archived, oldest first. */
   segments: string[]
   /**
-   * The name of the old primary's last, partly filled WAL segment. The archive stores it like a complete segment, so the old primary must
-   * not be restarted as a primary while the archive has this file.
+   * The name of the old primary's last, partly filled WAL segment. Once this segment is archived, the old primary must not restart as a
+   * primary: it would add records to the segment, and the archived copy would lack them.
    */
   partial?: string
   /** Start of the old primary's last WAL record. A standby that has replayed past it has lost no data. */
@@ -42,8 +42,8 @@ export interface DrainResult {
 /** Options of `drainArchive`. */
 export interface DrainOptions {
   /**
-   * True if the promoted standby has received all WAL of the old primary. The old primary's partly filled last segment is then not
-   * archived. Otherwise the archive would hold that segment for both timelines, and a recovery to the latest state would be ambiguous.
+   * True if the promoted standby has received all WAL of the old primary. The old primary's last, partly filled segment is then skipped,
+   * because the new timeline has the same records. Archiving both would make the target of a recovery to the latest state ambiguous.
    */
   arrived?: boolean
 }
@@ -192,8 +192,8 @@ async function readReplayPosition(standby: Site): Promise<ReplayEnd> {
 }
 
 /**
- * The search for unarchived WAL goes from newer to older segments, and stops after finding this many in the archive. One is not enough,
- * because pgBackRest archives in parallel and a crash can leave gaps.
+ * `archiveInheritedWal` searches backwards for WAL segments that the archive lacks, and stops once it has seen this many archived segments.
+ * One is not enough, because pgBackRest archives segments in parallel, so a crash can leave gaps.
  */
 const ARCHIVED_SEGMENTS_TO_FIND = 4
 

@@ -1,9 +1,8 @@
 /**
- * Promotes a standby to primary. The promotion is a single command that locks and checks the site's fencing epoch, a counter that locks out
- * older runs.
+ * Promotes a standby to primary.
  *
- * The epoch is checked immediately before the command is sent. A stale attempt that resumes before that check fails, and a stale attempt
- * that resumes after it has no further effect.
+ * Each site stores an epoch, a counter that newer failover runs increase. One command locks the epoch, checks it and requests the
+ * promotion, so a delayed attempt of an older run cannot promote the site after a newer run has taken over.
  */
 import { readdir, readFile, rm } from 'node:fs/promises'
 import { join } from 'node:path'
@@ -21,7 +20,7 @@ export interface PromoteOptions {
   epoch: number
   /** Called just before the promotion, to record that the failover can no longer be rolled back. The promotion waits for this call. */
   recordNoReturn(): Promise<void>
-  /** For a planned switchover, the old primary's shutdown checkpoint. The standby must replay past it. */
+  /** In a planned switchover, the WAL position of the old primary's shutdown checkpoint. The promotion waits until it is replayed. */
   mustReach?: { lsn: string; timeline: number }
   timeoutMs?: number
   canary?: boolean
@@ -64,9 +63,10 @@ interface PromotionIntent {
 }
 
 /**
- * Promotes the standby and, unless `canary` is false, writes a test row. Idempotent within an epoch.
+ * Promotes the standby to primary, and writes a test row unless `canary` is false. A retry with the same `epoch` (the sequence number of
+ * the failover) is safe.
  *
- * @throws EPOCH_STALE if a newer run owns the site.
+ * @throws EPOCH_STALE if the site has already seen a higher epoch.
  * @throws LAG_TOO_LARGE if the standby does not replay past `mustReach` within `timeoutMs` (default: 60 s).
  * @throws STANDBY_UNHEALTHY if the site is on the wrong timeline or was promoted outside this run.
  */

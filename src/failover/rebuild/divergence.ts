@@ -48,8 +48,8 @@ export async function findDivergence(old: Site, primary: Site): Promise<Divergen
 }
 
 /**
- * Finds the WAL position at which a site diverged from the primary. Returns undefined if the site cannot be rewound and must be cloned: its
- * data is missing or unrelated, or the site is a standby on the primary's timeline.
+ * Finds the WAL position at which a site diverged from the primary, which is needed to rewind the site. Returns undefined if the site must
+ * be cloned from the primary instead. That applies if the site has no data, has unrelated data, or is a standby on the primary's timeline.
  */
 export async function tryFindDivergence(old: Site, primary: Site): Promise<DivergencePoint | undefined> {
   const standby = await pathExists(standbySignalPath(old.dataDir))

@@ -1,4 +1,7 @@
-/** Keeps a copy of a fenced site's data directory during a rebuild, with a record of its divergence point and export status. */
+/**
+ * Keeps a copy of a former primary's data directory while the server is rebuilt as a standby. The copy may hold writes that the new primary
+ * never received. A metadata file records the WAL position at which the servers diverged, and whether those writes were exported.
+ */
 import { lstat, mkdir, readdir, realpath, rm } from 'node:fs/promises'
 import { dirname, join } from 'node:path'
 import { errors } from '../../core/errors.ts'
@@ -54,8 +57,8 @@ export async function hasOldDataCopy(paths: RebuildPaths, fork: DivergencePoint 
 export const standbySignalPath = (dataDir: string): string => join(dataDir, 'standby.signal')
 
 /**
- * Finds a copy of the old data directory whose lost writes were not all exported. Returns undefined if no such copy exists. In the result,
- * `note` is the copy's metadata record, if any.
+ * Checks for a copy of a former primary's data directory that may still hold unexported writes that the new primary never received. Returns
+ * the copy's metadata (if any) as `note`, or undefined if no such copy exists.
  */
 export async function findUnexportedCopy(paths: RebuildPaths): Promise<{ note: OldDataRecord | undefined } | undefined> {
   if (!(await pathExists(paths.kept))) return undefined
@@ -64,8 +67,8 @@ export async function findUnexportedCopy(paths: RebuildPaths): Promise<{ note: O
 }
 
 /**
- * Removes the copy of the old data directory if all its lost writes were exported. Otherwise keeps the copy and returns its path. Call this
- * function only after the site is streaming again.
+ * Removes the copy of a former primary's data directory, if all writes that the new primary never received were exported from it. Otherwise
+ * keeps the copy and returns its path. Call this function only after the rebuilt site is replicating again.
  */
 export async function removeOldDataIfExported(site: { dataDir: string }): Promise<string | undefined> {
   const paths = getRebuildPaths(site.dataDir)
@@ -173,9 +176,9 @@ export async function writeOldDataRecord(paths: RebuildPaths, fork = UNKNOWN_DIV
 }
 
 /**
- * Returns true if a rebuild has already emptied the data directory or replaced its content with a standby. In that case, callers read the
- * position at which the sites diverged from the metadata file of the preserved copy. Otherwise they must ignore that file, which may be
- * left over from an earlier failback.
+ * Returns true if rebuilding a former primary has already emptied its data directory or turned it into a standby. The directory then no
+ * longer shows where the server diverged from the new primary, so callers read that position from the metadata of the saved copy. If the
+ * result is false, callers must ignore that metadata, because it may be left over from an earlier rebuild.
  */
 export async function isDataDirReplaced(paths: RebuildPaths): Promise<boolean> {
   if (await pathExists(standbySignalPath(paths.data))) return true

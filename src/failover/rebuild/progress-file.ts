@@ -8,9 +8,12 @@ import { blockedControlFile, controlFile, isStartBlocked } from '../control-data
 
 export interface RebuildPaths {
   data: string
-  /** Copy of the data directory as it was after fencing. It is kept at least until the standby is streaming. */
+  /** Path of a safety copy of the site's old data directory. The copy is kept at least until the rebuilt standby is streaming. */
   kept: string
-  /** The metadata file of the old data directory's copy. The file records the divergence point and the export status. */
+  /**
+   * Path of a JSON file that describes the copy at `kept`: the WAL position at which it diverged from the primary, and whether the writes
+   * after that position have been exported.
+   */
   keptNote: string
   /**
    * Temporary path of the old data directory's copy while the copy is created or removed. Its content is incomplete and must never be read.
@@ -39,8 +42,9 @@ export function getRebuildPaths(dataDir: string): RebuildPaths {
 }
 
 /**
- * Progress of a rebuild. At stage `begun` the rebuild directory is incomplete. At stage `copied` it is complete but not yet in place.
- * `token` identifies the attempt, so that a stale attempt cannot continue.
+ * The saved progress of a standby rebuild. At stage `begun`, the new data directory is still being written. At stage `copied`, it is
+ * complete but may not have been moved into place. `token` is a random ID per attempt, by which an old attempt detects that a retry has
+ * taken over.
  */
 export interface RebuildProgress {
   method: 'rewind' | 'reclone'
@@ -73,8 +77,8 @@ export async function markRebuildCopied(paths: RebuildPaths, begun: RebuildProgr
 export const clearRebuildProgress = (paths: RebuildPaths) => removeDurably(paths.mark)
 
 /**
- * Makes a stopped data directory startable as a primary. Undoes the rename of the control file, and removes the PID file and recovery
- * signal files.
+ * Prepares a stopped data directory so that PostgreSQL can start in it as a primary. Restores `pg_control`, which a failover renames to
+ * prevent starts, and removes `postmaster.pid`, `standby.signal` and `recovery.signal`.
  */
 export async function makeStartableAsPrimary(site: { dataDir: string }): Promise<void> {
   if (await isStartBlocked(site)) await renameDurably(blockedControlFile(site), controlFile(site))

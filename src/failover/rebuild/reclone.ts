@@ -37,9 +37,10 @@ export async function reclone(request: RebuildRequest): Promise<RebuildResult> {
 type OldDataLocation = 'none' | 'kept' | 'only here'
 
 /**
- * Locates the data that a site had before its rebuild. Returns `none` if the data directory is empty, `kept` if a preserved copy exists,
- * and `only here` if the data exists only in the data directory.
- * @throws SOURCE_UNFIT if the data directory is in use, or the existing copy belongs to another divergence point.
+ * Determines whether a standby's old data must be saved before the standby is cloned again. Returns `none` if the data directory is empty,
+ * `kept` if a safety copy already exists, and `only here` if no copy exists.
+ *
+ * @throws SOURCE_UNFIT if the data directory is in use, or the existing copy is left over from a different failover.
  */
 async function locateOldData({ site, fork }: RebuildRequest, paths: RebuildPaths): Promise<OldDataLocation> {
   const pids = await listSitePids(site)
@@ -54,8 +55,8 @@ async function locateOldData({ site, fork }: RebuildRequest, paths: RebuildPaths
 }
 
 /**
- * Empties the data directory before a clone, and preserves the old data. If the old data has already been copied, deletes the directory's
- * content. Otherwise renames the directory to the path of the preserved copy.
+ * Empties the data directory for pg_basebackup without losing the old data. If a safety copy already exists, the directory's content is
+ * deleted. Otherwise the directory is renamed, and becomes the safety copy.
  */
 async function vacateDataDir({ fork, isDisposable }: RebuildRequest, paths: RebuildPaths, old: OldDataLocation): Promise<void> {
   if (old === 'kept') {

@@ -1,8 +1,8 @@
 /**
- * Rebuilds a fenced old primary as a standby with pg_rewind.
+ * Turns the old primary into a standby with pg_rewind after a failover.
  *
- * The work happens under another directory name, which the supervisor cannot start. The last step renames the directory under the epoch
- * lock.
+ * The data directory is renamed while pg_rewind runs, so that the service manager cannot start PostgreSQL on partly rewound data. The last
+ * step renames it back, unless a newer failover has started in the meantime.
  */
 import { appendFile, readdir, writeFile } from 'node:fs/promises'
 import { join } from 'node:path'
@@ -49,8 +49,9 @@ const rewindError = (site: Site, reason: string) =>
   errors.rewindFailed(`Cannot rewind site ${site.name}: ${reason}`, { object: site.dataDir })
 
 /**
- * Moves the site's data into the directory in which pg_rewind runs. The first attempt renames the data directory. A retry copies the
- * preserved old data instead, because the first attempt may have changed the renamed directory.
+ * Fills `paths.rebuild`, the directory that pg_rewind will modify, with the old primary's data. Normally renames the data directory to that
+ * path. If an earlier attempt has already done so, pg_rewind may have partly modified the data, so this function starts again from the
+ * untouched copy in `paths.kept`.
  */
 async function prepareTarget(site: Site, paths: RebuildPaths): Promise<void> {
   await removeFolder(paths.rebuild)
@@ -142,8 +143,8 @@ async function selectSourceConnection(primary: Site): Promise<{ connection: stri
 }
 
 /**
- * Converts PROCESS_FAILED and SOURCE_UNFIT to REWIND_FAILED, which leads to a reclone. Other errors, such as a cancellation or a stale
- * epoch, are rethrown.
+ * Rethrows PROCESS_FAILED and SOURCE_UNFIT as REWIND_FAILED. That code means that pg_rewind cannot rebuild the standby, which must be
+ * copied in full from the primary instead. Other errors, such as a cancellation, are rethrown unchanged.
  */
 function throwAsRewindFailure(cause: unknown): never {
   if (!hasErrorCode(cause, 'PROCESS_FAILED', 'SOURCE_UNFIT')) throw cause

@@ -1,6 +1,6 @@
 /**
- * The steps that both methods of rebuilding a standby (pg_rewind and pg_basebackup) share: raise the site's epoch, resume an earlier
- * attempt, move the new data directory into place and start the standby.
+ * The steps that rebuilding a standby with pg_rewind and with pg_basebackup have in common: lock out older workflow runs, resume an
+ * interrupted attempt, move the new data directory into place, and start the standby.
  */
 import { mkdir } from 'node:fs/promises'
 import { join } from 'node:path'
@@ -42,10 +42,10 @@ export interface RebuildRequest {
 }
 
 /**
- * Rebuilds a site as a standby: raises its fencing epoch to lock out older runs, copies the data and starts the server. Skips the copy if
+ * Rebuilds a site as a standby: locks out older workflow runs, copies the data from the primary, and starts the server. Skips the copy if
  * an earlier attempt completed it.
  *
- * @param copyData - Fills the rebuild directory, and returns the result of its call to `markRebuildBegun`.
+ * @param copyData - Writes the new data directory to `paths.rebuild`. It must call `markRebuildBegun` and return that call's result.
  */
 export async function runRebuild(
   request: RebuildRequest,
@@ -107,8 +107,8 @@ async function moveIntoPlace({ site, primary, epoch, fork }: RebuildRequest, pat
 }
 
 /**
- * Creates an empty data directory as a placeholder if the directory is missing. No server can start in the placeholder, and a rename
- * replaces it atomically.
+ * Creates an empty directory at the data directory's path, if that path is missing. PostgreSQL cannot start in an empty directory, and the
+ * rebuilt directory can later be renamed over it atomically.
  */
 export async function ensurePlaceholderDir(paths: RebuildPaths): Promise<void> {
   await mkdir(paths.data, { mode: 0o700 }).catch(ignoreErrno('EEXIST'))

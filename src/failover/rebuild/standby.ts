@@ -39,8 +39,8 @@ export async function startStandby(site: Site, epoch: number): Promise<void> {
 }
 
 /**
- * The kind of data on a site. `nothing` means no data, and `standby` means a standby on the primary's timeline. `own` means that the site
- * may have writes that exist nowhere else.
+ * Classifies a site's data directory before a rebuild. `nothing`: it has no data. `standby`: it is a standby on the primary's timeline.
+ * `own`: it may contain writes that the primary lacks, for example because the site was once a primary.
  */
 export type SiteDataKind = 'nothing' | 'standby' | 'own'
 
@@ -70,8 +70,8 @@ export async function isStandby(dataDir: string): Promise<boolean> {
 }
 
 /**
- * Starts the old primary of a planned switchover as a standby, without a rewind. The configuration is written while starts are still
- * blocked. Idempotent.
+ * Starts the old primary as a standby after a planned switchover. It was shut down cleanly, so pg_rewind is not needed. The standby
+ * configuration is written before the server is allowed to start, so that it cannot come up as a second primary. Idempotent.
  *
  * @throws STANDBY_UNHEALTHY if the site runs as a primary, or has writes that the new primary lacks and must be rewound.
  */
@@ -172,10 +172,10 @@ export function formatSetting(name: string, value: string): string {
 const HISTORY_PROBE_FILE = 'holdfast.history'
 
 /**
- * Returns true if the WAL archive contains a newer timeline than the primary's. This happens if a site was promoted by hand and then
- * abandoned. A standby follows the newest timeline by default, and would then fail to start.
+ * Returns true if the WAL archive contains a newer timeline than the primary's, for example from a server that was promoted manually and
+ * then abandoned. By default, a standby follows the newest timeline, so it would not be able to follow the primary.
  *
- * `site.dataDir` is the stopped standby. A failed fetch counts as a missing file, as it does for PostgreSQL.
+ * Runs the stopped standby's `restore_command` to fetch the next timeline's history file. A failed fetch returns false.
  */
 async function hasStrayTimeline(site: Site, timeline: number): Promise<boolean> {
   const template = await readSiteSetting(site, 'restore_command')

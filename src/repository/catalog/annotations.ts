@@ -73,12 +73,15 @@ export async function putAnnotation(store: Store, prefix: string, at: string, by
   }
 }
 
-/** Returns true if a person has put the recovery point on hold. `holds` are its records, oldest first. */
+/**
+ * Returns true if an operator has protected the recovery point from deletion and has not released it since. `holds` are the recovery
+ * point's hold and release records, oldest first.
+ */
 export const hasManualHold = (holds: readonly Hold[]): boolean => holds.findLast(({ acceptsShrink }) => !acceptsShrink)?.held ?? false
 
 /**
- * Creates a function that finds the age encryption headers that key rotations added for an artifact. Each key rotation record is read on
- * first use and then cached.
+ * Creates a function that finds the additional age encryption headers of an artifact. A key rotation does not re-encrypt the data, but
+ * stores a new header with which the new keys can decrypt it. Each rotation record is read on first use and then cached.
  */
 export function createRotatedHeaderLookup(context: CatalogReadContext): RotatedHeaderLookup {
   const loadersByPrefix = new Map<string, ReturnType<typeof listHeaderLoaders>>()

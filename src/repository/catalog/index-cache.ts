@@ -8,12 +8,17 @@ import { type PointSummary, defineRecord } from '../../core/records.ts'
 import { indexPrefix, numberedKey, listKeyNumbers } from './layout.ts'
 import { type CatalogContext, readRecord, signRecord, type CatalogProblem, type CatalogReadContext } from './signed-records.ts'
 
-/** The cached summary of one recovery point. The summary is valid while `fingerprint` matches the recovery point's stored records. */
+/**
+ * The cached summary of one recovery point. `fingerprint` is a hash of the names, sizes and modification times of the recovery point's
+ * metadata files. If that hash changes, the summary is stale.
+ */
 export type IndexEntry = z.infer<typeof entrySchema>
 export interface IndexGeneration {
   number: number
   entries: IndexEntry[]
-  /** One problem for each version of the index that was skipped because it is invalid or missing. */
+  /**
+   * Errors from newer versions of the index that could not be read. If any are listed, `entries` comes from an older version or is empty.
+   */
   problems: CatalogProblem[]
 }
 

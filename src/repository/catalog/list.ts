@@ -22,7 +22,7 @@ export interface CatalogListing {
 /** An optional in-memory cache for processes that list repeatedly. With it, a listing reads only the records that have changed. */
 export interface ListingCache {
   generation?: IndexGeneration
-  /** The cached results for recovery points that are missing from the repository's index, keyed by `<source>/<id>`. */
+  /** Summaries of the recovery points that the last listing read individually because the stored index lacked them, by `<source>/<id>`. */
   points: ReadonlyMap<string, PointReadResult>
 }
 /** Creates an empty cache to pass to successive `Catalog.scan` calls. */
@@ -197,10 +197,11 @@ function summarizePoint(manifest: Manifest, verifications: VerificationRecord[],
 const countOmitted = (omissions: Omission[]) => (omissions.length > 0 ? omissions.reduce((sum, { count }) => sum + count, 0) : undefined)
 
 /**
- * Combines the verifications of a recovery point into one result. Verifications without checks are ignored.
+ * Reduces the verification history of a recovery point to one result. A verification's depth is its level of thoroughness.
  *
- * A failure counts until a later verification passes at the same or a greater depth. If failures remain, the result is a failure with their
- * greatest depth and newest time. Otherwise, the result is the deepest successful verification since the last failure.
+ * A failure is resolved only by a later success of at least the same depth. If unresolved failures exist, returns a failure with their
+ * greatest depth and latest time. Otherwise returns the deepest success since the last failure. Verifications that ran no checks are
+ * ignored.
  */
 function combineVerifications(verifications: VerificationRecord[]): PointSummary['verification'] {
   const all = verifications

@@ -15,13 +15,13 @@ export interface PublishedManifest {
 
 export interface PublishOptions {
   /**
-   * A check that runs just before the manifest is written. The check must throw if this activity attempt is stale (timed out or replaced by
-   * a retry), because a cleanup may be deleting the attempt's objects.
+   * Called just before the manifest is written. Must throw if this activity attempt has timed out or was replaced by a retry, because the
+   * objects that the attempt uploaded may already be in the process of being deleted.
    */
   requireCurrent?(): Promise<void>
   /**
-   * Returns true if the backup run was abandoned. The result distinguishes the two reasons why the marker that reserves the recovery point
-   * ID can be missing: the backup was discarded (true), or another attempt published it (false).
+   * Returns true if Temporal no longer waits for this backup. Called if the marker object that reserves the recovery point's ID has
+   * disappeared. True then means that a cleanup deleted the backup, and false that another attempt published it.
    */
   isAbandoned?(): Promise<boolean>
 }
@@ -45,13 +45,13 @@ export async function publishManifest(context: CatalogContext, manifest: Manifes
 }
 
 /**
- * Writes a signed manifest, and checks its artifacts before and after the write.
+ * Writes a signed manifest, and checks that the objects it lists exist both before and after the write.
  *
- * A worker can stall before the write and resume after its backup was discarded. `discardUnpublished` checks for a manifest after deleting
- * the objects, and this function checks the objects after writing the manifest. In either order, no recovery point without data remains
- * listed.
+ * The second check handles a race with `discardUnpublished`, which may delete the backup's objects while this worker is stalled. That
+ * function looks for a manifest after deleting the objects, and this function looks for the objects after writing the manifest. Whichever
+ * finishes last detects the conflict, so no manifest remains without its data.
  *
- * @param options - `next` is the hint for an error.
+ * @param options - `next` is the advice for the operator in an error.
  * @returns False if a manifest already exists at the key. It is kept.
  * @throws INTEGRITY if an artifact is missing or differs. A manifest that was already written is deleted again.
  */
@@ -123,9 +123,10 @@ function fingerprintRun({ workflowId, runId, artifacts, reference }: Manifest): 
 }
 
 /**
- * Checks whether a backup was discarded, by testing if the marker that reserves its ID is missing. This check is needed only if an external
- * engine such as pgBackRest stores the data, because the backup then has no artifacts whose absence would reveal the discard. Returns a
- * description of the problem, or an empty string.
+ * Detects that a cleanup discarded the backup while its manifest was being written. Returns a description, or an empty string if not.
+ *
+ * Missing artifacts normally reveal this. A backup that an external tool such as pgBackRest stores has no artifacts, so this function
+ * checks for the marker object that reserves the backup's ID, which the cleanup deletes too.
  */
 async function describeLostReservation(store: Store, { source, id, artifacts }: Manifest, isAbandoned: PublishOptions['isAbandoned']) {
   const reservation = reservationKey(source, id)

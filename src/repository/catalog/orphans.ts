@@ -38,11 +38,11 @@ export async function sweepOrphans(context: CatalogContext, source: string, opti
 }
 
 /**
- * Deletes the data that failed or stale attempts of a backup left behind: objects that the manifest does not list, or all objects if no
- * manifest exists. Does nothing while the backup's ID is reserved, because the backup is then still running.
+ * Deletes the objects that failed or timed-out attempts of a backup uploaded: data that the manifest does not list, or all objects if no
+ * manifest exists. Does nothing while the backup is running, which its ID reservation indicates.
  *
- * A stale attempt (one that Temporal has timed out) can keep writing long after its run has ended. Therefore, both the run (after
- * publishing) and each attempt (after its last write) call this function, and the later call cleans up.
+ * An attempt that Temporal has timed out can keep uploading after the backup has finished. This function is therefore called both after the
+ * manifest is published and at the end of each attempt, so that the last call removes all leftovers.
  */
 export async function deleteAttemptLeftovers(context: CatalogContext, source: string, id: string): Promise<DeletionResult> {
   const { store } = context

@@ -36,8 +36,8 @@ export async function reserveId(context: CatalogContext, source: string, kind: P
 }
 
 /**
- * Returns true if any object other than the reservation exists under a recovery point ID. This check is needed because published and partly
- * deleted recovery points have no reservation.
+ * Returns true if any object other than the `reservation` marker exists under a recovery point's key prefix. Creating the marker does not
+ * guarantee that the ID is free, because completed and partly deleted backups no longer have a marker.
  */
 async function isIdInUse(store: Store, prefix: string, reservation: string): Promise<boolean> {
   for await (const { key } of store.list(prefix)) if (key !== reservation) return true

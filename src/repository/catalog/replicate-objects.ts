@@ -97,8 +97,8 @@ async function replicateObject(
 }
 
 /**
- * Returns true if the destination has an intact copy, and deletes a damaged one. Damaged copies are expected only in unpublished replicas
- * and after a failed verification.
+ * Returns true if the destination repository already has an intact copy of the object. Deletes a damaged copy, so that it can be replaced.
+ * Throws OBJECT_LOCKED if an object lock prevents the deletion.
  */
 async function keepIfIntact(to: Store, artifact: Artifact, options: ReplicateObjectsOptions): Promise<boolean> {
   const found = await to.head(artifact.key)

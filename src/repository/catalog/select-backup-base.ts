@@ -12,7 +12,10 @@ import { checkStoredObjects } from './manifests.ts'
 export interface NewBackup {
   source: string
   kind: PointKind
-  /** True if the driver takes incremental backups. Other drivers reuse unchanged objects automatically. */
+  /**
+   * True if the source's driver supports incremental backups, which reuse earlier data only if `kind` is `incremental`. If false, ordinary
+   * backups reuse the unchanged objects of an earlier backup.
+   */
   incremental: boolean
   recipients: readonly string[]
 }
@@ -64,9 +67,8 @@ export function selectIncrementalBase(points: readonly PointSummary[]): PointSum
 }
 
 /**
- * Returns the recovery point whose stored objects a new dump may reuse: the newest recovery point without dependencies. Returns undefined
- * if that recovery point may be damaged. Always reusing the previous dump would form a chain of dependencies that retention could never
- * prune.
+ * Selects the earlier backup whose unchanged objects a new dump may reuse: the newest backup that stores all of its own objects. Returns
+ * undefined if that backup may be damaged. If each dump reused its predecessor instead, retention could never delete the old dumps.
  */
 function selectDumpBase(points: readonly PointSummary[]): PointSummary | undefined {
   const standalone = points.filter(({ kind, parents }) => kind !== 'pre_restore' && parents.length === 0)
@@ -74,8 +76,8 @@ function selectDumpBase(points: readonly PointSummary[]): PointSummary | undefin
 }
 
 /**
- * Returns the base recovery point unless it may be damaged. The base is suspect if any recovery point since its oldest dependency failed
- * verification, because a shared object may be the cause.
+ * Returns `base`, the recovery point whose objects a new backup would reuse, or undefined if these objects may be damaged. Recovery points
+ * share objects, so a failed verification of any of them counts, starting from the oldest recovery point that `base` depends on.
  */
 function unlessSuspect(base: PointSummary | undefined, points: readonly PointSummary[]): PointSummary | undefined {
   const owners = points.filter(({ id }) => id === base?.id || base?.parents.includes(id))

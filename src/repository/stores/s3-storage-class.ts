@@ -124,8 +124,9 @@ function requireUnchangedContent({ name }: S3Context, before: ObjectInfo, after:
 }
 
 /**
- * Deletes the old versions of an object after a change of storage class in a versioned bucket. Only the version that this attempt copied
- * and versions with the same checksum are deleted. Any other version may be the intact original of an overwritten object.
+ * Deletes the redundant versions of an object in a versioned bucket. Changing the storage class copies the object and leaves the previous
+ * version behind. Deletes only the version that was copied (`copied`) and older versions with the same checksum. A version with different
+ * content is kept, because it may be the intact original of an object that was overwritten.
  */
 async function deleteReplacedVersions(context: S3Context, key: string, head: HeadObjectCommandOutput, copied?: string): Promise<void> {
   if (head.VersionId === undefined) return

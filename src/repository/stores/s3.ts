@@ -162,7 +162,7 @@ async function deleteCurrentVersion(context: S3Context, key: string): Promise<'d
   }
 }
 
-/** Returns true if another writer has replaced an object just after it was written. `body` and `etag` describe this worker's write. */
+/** Checks whether a concurrent writer has overwritten an object that this process just uploaded. `body` and `etag` are from that upload. */
 async function isOverwritten(context: S3Context, key: string, body: Buffer, etag: string | undefined): Promise<boolean> {
   const found = await headWithoutChecksum(context, key)
   if (!found || (etag !== undefined && found.ETag === etag)) return false

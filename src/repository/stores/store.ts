@@ -98,8 +98,8 @@ export interface Store extends StoreReader {
   /** The name of the store in messages, without secrets: `s3://bucket/prefix`, `folder:/path` or `memory`. */
   readonly name: string
   /**
-   * Throws REPOSITORY_MISMATCH unless the store has the configured repository ID. Every write runs this check automatically. Call it
-   * directly in an operation that may write nothing, which would otherwise report success for the wrong repository.
+   * Throws REPOSITORY_MISMATCH if the repository ID in the store differs from the configured ID. Every write runs this check. An operation
+   * that may have nothing to write must call it explicitly, or it could report success against the wrong repository.
    */
   checkId?(): Promise<void>
   close(): void

@@ -17,7 +17,7 @@ export interface ArtifactSink {
    * Stores the output of a pipeline of programs, but only if all programs exit with 0. `onStderr` receives their stderr even on success.
    */
   store(part: PartDescription & { stages: Command[]; onStderr?(text: string): void }): Promise<Artifact>
-  /** Stores a local file. zstd reads the file directly, so the artifact has no content digest. */
+  /** Compresses and stores a local file. The result has no digest of the uncompressed content, because only zstd reads the file. */
   storeFile(part: PartDescription & { file: string }): Promise<Artifact>
   /** Stores a stream and records its content digest. If the stream fails, nothing is stored. */
   storeStream(part: PartDescription & { stream: Readable }): Promise<Artifact>
@@ -28,7 +28,7 @@ export interface SinkOptions {
   store: Store
   /** The key prefix of the artifacts: `holdfast/v1/<source>/<id>/data/`. */
   prefix: string
-  /** Attempt number, from 1. Later attempts use different keys, so that a stale attempt cannot interfere with their objects. */
+  /** The activity's attempt number, from 1. Retries add it to their object keys, so that two attempts never write to the same key. */
   attempt: number
   /** The age public keys to encrypt for. If the list is empty, the data is not encrypted. */
   recipients: readonly string[]

@@ -53,7 +53,10 @@ export function createArtifactSource(options: ArtifactSourceOptions): ArtifactSo
   }
 }
 
-/** Pipes the plaintext through the commands and returns the first 64 chunks of the last command's output. */
+/**
+ * Pipes the decrypted and decompressed artifact through the commands `into`. Returns the last command's output as text, truncated to 64
+ * stream chunks to limit memory use.
+ */
 async function pipeToCommands(options: ArtifactSourceOptions, artifact: Artifact, into: Command[]): Promise<string> {
   const output: Buffer[] = []
   for await (const chunk of await startReadPipeline(options, artifact, into)) if (output.length < 64) output.push(chunk)
@@ -179,7 +182,7 @@ function attributeToFailedStage(stages: StageExit[], error: HoldfastError): Hold
 const DEFAULT_FULL_READ_BYTES = 64 * 1024 * 1024
 
 export interface DecryptionCheckOptions extends ArtifactSourceOptions {
-  /** Artifacts up to this stored size are read completely; 64 MiB by default. */
+  /** Maximum stored size in bytes for which the check decrypts the whole artifact instead of only its beginning. Defaults to 64 MiB. */
   wholeUpTo?: number
 }
 

@@ -41,8 +41,8 @@ export async function substituteDecryptableHeader(
 }
 
 /**
- * Returns the first header from a key rotation that the identity can decrypt. A corrupt rotation record causes an error only if no other
- * header matches. Otherwise, anyone with write access could block a restore by adding a corrupt record.
+ * Returns the first of `rotatedHeaders` that `canDecrypt` accepts. These are alternative age encryption headers, written by key rotations.
+ * An error from a corrupt header is thrown only if no other header works, so that adding a corrupt header cannot block a restore.
  */
 async function findDecryptableHeader(
   rotatedHeaders: Awaited<ReturnType<RotatedHeaderLookup>>,
@@ -63,8 +63,8 @@ async function findDecryptableHeader(
 }
 
 /**
- * Returns true if the identity can decrypt an age header. The test runs the age program, which supports every identity type. age always
- * fails without a payload, but a wrong key causes a distinct error.
+ * Returns true if the private key in `identityFile` can decrypt the header of an age-encrypted file. Runs `age -d` on the header alone.
+ * That always fails because the payload is missing, so the function checks whether the error message reports a wrong key.
  */
 async function canDecryptHeader(identityFile: string, header: Buffer, signal: AbortSignal | undefined): Promise<boolean> {
   const { stderr } = await run({ program: 'age', args: ['-d', '-i', identityFile], stdin: header }, { accept: [0, 1], signal })

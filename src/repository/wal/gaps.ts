@@ -1,8 +1,8 @@
 /**
- * Detects missing segments in a WAL archive. For PostgreSQL, the search follows the timelines. For other databases, it uses the numbers in
- * the file names.
+ * Detects missing files in a WAL archive. For PostgreSQL, the search follows the timeline history.
  *
- * Such names count as a sequence only if they match the configured pattern, or if at least half of them are consecutive.
+ * For other databases, gaps are inferred from the numbers in the file names. A number could also be a timestamp, so files are checked only
+ * if they match a configured pattern, or if at least half of their numbers are consecutive.
  */
 import { compareEntryRanges, type EntryRange, parseEntryRange, type EntryGap, findEntryGaps } from '../../core/wal-entry-ranges.ts'
 import { listBranchTimelines, listContiguousRanges, listTimelineSpans, segmentName, type WalArchiveListing } from '../../core/wal-lsns.ts'
@@ -38,21 +38,25 @@ export function findWalGaps(archive: WalArchiveListing): WalGap[] {
 }
 
 export interface SegmentSeries {
-  /** The pattern that the file names share: either a name with `*` in place of each number, or the configured regular expression. */
+  /** The pattern of the sequence's file names, such as `log-*.wal`, or the user's regular expression if that matched them. */
   form: string
   counts: 'decimal' | 'hexadecimal' | 'entries'
   files: number
   first: string
   last: string
-  /** The missing ranges of the sequence. The bounds are file names, or log entry numbers if each file is named after a range of entries. */
+  /**
+   * The gaps in the sequence. `from` and `to` are the first and last missing file name. If each file is named after a range of log entries,
+   * such as `100-199.wal`, they are the first and last missing entry number.
+   */
   gaps: { from: string; to: string; missing: number }[]
 }
 
 /**
- * Groups file names into numbered sequences, and finds the gaps in each sequence.
+ * Groups archived log files into sequences by the numbers in their names, and finds the gaps in each sequence.
  *
- * @param names - The configured regular expression for segment names, if any, with the capture groups `first` and `last`.
- * @returns The sequences in `series`, and the remaining names in `unread`. Gaps among the remaining names cannot be detected.
+ * @param names - An optional regular expression for the file names. Its groups `first` and `last` capture the numbers of the first and last
+ *   log entry in a file.
+ * @returns The sequences in `series`. `unread` lists the files that belong to no sequence, and so were not checked for gaps.
  */
 export function detectSeries(all: readonly string[], names?: string): { series: SegmentSeries[]; unread: string[] } {
   const series: SegmentSeries[] = []
@@ -70,13 +74,13 @@ export function detectSeries(all: readonly string[], names?: string): { series: 
 
 type ParsedName = EntryRange & {
   counts: SegmentSeries['counts']
-  /** The part of the file name before the number. `suffix` is the part after the number. */
+  /** The text before the sequence number, such as `log-` in `log-0042.wal`. */
   prefix: string
   digits: string
   suffix: string
   form: string
 }
-/** The parsed names of WAL files that differ only in their sequence number, in ascending order. Never empty. */
+/** WAL file names that differ only in their sequence number, parsed and sorted by that number. Never empty. */
 type NameGroup = (ParsedName & { name: string })[]
 
 function groupByForm(all: readonly string[], parse: (name: string) => ParsedName | undefined): NameGroup[] {

@@ -74,7 +74,8 @@ export const walRecordSchema = z.looseObject({
   writtenAt: z.iso.datetime({ offset: true }).optional(),
   holdfastVersion: z.string(),
   /**
-   * The stored data object. Its plaintext digest and size are required for comparing files, because the ciphertext differs on every upload.
+   * Describes the encrypted object that holds the WAL file. The digest and size of the plaintext are required, to detect whether a file
+   * that is archived again has the same content. The ciphertext differs on every upload.
    */
   artifact: artifactSchema.required({ contentBlake3: true, plainBytes: true }),
   encryption: z.object({ recipients: z.array(z.string()) }),

@@ -27,9 +27,9 @@ export interface WalArchiveSummary {
    * The number of files other than complete PostgreSQL segments: partial segments, backup labels, history files and non-PostgreSQL files.
    */
   others: number
-  /** The sequences of numbered file names that were found among the non-PostgreSQL files. */
+  /** The WAL segments of databases other than PostgreSQL, grouped into series of consecutively numbered file names. */
   series: SegmentSeries[]
-  /** The number of non-PostgreSQL files whose names belong to no sequence. Gaps among these files cannot be detected. */
+  /** The number of non-PostgreSQL files whose names could not be parsed as numbered segments. Gaps among them cannot be detected. */
   unread: number
   /** The number of files that have data but no signed record, because their upload is still running or was killed. */
   unrecorded: number
@@ -85,8 +85,10 @@ export async function summarizeWalArchive(
 }
 
 /**
- * Returns the segment size, segments and timeline histories of a PostgreSQL WAL archive, for recovery planning. Only the signed records of
- * the files in `readable` are read, so that the caller can exclude damaged records.
+ * Returns the segment size, segments and timeline histories of a PostgreSQL WAL archive, for planning a recovery.
+ *
+ * @param files - All files in the archive.
+ * @param readable - The files whose metadata records may be read. Leave out files with a damaged record, which would cause an error.
  */
 export async function readPostgresArchive(
   archive: ReadableWalArchive,

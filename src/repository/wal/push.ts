@@ -44,10 +44,11 @@ const MAX_SINGLE_REQUEST_BYTES = 64 * MIB
 const estimateMaxStoredBytes = (bytes: number): number => bytes + Math.ceil(bytes / 100) + MIB
 
 /**
- * Archives a WAL file, and resolves once its data and its signed record are durable in the store. Idempotent.
+ * Archives a WAL file: uploads its data, and then a signed metadata record that refers to the data. Resolves once both are durable.
+ * Idempotent.
  *
- * Data that a concurrent attempt uploaded is never deleted. If the store ignores `If-None-Match`, that attempt may still overwrite the
- * record so that the record refers to its data. The data of a killed attempt is pruned together with the segment.
+ * Data that a concurrent call uploaded for the same file is never deleted. On a store without conditional writes, that call may still
+ * replace the record with its own. Unreferenced data is deleted when the WAL file is pruned.
  *
  * @throws STORE_CONFLICT if different content is archived under the same name. That content is kept.
  * @throws INPUT_INVALID if the file is unreadable, is a truncated segment, or changes during the push.

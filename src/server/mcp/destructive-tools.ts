@@ -29,8 +29,8 @@ export function addDestructiveTools(addTool: AddTool, context: McpContext): void
   const { config, person, pageUrl } = context
 
   /**
-   * Converts a run that failed for lack of confirmation into a "pending" tool result. The result links to the page of the run, where a
-   * person can confirm. Returns undefined for any other run.
+   * If a workflow failed because it needs a person's confirmation, returns an MCP tool result with the web page and the command for
+   * confirming. Otherwise returns undefined.
    */
   function toPendingRequest({ run, failure }: ToolRun<unknown>, command = failure?.next) {
     if (failure?.code !== 'CONFIRM_MISMATCH') return undefined

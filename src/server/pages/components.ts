@@ -39,8 +39,8 @@ export function renderTable(label: string, headings: readonly string[], rows: re
 }
 
 /**
- * Renders the daily backup history as a strip. Consecutive days with the same state share one dashed stroke, which keeps a page with 100
- * sources small.
+ * Renders the daily backup history as a horizontal SVG bar with one mark per day. Consecutive days with the same state are drawn as one
+ * dashed line instead of one element each, to keep the HTML small.
  */
 export function dayStrip(days: readonly DayState[]): string {
   const strokes: Partial<Record<DayState, string>> = {}

@@ -30,7 +30,10 @@ export function groupFigures(group: GroupOverview): string {
   ])
 }
 
-/** Returns the readiness label of a failover group. Ignores a readiness check from before the last failover or failback. */
+/**
+ * Returns the label and health state that show whether a failover group is ready to fail over. A readiness check that ran before the last
+ * failover or failback is outdated, and is shown as not checked.
+ */
 export function getReadinessLabel(group: GroupOverview): { health: Health; label: string } {
   const ready = isGroupReady(group)
   if (ready === undefined) return { health: 'unknown', label: group.checked ? 'Not checked since the last switch' : 'Not checked' }

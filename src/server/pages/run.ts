@@ -81,8 +81,8 @@ function renderPendingDecision(run: string, view: View, context: FormContext): s
 }
 
 /**
- * Renders the error of a failed run. A restore in place or a deletion that lacks confirmation fails with a description of its effect. In
- * that case, renders that description and a confirmation form.
+ * Renders the error of a failed workflow run. If the run failed only because overwriting or deleting data needs confirmation, renders the
+ * consequences and a form that starts the workflow again with the confirmation.
  */
 function renderFailure({ type, input, failure }: RunDescription, context: FormContext): string {
   if (!failure) return ''

@@ -35,7 +35,7 @@ const BLOCK_LARGE_OBJECTS = 3
 /** Receives the raw bytes of the archive, section by section. Buffers are reused, so a visitor must copy the bytes that it keeps. */
 export interface ArchiveVisitor {
   contents(bytes: Buffer): void
-  /** Called at the start of an entry's data block. The block header with `kind` and `id` is not passed to the `data` method. */
+  /** Called when the data of an archive entry, such as a table, begins. `kind` is pg_dump's block type, and `id` is the entry's dump ID. */
   begin(kind: number, id: number): void
   data(bytes: Buffer): void
   end(): void
@@ -126,8 +126,8 @@ export function createArchiveReader(onContents: (entries: readonly TocEntry[]) =
 
   return {
     /**
-     * Parses a chunk of the archive and returns the bytes to pass on, with unsupported column options removed. Bytes of the table of
-     * contents may be held back until their entry is complete.
+     * Parses the next chunk of the pg_dump archive, and returns the bytes to store. The output can differ from the input only in the table
+     * of contents: unsupported column options are removed, and an incomplete entry is buffered until a later call.
      */
     push(chunk: Buffer): Buffer {
       bytes += chunk.length
@@ -266,9 +266,9 @@ const CHECK_INSIDE = /,\n {4}(CONSTRAINT (?:"(?:[^"]|"")+"|\S+) CHECK [\s\S]*?)(
 const CHECK_ADDED = /^ALTER TABLE (.+)\n {4}ADD (CONSTRAINT [\s\S]*) NOT VALID;\n$/
 
 /**
- * Splits the CHECK constraints of a table into separate definitions, so that the schema hash ignores where pg_dump prints them. If existing
- * rows violate a constraint, the constraint is restored as NOT VALID. pg_dump then prints the constraint after CREATE TABLE instead of
- * inside.
+ * Separates the CHECK constraints from a table's definition, so that a database and its restored copy have the same schema hash. A
+ * constraint that existing rows violate is restored as NOT VALID, and pg_dump prints such a constraint as a separate statement instead of
+ * inside CREATE TABLE.
  */
 function splitCheckConstraints(definition: Definition): Definition[] {
   const { kind, sql } = definition

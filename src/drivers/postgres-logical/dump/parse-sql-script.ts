@@ -146,7 +146,7 @@ export class ScriptCursor {
   /** Number of lines and bytes read so far. */
   line = 0
   offset = 0
-  /** The database object that the current line belongs to. `statement` is the current SQL statement, and `start` is its byte offset. */
+  /** The table, index or other object that the script is currently defining, according to pg_dump's last header comment. */
   entry: TocEntry | undefined
   statement = ''
   start = 0

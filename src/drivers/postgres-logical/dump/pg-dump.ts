@@ -35,17 +35,18 @@ export interface PgDumpOptions extends Pick<Job<LogicalSourceConfig>, 'config' |
 export interface DumpJob extends BackupJob<LogicalSourceConfig>, PgDumpOptions {
   /** An existing scratch folder for the temporary files of the dumps. */
   folder: string
-  /** Repository objects of an earlier recovery point. Identical content does not need to be uploaded again. */
+  /** Objects that an earlier backup stored. The new backup refers to them instead of uploading identical content again. */
   reusable: ReusablePieces
   onWarning(warning: string): void
 }
 
 export interface RunningDump {
   /**
-   * Resolves to the OIDs of the dumped tables once pg_dump has locked them all. The dump is not stored until the caller invokes `release`.
+   * Resolves to the OIDs of the dumped tables once pg_dump has locked them all. The dump then pauses until `release` is called, so that the
+   * caller can check the tables before anything is uploaded.
    */
   locked(): Promise<readonly number[]>
-  /** Lets the paused dump continue into the repository if `shouldStore` is true. Otherwise aborts the dump. */
+  /** Ends the pause that follows pg_dump's locking of the tables. Uploads the dump if `shouldStore` is true, and otherwise aborts it. */
   release(shouldStore: boolean): Promise<void>
   finished: Promise<{ artifacts: Artifact[]; stats: DumpStats }>
 }
@@ -62,7 +63,7 @@ export interface DumpPart {
   required: boolean
   contents: ArchivePart
   selection?: TableSelection
-  /** If true, the part is stored as an SQL script instead of an archive. */
+  /** If true, the dump is stored as a plain SQL script instead of a custom-format pg_dump archive. */
   script?: boolean
 }
 

@@ -71,8 +71,8 @@ export function createSplitter(
     smallBytes = 0
   }
   /**
-   * Closes the file that is receiving a large table's data, and passes it to `onPiece`. If a table spans several files, only the first
-   * records the block kind and entry id.
+   * Closes the current temporary file of a large table, and passes it to `onPiece`. A table can span several files. Only the first file
+   * carries the header fields of the table's pg_dump data block (its kind and entry id).
    */
   const closeLarge = (): void => {
     if (!open) return
@@ -164,8 +164,8 @@ function openPiece(folder: string, number: number) {
 }
 
 /**
- * Values of an artifact's `role` field for the table of contents and the data of a split archive. A small archive is not split, and has the
- * role `database`.
+ * The `role` labels in the manifest for a pg_dump archive that is stored as several objects: one label for the table of contents, and one
+ * for the table data. An archive that is stored as a single object has the role `database` instead.
  */
 const TOC_ROLE = 'archive'
 const DATA_ROLE = 'archive-data'
@@ -177,8 +177,8 @@ const TRANSFER_CONCURRENCY = 3
 export type ReusablePieces = ReadonlyMap<string, Artifact>
 
 /**
- * Maximum age of an object that a backup reuses. Older objects are stored again even if unchanged, because reuse prevents pruning of the
- * recovery point that owns the object.
+ * Maximum age of a stored object that a new backup may reference instead of uploading the same data again. The limit lets old recovery
+ * points expire, because a recovery point cannot be deleted while a newer backup references its objects.
  */
 const MAX_REUSE_AGE_MS = 7 * 86_400_000
 
@@ -235,11 +235,11 @@ export function findSplitArchive({ artifacts }: Pick<Manifest, 'artifacts'>): Sp
 interface AssembleOptions {
   source: ArtifactSource
   file: string
-  /** Returns the ids of the entries whose data is needed. Defaults to all entries. */
+  /** Selects the pg_dump archive entries, such as tables, whose data to download, and returns their IDs. By default, all are downloaded. */
   choose?: (entries: readonly TocEntry[]) => ReadonlySet<number>
   /**
-   * Number of spare bytes to leave after the table of contents, so that it can grow later. If greater than zero, pg_restore must be given
-   * the file by name, because it cannot skip the gap in a pipe.
+   * Number of unused bytes to leave between the archive's table of contents and its data, so that the caller can enlarge entries later.
+   * pg_restore can skip these bytes only by seeking, so it must then read the archive from a file, not from a pipe.
    */
   gap?: number
 }
@@ -292,7 +292,10 @@ export async function assembleArchive({ contents, data }: SplitArchive, { source
 export const readTocEntries = async ({ contents }: SplitArchive, source: ArtifactSource): Promise<TocEntry[]> =>
   parseToc(await readArtifact(source, contents))
 
-/** Maps each archive entry id to a list of sizes in bytes, one for each repository object that holds data of the entry. */
+/**
+ * Returns the stored size of each entry of a pg_dump archive, such as a table, keyed by entry ID. A large entry spans several repository
+ * objects, so each value is a list with the entry's bytes in each object.
+ */
 export function sizesByEntry(data: readonly Artifact[]): Map<number, number[]> {
   const found = new Map<number, number[]>()
   let current = 0

@@ -18,9 +18,10 @@ interface EventGap {
 }
 
 /**
- * Counts the events in the event log table, and finds the gaps in their numbers that open transactions may still fill. In the result, every
- * event up to the number `settled` is in the snapshot or will never be committed. `inFlight` lists the gaps that open transactions may
- * still fill.
+ * Reads the size of the event log table, and finds missing event numbers that open transactions may still commit.
+ *
+ * @returns The number of `events`, the highest event number (`max`), and the ranges of those missing numbers (`inFlight`). `settled` is the
+ *   event number up to which no more events can appear, and `settledEvents` counts the events up to it.
  */
 export async function readEventLog(client: Client, events: EventsConfig, boundary: SettledSequence) {
   const { count, max } = await readLogSize(client, events)
@@ -57,8 +58,8 @@ const LOG_INVENTORY_KEY = 'event log'
 const MAX_LISTED_GAPS = 50
 
 /**
- * Returns the manifest entry that describes the event log. The entry lists at most 50 gaps in the event numbers. That is enough, because
- * the log is known to be complete only up to the first gap.
+ * Converts the event log's statistics to an entry for the backup's manifest. Lists at most 50 of the gaps in the event numbers that open
+ * transactions may still fill. `settledTo` is the event number just before the first such gap, or the highest number if there is none.
  */
 export function describeLog({ events, max, settled, settledEvents, inFlight }: Awaited<ReturnType<typeof readEventLog>>): Inventory {
   const shown = inFlight.slice(0, MAX_LISTED_GAPS).map(({ from, to }) => (from === to ? `${from}` : `${from}-${to}`))
@@ -188,7 +189,10 @@ export async function readWatermarks(client: Client, { watermarks }: EventsConfi
 
 const watermarkKey = (projector: string) => `watermark ${projector}`
 
-/** Returns the highest event number that a projector had processed at backup time, or undefined if the projector had no watermark. */
+/**
+ * Returns the number of the last event that a projector (event consumer) had processed at backup time. Returns undefined if the backup's
+ * manifest has no position for that projector.
+ */
 export function readRecordedWatermark(manifest: Manifest, projector: string): bigint | undefined {
   const most = manifest.inventory?.[watermarkKey(projector)]?.['most']
   return most === undefined ? undefined : BigInt(most)

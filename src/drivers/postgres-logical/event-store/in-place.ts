@@ -23,8 +23,9 @@ import { describeRewind, requireSettled, rewindToEvent } from './restore.ts'
 import { listBaselineCommands, runCheckCommand } from './verify.ts'
 
 /**
- * The steps that restore an event store in place. The stage step passes the OID of the staging database to the commit step. A restore of
- * individual lenses (read-model schemas) needs no staging database, because they are loaded in one transaction.
+ * Restores an event store over its live database. For a whole database, `stage` restores into a temporary database and returns its OID, and
+ * `commit` replaces the live database with it. For individual lenses (read-model schemas), `commit` loads the rows directly into the live
+ * database in one transaction.
  */
 export const eventStoreInPlace: InPlace<EventStoreConfig, string> = {
   restoreOptions: ['parts', 'mode', 'toSequence'],

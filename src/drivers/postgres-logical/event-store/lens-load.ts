@@ -82,9 +82,10 @@ async function selectLens(client: Client, { config, manifest }: LensJob, lens: s
 }
 
 /**
- * Checks that the lenses (projector schemas) can be loaded in the selected mode: `empty`, `replace` or `upsert`.
+ * Checks that backed-up lenses (read-model schemas built from the event log) can be loaded into the live database. Mode `empty` requires
+ * empty tables, `upsert` requires primary keys, and `replace` requires that no other table has a foreign key to the lens tables.
  *
- * @throws SOURCE_UNFIT if the live tables do not allow the mode, or a lens has processed events that the live event log lacks.
+ * @throws SOURCE_UNFIT if that requirement is not met, or if a lens was built from events that the live event log lacks.
  */
 export async function requireLoadable(client: Client, { config, manifest, options }: LensJob, lenses: SelectedLens[]): Promise<void> {
   const { mode = 'empty' } = options
@@ -213,11 +214,11 @@ export function requireWatermarksArtifact(manifest: Manifest): Artifact {
 }
 
 /**
- * Returns COPY hooks that restore the watermarks (last processed event numbers) of the selected projectors.
+ * Returns COPY hooks that restore each selected projector's watermark: the number of the last event that it applied to its read model.
  *
- * Each watermark is capped at the event number up to which the backed-up event log is complete. Otherwise the projector would skip events
- * that have a lower number but committed after the backup. An upsert mixes restored and live rows, so in that mode watermarks may only
- * decrease.
+ * Events can commit out of order, so the backup may lack events with numbers below a watermark. Each watermark is therefore lowered to the
+ * number up to which the backup has all events, so that the projector skips none. Mode `upsert` mixes restored and live rows, so it uses
+ * the lower of the restored and the live watermark.
  */
 function watermarkHooks({ config, manifest, lenses, mode }: LensLoad): CopyHooks {
   const { table: into, projector: name, sequence: mark } = quoteEventNames(config.events).watermarks

@@ -11,7 +11,7 @@ import { startChain } from '../../../process/pipeline.ts'
 
 /** Controls how the rows and sequences of a dump are loaded. Each method returns SQL. */
 export interface CopyHooks {
-  /** Returns the name of the table that COPY writes to: the original table or a temporary table. */
+  /** Returns the name of the table into which COPY loads the dumped rows of `table`: either `table` itself or a temporary table. */
   into(table: string): string
   /** Statements to run before the COPY. */
   before(table: string): string
@@ -84,8 +84,8 @@ async function* splitLines(part: Readable): AsyncGenerator<Buffer> {
 type TableDigest = DatabaseContent['tables'][string]
 
 /**
- * Computes the row count and digest of a table from inside a running psql script. The generator yields the psql commands that print the
- * table's rows, then returns the digest of that output. `columns` is a column list in parentheses, or empty for all columns.
+ * Computes the row count and digest of a table in a running psql session. The generator yields the psql commands that print the table's
+ * rows, and returns the count and digest of the printed rows. `columns` is a list such as `(id, name)`, or empty for all columns.
  */
 type TableDigester = (table: string, columns: string) => AsyncGenerator<string, TableDigest>
 

@@ -32,8 +32,8 @@ function requireTargetSequence(target: ReplayStopTarget): number {
 }
 
 /**
- * Selects the recovery point for a recovery to an event number: the oldest point whose log is complete up to that event. Only the event log
- * is rewound, so the oldest point keeps the other tables as close as possible to their state at that event.
+ * Selects the backup for recovering an event store to a given event number: the oldest backup that has every event up to that number. The
+ * recovery deletes later events, but cannot undo later changes to ordinary tables. The oldest backup has the fewest such changes.
  *
  * @throws TARGET_OUT_OF_RANGE if no recovery point covers the event.
  */
@@ -75,8 +75,8 @@ export function requireSettled(manifest: Manifest, sequence: number): void {
 }
 
 /**
- * Returns the lenses (projector schemas) that have processed events after the target event. A lens cannot be rewound, so it must be emptied
- * and rebuilt. In the result, `position` is the last processed event, or undefined if the projector has no watermark.
+ * Returns the read models (called lenses) that may contain the effects of events after the event number `sequence`. These effects cannot be
+ * undone, so the read models must be emptied and rebuilt. `position` is the last event that a read model processed, if recorded.
  */
 function findLensesAhead({ lenses }: EventsConfig, manifest: Manifest, sequence: number) {
   const tables = manifest.content?.tables ?? {}

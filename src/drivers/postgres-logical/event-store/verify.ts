@@ -54,7 +54,8 @@ async function checkEventLog(client: Client, events: EventsConfig, manifest: Man
 }
 
 /**
- * Checks two invariants of an event store: no projector's position is past the last event number `max`, and every outbox row has its event.
+ * Checks that an event store is consistent. No projector (event consumer) may have recorded progress beyond `max`, the sequence number of
+ * the last event, and every row in the outbox table must refer to an existing event.
  */
 export async function checkInvariants(client: Client, events: EventsConfig, max: bigint): Promise<VerificationCheck[]> {
   const { table, sequence, outbox, watermarks } = quoteEventNames(events)
@@ -81,8 +82,8 @@ interface CheckCommand {
 }
 
 /**
- * Returns the user's `baseline` command, which checks that an event replay produces the same result. The list is empty if none is
- * configured.
+ * Returns the configured `baseline` check as a list of zero or one commands. The user supplies this command to test that replaying the
+ * restored events produces the expected result.
  */
 export const listBaselineCommands = ({ baseline }: EventsConfig): CheckCommand[] => (baseline ? [{ name: 'baseline', ...baseline }] : [])
 

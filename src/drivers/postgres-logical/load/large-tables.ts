@@ -15,7 +15,8 @@ import { sizesByEntry } from '../dump/split-and-reuse-tables.ts'
 import type { LoadJob, LocalArchive } from './load-job.ts'
 
 /**
- * Returns the archive entries of the large tables. A table counts as large if it does not share its repository objects with other tables.
+ * Returns the pg_dump table-of-contents entries of the large tables. The backup packs small tables together into one repository object, so
+ * a table that has an object to itself counts as large.
  */
 export function selectLargeTables(entries: readonly TocEntry[], data: readonly Artifact[]): TocEntry[] {
   const unsharedIds = new Set(data.map(({ blocks = [] }) => (blocks.length === 1 ? blocks[0]?.id : undefined)))

@@ -84,7 +84,10 @@ async function restoreEntries(load: LoadJob, { path }: LocalArchive, run: Restor
   return runPgRestore({ program: join(binDir, 'pg_restore'), args: ['--no-password', ...args, path], env }, load.signal)
 }
 
-/** Runs `restore` with a temporarily patched archive, so that pg_restore uses the database's search path instead of an empty path. */
+/**
+ * Runs `restore` so that pg_restore uses the database's default search path. A pg_dump archive contains a statement that empties the search
+ * path. This function overwrites that statement in the archive file, and puts it back afterwards.
+ */
 async function withDatabaseSearchPath<T>({ tocFile, entries }: LocalArchive, restore: () => Promise<T>): Promise<T> {
   const write = (text = '') => patchArchiveFile(tocFile, (sql, kind) => kind === 'SEARCHPATH' && sql.fill(' ').write(text))
   await write('RESET search_path;')
@@ -120,8 +123,9 @@ async function restoreRows(load: LoadJob, archive: LocalArchive, selected: reado
 }
 
 /**
- * Restores indexes and constraints first, and then the rows. Partitioned tables need this order, because before PostgreSQL 18 they cannot
- * have a NOT VALID foreign key.
+ * Creates indexes and constraints first, and then loads the rows with triggers disabled. Used to restore selected tables that include
+ * partitions. Their rows may refer to tables that are not restored, so adding the foreign keys afterwards could fail. Adding them as NOT
+ * VALID is not possible, because partitioned tables do not support that before PostgreSQL 18.
  */
 async function restoreKeysFirst(load: LoadJob, archive: LocalArchive, selected: readonly TocEntry[]): Promise<string[]> {
   const { keys = [], rest = [] } = Object.groupBy(selected, (entry) => (isIndexOrConstraint(entry) ? 'keys' : 'rest'))
@@ -159,8 +163,9 @@ const isIndexOrConstraint = ({ kind, sql }: TocEntry): boolean => /^INDEX|^(?:FK
 const isLoadedAtomically = (entry: TocEntry): boolean => !hasInserts(entry) && isLoadedDirectly(entry)
 
 /**
- * Returns the archive entries whose success can be checked in the catalog after a parallel restore. Excludes tables that already have rows,
- * names that may be in another encoding, and objects whose tablespace is missing.
+ * Returns the archive entries that can be restored in parallel. Errors of parallel jobs cannot be parsed, so a query must be able to show
+ * afterwards whether each entry succeeded. Excludes data for tables that already have rows, non-ASCII names in a database that is not
+ * UTF-8, and objects whose tablespace is missing.
  */
 async function filterCheckable(client: Client, entries: readonly TocEntry[]): Promise<TocEntry[]> {
   const { utf8, tablespaces } = await queryRow<{ utf8: boolean; tablespaces: string[] }>(
@@ -175,8 +180,8 @@ async function filterCheckable(client: Client, entries: readonly TocEntry[]): Pr
 }
 
 /**
- * Returns the archive entries that are already restored in the database. INDEX ATTACH entries are never returned, because repeating them is
- * harmless.
+ * Returns the pg_dump archive entries that the database already contains: existing indexes and constraints, and the data of non-empty
+ * tables. INDEX ATTACH entries are not checked and count as missing, because running them twice is harmless.
  */
 async function filterRestored(client: Client, entries: readonly TocEntry[]): Promise<TocEntry[]> {
   const existing = await matchEntryIds(client, entries, EXISTING_KEYS)

@@ -40,8 +40,8 @@ export interface LocalArchive {
   /** The REFRESH statements for materialized views, which run last. */
   views: string[]
   /**
-   * Length of the table of contents in bytes. Set only if the file has spare room after the table of contents for adding FREEZE to the COPY
-   * statements. If omitted, COPY FREEZE is not used.
+   * Length in bytes of the table of contents at the start of the pg_dump archive. To load faster, Holdfast edits the COPY statements there
+   * to use FREEZE, which needs spare bytes in the file. Undefined if the file has none; COPY FREEZE is then not used.
    */
   tocBytes?: number
 }

@@ -99,7 +99,8 @@ async function retryRejected(load: LoadJob, file: string, { definitions, rows }:
 
 /**
  * Matches the statements whose failure can be ignored: a SET of a parameter that this server version lacks, and CREATE SCHEMA for the
- * existing `public` schema. Also matches the empty string, which remains of a statement that only set the internal `pg_attver` option.
+ * existing `public` schema. Also matches an empty statement, which results from removing the unsupported column option `pg_attver` from the
+ * dump.
  */
 const IGNORABLE_STATEMENT = /^(?:SET \w+ = .*|CREATE SCHEMA public;|)$/
 /** psql's exit code for an error in a script. */

@@ -28,8 +28,9 @@ export async function prepareArchive(path: string, tocFile = path): Promise<Loca
 }
 
 /**
- * Refreshes the views in rounds, because they may depend on each other. Returns a warning for each view that remains empty. In an isolated
- * instance, access to foreign tables is blocked on servers that support this.
+ * Refreshes materialized views after a restore, and returns a warning for each view that could not be refreshed. A view may depend on
+ * another view, so failed refreshes are retried until a pass makes no progress. If `load.isIsolated` is set, the queries may not read
+ * foreign tables, provided that the server supports this restriction.
  *
  * @param views - The REFRESH statements to run, or `all` to refresh every empty view. Use `all` if schema and data were dumped separately,
  *   because such dumps do not record which views were populated.

@@ -90,7 +90,10 @@ const MISSING_OBJECT = /^(?!role ).* (?:does not exist|is only a shell)/
 const DROP_OWNED_OBJECT =
   /^DROP ((?:AGGREGATE|COLLATION|CONVERSION|DOMAIN|EVENT TRIGGER|FOREIGN|FUNCTION|MATERIALIZED VIEW|OPERATOR|PROCEDURAL LANGUAGE|PROCEDURE|PUBLICATION|SCHEMA|SEQUENCE|SERVER|STATISTICS|SUBSCRIPTION|TABLE|TEXT SEARCH|TYPE|VIEW) .*?)(?: CASCADE)?;\s*$/s
 
-/** Appends ALTER … OWNER TO, as pg_restore does. An archive does not store that statement. */
+/**
+ * Returns the SQL that creates an archive entry's object, followed by ALTER … OWNER TO if the object has an owner. The archive does not
+ * store the second statement; pg_restore generates it.
+ */
 function statementWithOwner({ sql, drop = '', owner }: TocEntry): string {
   const object = DROP_OWNED_OBJECT.exec(drop)?.[1]
   return object === undefined || owner === '' ? sql.trim() : `${sql.trim()}\nALTER ${object} OWNER TO ${quoteIdentifier(owner)};`
@@ -126,8 +129,12 @@ export async function prepareReload(
 }
 
 /**
- * Deletes partly loaded rows, then returns the data entries whose tables are empty and can be loaded again. If rows are loaded through a
- * parent table, all its partitions are emptied, because the rows may be in any partition.
+ * Prepares tables for a retry after their rows failed to load: deletes partly loaded rows, and returns the archive entries of the tables
+ * that are now empty. If rows were loaded through a partitioned parent table, all its partitions are emptied, because the rows may be in
+ * any of them.
+ *
+ * @param named - The table data entries that pg_restore's errors refer to.
+ * @param data - The table data entries in which to find the other partitions.
  */
 async function resetFailedTables(client: Client, named: readonly TocEntry[], data: readonly TocEntry[]): Promise<TocEntry[]> {
   const parents = new Set(named.filter((entry) => !isLoadedDirectly(entry)).map(loadTargetName))

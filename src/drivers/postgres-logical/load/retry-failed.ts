@@ -156,10 +156,10 @@ export async function deleteLoadedRows(client: Client, entry: TocEntry): Promise
 type RowLoader = (entry: TocEntry) => Promise<string | undefined>
 
 /**
- * Retries rejected table data. Functions in CHECK constraints and generated columns may need the database's search path. Must run before
- * indexes, triggers and policies are created.
+ * Loads the rows of tables whose first load failed. The retry uses the database's search path instead of pg_restore's empty path, because
+ * functions in CHECK constraints and generated columns may depend on it. Call this before indexes, triggers and policies are created.
  *
- * Returns a warning for each table that remains empty and each constraint that becomes NOT VALID.
+ * @returns A warning for each table that remains empty, and for each constraint that had to be marked NOT VALID.
  */
 export async function reloadRows(target: LoadTarget, entries: readonly TocEntry[], load: RowLoader): Promise<string[]> {
   if (entries.length === 0) return []

@@ -19,8 +19,8 @@ import { loadScript } from './load-script.ts'
 import { prepareArchive, refreshViews } from './materialized-views.ts'
 
 /**
- * Creates missing roles and returns a warning for each failure. On a live server, existing roles keep their passwords and privileges. An
- * isolated instance also gets the tablespaces, because the database may refer to them.
+ * Creates the backup's roles on the target server, and returns a warning for each failure. On a live server, existing roles keep their
+ * passwords and privileges. On a temporary (isolated) instance, also creates the tablespaces, which the database may refer to.
  */
 export async function loadRoles(load: LoadJob): Promise<string[]> {
   const { manifest, connection } = load

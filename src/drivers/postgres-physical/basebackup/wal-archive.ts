@@ -52,7 +52,10 @@ const withServing = ({ config }: BasebackupSource, archive: WalArchive): WalArch
   serveWal: (workDir, signal, use) => serveWal({ ...archive, osUser: config.osUser }, workDir, signal, use),
 })
 
-/** Computes the recoverable windows from the backup history files in the archive, whose names are `<segment>.<offset>.backup`. */
+/**
+ * Returns the time ranges to which the source can be recovered. Each range needs a base backup and unbroken WAL after it. The base backups
+ * are identified by the history files (`<segment>.<offset>.backup`) that PostgreSQL writes to the WAL archive.
+ */
 export async function readRecoverableWindows(source: BasebackupSource): Promise<RecoveryWindows> {
   const archive = await openStoredArchive(source, source.config.wal.archive)
   const { files } = await listWalFiles(archive)
@@ -84,7 +87,10 @@ export function selectBasesSince(points: readonly Manifest[], since: number): Ma
   return sorted.slice(Math.max(first, 0))
 }
 
-/** Selects the WAL that the recovery window no longer needs. Older recovery points stay restorable, because each contains its own WAL. */
+/**
+ * Selects the archived WAL files to delete, because they are not needed for point-in-time recovery within `pitrWindow`. Older backups
+ * remain restorable, because each includes the WAL that it needs to become consistent.
+ */
 export function planWalPruning(
   { wal, pitrWindow }: Pick<BasebackupConfig, 'wal' | 'pitrWindow'>,
   { archive, files, points, unusable = [], before }: WalPruneRequest,

@@ -78,8 +78,8 @@ async function takeOrReuseBackup(job: PgbackrestJob, stanza: Stanza) {
 }
 
 /**
- * Checks the backups that a new incremental or differential backup would depend on. Returns the label of the first backup that has no
- * recovery point, because nothing protects such a backup from deletion.
+ * Returns the label of the first backup that a new incremental or differential backup would depend on and that Holdfast has no record of
+ * (its label is not in `known`). Such a backup is an unsafe base, because nothing protects it from deletion.
  */
 function findUnprotectedBase(backups: readonly StanzaBackup[], requested: BackupType, known: readonly string[] | undefined) {
   const base = backups.findLast(({ type }) => requested === 'incremental' || type === 'full')

@@ -18,8 +18,8 @@ import { listDatabaseSystems, openStanza, type Stanza } from './stanza.ts'
 
 const pointInTime: PointInTime<PgbackrestConfig> = {
   /**
-   * Selects the base backup and timeline for a recovery target. The manifests supply the restore points and transaction IDs that pgBackRest
-   * does not record.
+   * Selects the base backup and timeline for a point-in-time recovery. pgBackRest does not record restore point names or transaction IDs,
+   * so these are read from Holdfast's backup manifests.
    */
   async plan({ config }, target, manifests) {
     rejectSequenceTarget(target)
@@ -109,8 +109,8 @@ function checkStanza(name: string, info: StanzaInfo, systemId: string): SourcePr
 const countFullBackups = ({ backups }: StanzaInfo): number => backups.filter(({ type }) => type === 'full').length
 
 /**
- * Deletes a pgBackRest backup, and the WAL before the oldest remaining backup. Later WAL is kept, so that every remaining recovery point
- * can still reach its restore point.
+ * Deletes a pgBackRest backup, and the WAL that is older than the oldest remaining backup. Newer WAL is kept, because restoring a remaining
+ * backup may replay WAL that was written after that backup ended.
  */
 async function deleteBackup(stanza: Stanza, label: string): Promise<void> {
   await stanza.expire(label)

@@ -31,10 +31,11 @@ export const importer: Importer<PgbackrestConfig> = {
 }
 
 /**
- * Splits the backups into importable and skipped. pgBackRest lists them oldest first, so a base is handled before its dependents.
+ * Splits a stanza's pgBackRest backups into those to import and those to skip. An incremental or differential backup can be imported only
+ * if the backups that it depends on belong to this source or are imported with it.
  *
- * @param known - The labels that have a recovery point in any source that uses this stanza.
- * @param own - The labels that have a recovery point in this source.
+ * @param known - Labels of the backups that any source of this stanza already has as recovery points.
+ * @param own - Labels of the backups that this source already has as recovery points.
  */
 export function classifyBackups(stanza: string, info: StanzaInfo, known: ReadonlySet<string>, own: ReadonlySet<string>): ImportScanResult {
   const unknown = info.backups.filter(({ label }) => !known.has(label))

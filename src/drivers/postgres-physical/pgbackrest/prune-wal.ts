@@ -51,8 +51,9 @@ export async function findBases(
 }
 
 /**
- * Returns a function that converts a pgBackRest backup to the input for planning WAL expiry. The function replaces pgBackRest's stop time
- * with the recovery point's completion time, so that WAL expiry and retention agree on where the recovery window starts.
+ * Returns a function that adds Holdfast's own records (`points`) to a pgBackRest backup, for deciding which WAL to delete. The function
+ * sets `base` if Holdfast lists the backup as usable. It then also replaces pgBackRest's stop time with Holdfast's completion time, so that
+ * the pruning of WAL and the pruning of backups use the same timestamps.
  */
 function toArchivedBackup(points: WalRetentionRequest['points']): (backup: StanzaBackup) => ArchivedBackup {
   const bases = new Map(points.filter(({ usable }) => usable).map(({ manifest }) => [getLabel(manifest), manifest.completedAt]))

@@ -52,7 +52,7 @@ export function openStanza(location: StanzaLocation) {
   }
 }
 
-/** Groups backups and WAL archives by PostgreSQL system identifier, newest first. A major upgrade gives the cluster a new identifier. */
+/** Groups backups and WAL archives by PostgreSQL system identifier, newest first. A major upgrade changes the identifier. */
 export async function listDatabaseSystems(stanza: Stanza): Promise<{ archive: WalArchiveListing; backups: StanzaBackup[] }[]> {
   const { backups, systemId } = await stanza.info()
   const ids = new Set([systemId, ...backups.map((backup) => backup.systemId).reverse()])
@@ -220,8 +220,8 @@ function createArchiveMethods({ call, list, info, stanza }: PgbackrestClient, os
     (await call('archive-get', ['--no-archive-async', wal, to], { accept: [0, 1] })).exitCode === 0
 
   /**
-   * Derives the WAL segment size from the start positions of the backups. Downloads a segment instead if the positions are ambiguous. That
-   * happens if every backup started in the first segment after a multiple of 4 GiB.
+   * Returns the cluster's WAL segment size in bytes, or undefined if it cannot be determined. Infers the size by comparing each backup's
+   * start LSN with the name of its first segment. If several sizes fit, downloads a segment and measures it.
    */
   async function findSegmentBytes(systemId?: string): Promise<number | undefined> {
     const current = await info()
