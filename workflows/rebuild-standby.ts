@@ -41,10 +41,10 @@ type RebuildOutcome = Pick<StandbyReport, 'method' | 'methodReason' | 'lostWrite
 /**
  * Rebuilds the standby site, unless the standby is healthy or only needs a restart.
  *
- * @param hasStreamed - The workflow's `discardOldData` option. If true, the standby is assumed to have no writes of its own, and its data
+ * @param discardOldData - The workflow's `discardOldData` option. If true, the standby is assumed to have no writes of its own, and its data
  *   is discarded without a check or an export.
  */
-async function rebuildIfNeeded(job: GroupJob, hasStreamed: boolean): Promise<RebuildOutcome> {
+async function rebuildIfNeeded(job: GroupJob, discardOldData: boolean): Promise<RebuildOutcome> {
   const { run, steps, plan } = job
   const { group, from: primary, to: site, toHost, epoch, checks } = plan
   const fence = () =>
@@ -59,7 +59,7 @@ async function rebuildIfNeeded(job: GroupJob, hasStreamed: boolean): Promise<Reb
 
   run.phase('fence')
   await fence()
-  if (hasStreamed) return rebuildSite(job, { isDisposable: true })
+  if (discardOldData) return rebuildSite(job, { isDisposable: true })
   const data = await steps.skippable(
     `check ${site}`,
     'data that only this site has is exported if possible; otherwise its old data is kept',

@@ -269,7 +269,7 @@ function replicas(): Scenario[] {
       fakes: sourceFakes({ ...prunes, replicateAnnotations: async () => ({ problems: ['altered'] }) }),
     },
     {
-      name: 'replicate-log',
+      name: 'replicate-wal',
       type: 'replicate',
       input: source,
       fakes: sourceFakes({
@@ -277,11 +277,16 @@ function replicas(): Scenario[] {
         replicateWalArchives: async () => [{ archive: 'log', segments: 2, bytes: 80 }],
       }),
     },
-    { name: 'backup-copied', type: 'backup', input: source, fakes: sourceFakes(copied) },
-    { name: 'verifyRestore-copy', type: 'verifyRestore', input: { ...source, depth: 'read' }, fakes: sourceFakes(damaged) },
-    { name: 'restore-copy', type: 'restore', input: { ...source, recoveryPoint: POINT, requestedBy: 'ana' }, fakes: sourceFakes(damaged) },
+    { name: 'backup-replicated', type: 'backup', input: source, fakes: sourceFakes(copied) },
+    { name: 'verifyRestore-replica', type: 'verifyRestore', input: { ...source, depth: 'read' }, fakes: sourceFakes(damaged) },
     {
-      name: 'pointInTimeRecovery-copy',
+      name: 'restore-replica',
+      type: 'restore',
+      input: { ...source, recoveryPoint: POINT, requestedBy: 'ana' },
+      fakes: sourceFakes(damaged),
+    },
+    {
+      name: 'pointInTimeRecovery-replica',
       type: 'pointInTimeRecovery',
       input: pitr,
       fakes: sourceFakes({
@@ -339,7 +344,7 @@ function archived(): Scenario[] {
     { name: 'replicate-archived', type: 'replicate', input: { ...source, retrieve: true }, fakes: sourceFakes(copiedLater()) },
     { name: 'rotateKeys-archived', type: 'rotateKeys', input: { ...source, retrieve: true }, fakes: sourceFakes(rotatedLater()) },
     { name: 'retention-moves', type: 'retention', input: source, fakes: sourceFakes(moving) },
-    { name: 'retention-logs', type: 'retention', input: source, fakes: sourceFakes(logging) },
+    { name: 'retention-wal', type: 'retention', input: source, fakes: sourceFakes(logging) },
     {
       name: 'restore-archived',
       type: 'restore',
