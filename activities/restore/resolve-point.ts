@@ -2,8 +2,8 @@
 import type { CatalogProblem } from '../../src/repository/catalog/signed-records.ts'
 import { parsePointKey } from '../../src/repository/catalog/layout.ts'
 import { listSourceRepositories } from '../../src/config/lookup.ts'
-import { errors, HoldfastError } from '../../src/core/errors.ts'
-import { type PointSelection, newestFirst, findNewestPoint, listPointWarnings } from '../../src/core/select-point.ts'
+import { HoldfastError } from '../../src/core/errors.ts'
+import { type PointSelection, choosePoint } from '../../src/core/select-point.ts'
 import type { PointSummary } from '../../src/core/records.ts'
 import { chooseForRestore } from '../../src/core/shrink.ts'
 import { findArchiveClass } from '../../src/core/storage-classes.ts'
@@ -89,22 +89,4 @@ function describeFallback(own: string, replica: string, { code, object, message 
   const isMissing = code === 'NOT_FOUND' && object === requested
   if (isMissing && !isPointAlias(requested)) return undefined
   return `${isMissing ? `${own} has no recovery point of this source` : `Cannot read the recovery point from ${own} (${message})`}: the replica in ${replica} is used`
-}
-
-/**
- * Selects a recovery point by `latest`, `random` or id.
- *
- * @throws NOT_FOUND if none matches.
- */
-function choosePoint(points: PointSummary[], source: string, requested: string): PointSelection {
-  const sorted = points.toSorted(newestFirst)
-  const id = requested === 'random' ? sorted[Math.floor(Math.random() * sorted.length)]?.id : requested
-  const chosen = requested === 'latest' ? findNewestPoint(points) : sorted.find((point) => point.id === id)
-  if (chosen) return { id: chosen.id, warnings: listPointWarnings(chosen, points) }
-  throw errors.notFound(
-    sorted.length === 0
-      ? `${source} has no recovery point`
-      : `${source} has no recovery point "${requested}"; its newest is ${sorted[0]?.id}`,
-    { object: requested, next: sorted.length === 0 ? `holdfast backup ${source}` : `holdfast point list ${source}` },
-  )
 }

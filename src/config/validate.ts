@@ -3,7 +3,6 @@
  *
  * The checks run on the raw YAML value, so that problems are reported together with schema errors. Values of the wrong type are skipped.
  */
-import { hasMixedRecipientTypes } from '../core/age-recipients.ts'
 import { parseCalendar } from '../core/calendar.ts'
 import { parseDurationSeconds } from '../core/format.ts'
 import { messageOf } from '../core/errors.ts'
@@ -216,3 +215,9 @@ function hasCommonKind({ kinds: some }: Fields, { kinds: others }: Fields): bool
   if (!Array.isArray(some) || !Array.isArray(others)) return true
   return some.some((kind) => others.includes(kind))
 }
+
+/** Returns true for a post-quantum age recipient: a key from `age-keygen -pq`, or a post-quantum hardware key. */
+const isPostQuantum = (recipient: string): boolean => /^age1(tag)?pq1/.test(recipient)
+
+/** True if the list has both post-quantum and classic recipients. age refuses to encrypt for such a list. */
+export const hasMixedRecipientTypes = (recipients: readonly string[]): boolean => new Set(recipients.map(isPostQuantum)).size > 1

@@ -1,4 +1,4 @@
-/** Parses and formats durations, sizes and times, for the configuration and for display. */
+/** Parses and formats durations, sizes and times, for the configuration and for display, and abbreviates keys. */
 import { errors } from './errors.ts'
 
 const SECONDS_PER_UNIT: Record<string, number> = { s: 1, m: 60, h: 3600, d: 86_400 }
@@ -78,3 +78,7 @@ export const secondsSince = (startedAt: number): number => Math.round(performanc
 /** Compiles a name pattern of the configuration, in which `*` matches any text. */
 export const globToRegExp = (pattern: string): RegExp =>
   new RegExp(`^${pattern.replace(/[.+?^${}()|[\]\\]/g, '\\$&').replaceAll('*', '.*')}$`, 's')
+
+/** Abbreviates a long recipient for messages. A post-quantum recipient has about 2,000 characters. */
+export const abbreviateRecipient = (recipient: string): string =>
+  recipient.length > 100 ? `${recipient.slice(0, 16)}…${recipient.slice(-8)}` : recipient

@@ -1,6 +1,7 @@
-/** Orders recovery points by age, and selects the default recovery point for a restore. */
+/** Orders recovery points by age, and selects one by `latest`, `random` or id, or as the default for a restore. */
 import type { PointSummary } from './records.ts'
 import { describeVerificationFailure } from './verification-failures.ts'
+import { errors } from './errors.ts'
 
 /** Comparator that sorts recovery points from newest to oldest. For equal times, the greater ID comes first. */
 export function newestFirst(a: Pick<PointSummary, 'createdAt' | 'id'>, b: Pick<PointSummary, 'createdAt' | 'id'>): number {
@@ -60,4 +61,22 @@ export function listPointWarnings(point: PointSummary, points: readonly PointSum
     ...(failure === undefined ? [] : [`${point.id}: ${failure}`]),
     ...(point.kind === 'pre_restore' ? [`${point.id} is the safety backup of a restore`] : []),
   ]
+}
+
+/**
+ * Selects a recovery point by `latest`, `random` or id.
+ *
+ * @throws NOT_FOUND if none matches.
+ */
+export function choosePoint(points: PointSummary[], source: string, requested: string): PointSelection {
+  const sorted = points.toSorted(newestFirst)
+  const id = requested === 'random' ? sorted[Math.floor(Math.random() * sorted.length)]?.id : requested
+  const chosen = requested === 'latest' ? findNewestPoint(points) : sorted.find((point) => point.id === id)
+  if (chosen) return { id: chosen.id, warnings: listPointWarnings(chosen, points) }
+  throw errors.notFound(
+    sorted.length === 0
+      ? `${source} has no recovery point`
+      : `${source} has no recovery point "${requested}"; its newest is ${sorted[0]?.id}`,
+    { object: requested, next: sorted.length === 0 ? `holdfast backup ${source}` : `holdfast point list ${source}` },
+  )
 }

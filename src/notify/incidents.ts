@@ -7,7 +7,7 @@ import { runName } from '../temporal/runs/format.ts'
 import { type GroupOverview, SWITCH_WORKFLOWS } from '../status/failover-groups.ts'
 import { REASONS, type HealthReason, formatReasonTitle, type SourceOverview, type Overview } from '../status/health.ts'
 import type { RunListing } from '../temporal/runs/describe.ts'
-import { failedRuns, getRunSeriesKey, isManualRun } from '../status/overview.ts'
+import { failedRuns, getRunSeriesKey, isManualRun } from '../status/failed-runs.ts'
 
 /** A condition that operators or customers must be notified of. */
 export interface Incident {

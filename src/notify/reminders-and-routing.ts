@@ -1,6 +1,6 @@
 /** Tracks the message thread of each incident, and decides when and on which channels the next message is due. Performs no I/O. */
 import { hash } from 'node:crypto'
-import type { ChannelConfig, NotificationsConfig } from '../config/schema.ts'
+import type { ChannelConfig, NotificationsConfig, Config } from '../config/schema.ts'
 import {
   INCIDENT_KINDS,
   type IncidentKind,
@@ -9,9 +9,55 @@ import {
   type NotificationMessage,
   type NotifyState,
   type Severity,
+  type PendingNotifications,
 } from '../contract/notify.ts'
 import { parseDurationSeconds } from '../core/format.ts'
-import type { Incident } from './incidents.ts'
+import {
+  type Incident,
+  channelIncidents,
+  groupIncidents,
+  healthIncidents,
+  runIncidents,
+  type RunSummaries,
+  waitingIncidents,
+} from './incidents.ts'
+import type { Overview } from '../status/health.ts'
+import { planPings } from './plan-messages-and-pings.ts'
+
+export interface NotificationInput {
+  overview: Overview
+  reasons: RunSummaries
+}
+
+/**
+ * Returns the notifications and monitoring pings that are due, and the state to pass to the next call. While a repository is unreachable,
+ * the problems that only its contents can confirm are reported neither as new nor as resolved.
+ *
+ * @param previous - The state from the previous call. Undefined on the first call.
+ */
+export function planNotifications({ overview, reasons }: NotificationInput, config: Config, previous?: NotifyState): PendingNotifications {
+  const { at } = overview
+  const hasUnreachable = Object.keys(overview.unreachable).length > 0
+  const { notifications } = config
+  const last = previous ?? { since: at, threads: [], ended: {}, pinged: {}, deliveryFailures: [] }
+  const known = { ...overview, sources: overview.sources.filter(({ isUnknown }) => !isUnknown) }
+  const incidents = [
+    ...waitingIncidents(known),
+    ...groupIncidents(known, config, reasons),
+    ...healthIncidents(overview, config, reasons),
+    ...runIncidents(known, reasons),
+    ...channelIncidents(last.deliveryFailures, Object.keys(notifications.channels)),
+  ]
+  const unknown = new Set(overview.sources.flatMap(({ source, isUnknown }) => (isUnknown ? [`source/${source}`] : [])))
+  const isUnknown = (id: string) => unknown.has(id) || (hasUnreachable && (id === 'records' || /^(log|replica)\//.test(id)))
+  const updated = updateThreads(last, { at, incidents, isUnknown }, notifications)
+  return {
+    state: { since: last.since, ...updated, pinged: last.pinged, deliveryFailures: [] },
+    messages: listDueMessages(updated.threads, at, notifications),
+    pings: planPings(known, config, last),
+    heartbeat: notifications.heartbeat !== undefined,
+  }
+}
 
 export interface IncidentSnapshot {
   at: string

@@ -1,7 +1,7 @@
 /** Describes a program to run, and locates its executable. */
 import { accessSync, constants, statSync } from 'node:fs'
 import { delimiter, join, resolve } from 'node:path'
-import { abbreviateRecipient } from '../core/age-recipients.ts'
+import { abbreviateRecipient } from '../core/format.ts'
 import { errors } from '../core/errors.ts'
 
 /** A program with its arguments and environment, for `run`, `startChain` or `startDaemon`. */

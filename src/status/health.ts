@@ -11,7 +11,8 @@ import { acceptShrinkCommand, describeShrink } from '../core/shrink.ts'
 import { runName } from '../temporal/runs/format.ts'
 import { SCHEDULE_PREFIX } from '../temporal/plan-schedules.ts'
 import { isGroupReady } from './failover-groups.ts'
-import { failedRuns, getRunSeriesKey, isManualRun, type Observations, type Remedy, type SourceFacts } from './overview.ts'
+import type { Observations, Remedy, SourceFacts } from './overview.ts'
+import { failedRuns, getRunSeriesKey, isManualRun } from './failed-runs.ts'
 import { describeMissedObjective, missesRpo } from './recovery-objectives.ts'
 
 /**

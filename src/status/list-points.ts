@@ -3,19 +3,16 @@ import type { Catalog } from '../repository/catalog/catalog.ts'
 import type { CatalogProblem } from '../repository/catalog/signed-records.ts'
 import type { PublishedManifest } from '../repository/catalog/manifests.ts'
 import { createListingCache, type ListingCache } from '../repository/catalog/list.ts'
-import { listReplicaTargets, listSourceRepositories, type ReplicaSettings, selectRepositories } from '../config/lookup.ts'
-import type { Config, SourceConfig } from '../config/schema.ts'
-import { longestInterval, parseCalendar } from '../core/calendar.ts'
-import { findReplicaLagStart } from '../core/replication-policy.ts'
-import { parseDurationSeconds } from '../core/format.ts'
+import { listReplicaTargets, listSourceRepositories, selectRepositories } from '../config/lookup.ts'
+import type { Config } from '../config/schema.ts'
 import { HoldfastError } from '../core/errors.ts'
 import { diffManifests, type PointDifference } from '../core/manifest-diff.ts'
 import { newestFirst } from '../core/select-point.ts'
-import { findUnclearedFailures } from '../core/verification-failures.ts'
 import { isRestoreDepth, type Omission, type PointSummary } from '../core/records.ts'
 import { computeRepositoryUsage, type RepositoryUsage } from '../core/quota.ts'
 import { readWithReplicaFallback } from '../repository/select-readable-replica.ts'
 import { tryRepositories } from '../repository/try-repositories.ts'
+import { type ReplicaStatus, computeReplicaStatus } from './replica-health.ts'
 
 /** Opens the catalog of a repository by name. */
 export interface CatalogProvider {
@@ -28,20 +25,6 @@ export type LocatedPoint = PointSummary & {
    * The names of the repositories that hold the recovery point, with the source's own repository first. Set only for sources with replicas.
    */
   repositories?: string[]
-}
-
-export interface ReplicaStatus {
-  repository: string
-  points: number
-  newest?: string
-  ageHours?: number
-  /**
-   * The IDs of the recovery points in this replica repository that failed a verification. An ID is listed until a recovery point in that
-   * repository later passes an equally or more thorough verification.
-   */
-  failed?: string[]
-  /** The time (ISO 8601) since which the replica repository has been behind. Present only if replication is overdue. */
-  staleSince?: string
 }
 
 /** The result of {@link listRecoveryPoints}. */
@@ -123,33 +106,6 @@ function mergeReplicas(found: ReadonlyMap<string, readonly PointSummary[]>, { so
 
 const compareBySourceAndAge = (a: PointSummary, b: PointSummary): number =>
   a.source === b.source ? -newestFirst(a, b) : a.source < b.source ? -1 : 1
-
-/**
- * How long a replica repository may lag, in addition to its replication interval, before it is reported as stale. A source's `freshness`
- * setting overrides this default.
- */
-const DEFAULT_REPLICATION_DELAY = '1d'
-
-function computeReplicaStatus(
-  { to, kinds, schedule }: ReplicaSettings,
-  source: string,
-  { repository, freshness = DEFAULT_REPLICATION_DELAY }: SourceConfig,
-  found: ReadonlyMap<string, readonly PointSummary[]>,
-): ReplicaStatus {
-  const pointsIn = (name: string) => (found.get(name) ?? []).filter((point) => point.source === source).sort(newestFirst)
-  const points = pointsIn(to)
-  const [newest] = points
-  const failed = findUnclearedFailures(points).map(({ id }) => id)
-  const since = findReplicaLagStart(pointsIn(repository), points, kinds)
-  const allowedSeconds = parseDurationSeconds(freshness) + (schedule ? longestInterval(parseCalendar(schedule.calendar)) : 0)
-  return {
-    repository: to,
-    points: points.length,
-    ...(newest && { newest: newest.id, ageHours: (Date.now() - Date.parse(newest.createdAt)) / 3_600_000 }),
-    failed: failed.length > 0 ? failed : undefined,
-    ...(since !== undefined && Date.now() - Date.parse(since) > allowedSeconds * 1000 && { staleSince: since }),
-  }
-}
 
 export interface OpenedPoint extends PublishedManifest {
   catalog: Catalog

@@ -3,9 +3,7 @@
  * Such runs are moved to another time on the same day.
  */
 import { type CalendarSpec, MONTHS } from '@temporalio/client'
-import type { Config } from '../config/schema.ts'
-import { DAYS, findClockChanges, findMovedRuns, type MovedRun } from '../core/calendar.ts'
-import { type DesiredSchedule, planSchedules, SCHEDULE_PREFIX } from './plan-schedules.ts'
+import { type Calendar, DAYS, findClockChanges, findMovedRuns, type MovedRun } from '../core/calendar.ts'
 
 /**
  * The years for which clock changes are computed. The calendar repeats every 28 years, so this range covers every date that a rule like
@@ -20,7 +18,7 @@ const changesByTimezone = new Map<string, ReturnType<typeof findClockChanges>>()
  * Returns the calendar entries that a schedule must add (`replacements`) and exclude (`skip`) on days with a daylight saving change. Both
  * lists are usually empty.
  */
-export function clockChangeSpec(schedule: Pick<DesiredSchedule, 'calendar' | 'timezone'>): Record<'replacements' | 'skip', CalendarSpec[]> {
+export function clockChangeSpec(schedule: { calendar: Calendar; timezone: string }): Record<'replacements' | 'skip', CalendarSpec[]> {
   const { calendar, timezone } = schedule
   const changes = changesByTimezone.get(timezone) ?? findClockChanges(timezone, ...PERIOD)
   changesByTimezone.set(timezone, changes)
@@ -60,22 +58,7 @@ function countDays(sample: Date, start: number, end: number): number {
   return dates.filter((date) => date.getUTCDay() === sample.getUTCDay()).length
 }
 
-const DAY_MS = 86_400_000
-
-/**
- * Lists the scheduled runs in the next 365 days that a daylight saving change moves, each with its schedule name such as `orders/full`.
- * `now` is in epoch milliseconds.
- */
-export function listUpcomingClockChanges(config: Config, now: number): { schedule: string; description: string }[] {
-  return planSchedules(config).flatMap(({ id, calendar, timezone }) =>
-    findMovedRuns(calendar, findClockChanges(timezone, now, now + 365 * DAY_MS)).map((run) => ({
-      schedule: id.slice(SCHEDULE_PREFIX.length),
-      description: describeMovedRun(run, timezone),
-    })),
-  )
-}
-
-function describeMovedRun({ change, local, movedTo }: MovedRun, timezone: string): string {
+export function describeMovedRun({ change, local, movedTo }: MovedRun, timezone: string): string {
   const [date, time] = splitDateAndTime(local)
   const [, later] = splitDateAndTime(movedTo)
   if (change.repeated) return `${date} ${time} occurs twice in ${timezone}: it runs once, at ${later}`

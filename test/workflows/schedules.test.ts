@@ -10,7 +10,7 @@ import { until } from '../../src/process/wait.ts'
 import { inspectSchedules } from '../../src/status/schedule-health.ts'
 import { connectClient } from '../../src/temporal/connection.ts'
 import { planSchedules } from '../../src/temporal/plan-schedules.ts'
-import { reconcileSchedules } from '../../src/temporal/reconcile-schedules.ts'
+import { reconcileSchedules } from '../../src/temporal/plan-schedules.ts'
 import { registerSearchAttributes } from '../../src/temporal/search-attributes.ts'
 
 const base = `

@@ -1,11 +1,12 @@
-/** Writes the signed audit record of a run. */
+/** Writes the signed audit record of a run. A run whose record cannot be written ends as degraded. */
 import { CancellationScope } from '@temporalio/workflow'
 import type { WorkflowType } from '../../src/contract/inputs.ts'
 import type { VerificationResult } from '../../src/contract/results.ts'
 import type { RunOutcome } from '../../src/contract/search-attributes.ts'
 import { CONTROL_RETRY, controlWith } from './activity-options.ts'
-import { rootFailure } from './failure.ts'
+import { rootFailure, explainMissingWorker, getFailureOutcome } from './failure.ts'
 import { type Run, unlessEmpty } from './run-state.ts'
+import type { RunCompletion } from '../../src/contract/updates-and-signals.ts'
 
 /**
  * Recovery workflows. If the repository is unreachable, they do not retry the activity that writes their audit record. A recovery must not
@@ -41,3 +42,18 @@ export async function writeAuditRecord(run: Run, subject: AuditSubject, outcome:
 /** Returns a warning if the result of a verification could not be stored. */
 export const describeMissingRecord = ({ id, notRecorded }: VerificationResult): string | undefined =>
   notRecorded && `no record of the verification of ${id} was written: ${notRecorded.message}`
+
+export async function withAuditRecord(run: Run, subject: AuditSubject, body: () => Promise<object>): Promise<RunCompletion> {
+  const result = await body().catch(async (cause: unknown) => {
+    const error = explainMissingWorker(cause, subject.source ?? subject.group ?? subject.workflow)
+    const { code, message } = rootFailure(error)
+    const outcome = getFailureOutcome(error)
+    await writeAuditRecord(run, subject, outcome, { code, message, phase: run.view.phase, steps: run.view.steps })
+    run.showOutcome(outcome)
+    throw error
+  })
+  const recordMissing = await writeAuditRecord(run, subject, run.outcome, result)
+  run.degradeIf(recordMissing !== undefined)
+  run.showOutcome(run.outcome)
+  return { ...result, outcome: run.outcome, recordMissing }
+}

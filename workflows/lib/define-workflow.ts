@@ -2,15 +2,15 @@
  * Helpers that define public workflows and start child workflows. Every defined workflow gets input validation, progress reporting,
  * locking, rollback and an audit record.
  */
-import { executeChild, isCancellation, workflowInfo } from '@temporalio/workflow'
+import { executeChild, workflowInfo } from '@temporalio/workflow'
 import { z } from 'zod'
 import { type ParsedInput, type WorkflowInput, WORKFLOWS, type WorkflowType } from '../../src/contract/inputs.ts'
 import type { RunCompletion } from '../../src/contract/updates-and-signals.ts'
 import type { WorkflowResult } from '../../src/contract/results.ts'
-import { type AuditSubject, writeAuditRecord } from './audit.ts'
-import { explainMissingWorker, rootFailure, workflowFailure } from './failure.ts'
+import { workflowFailure, getFailureOutcome } from './failure.ts'
 import { type LockOptions, withLocks } from './with-locks.ts'
 import { Run } from './run-state.ts'
+import { withAuditRecord } from './audit.ts'
 
 type WithoutCompletion<R> = R extends RunCompletion ? Omit<R, keyof RunCompletion> : R
 
@@ -60,38 +60,6 @@ async function withOutcome(run: Run, body: () => Promise<object>): Promise<objec
   })
   run.showOutcome(run.outcome)
   return result
-}
-
-async function withAuditRecord(run: Run, subject: AuditSubject, body: () => Promise<object>): Promise<RunCompletion> {
-  const result = await body().catch(async (cause: unknown) => {
-    const error = explainMissingWorker(cause, subject.source ?? subject.group ?? subject.workflow)
-    const { code, message } = rootFailure(error)
-    const outcome = getFailureOutcome(error)
-    await writeAuditRecord(run, subject, outcome, { code, message, phase: run.view.phase, steps: run.view.steps })
-    run.showOutcome(outcome)
-    throw error
-  })
-  const recordMissing = await writeAuditRecord(run, subject, run.outcome, result)
-  run.degradeIf(recordMissing !== undefined)
-  run.showOutcome(run.outcome)
-  return { ...result, outcome: run.outcome, recordMissing }
-}
-
-/** Error codes that end a run as aborted instead of failed: an operator stopped the run or did not confirm it. */
-const ABORT_CODES = ['ABORTED', 'CONFIRM_MISMATCH']
-
-/**
- * Workflow types for which a busy lock is not a failure, if a schedule or a parent workflow started the run. The run ends as `skipped`,
- * because the next automatic run does the same work.
- */
-const POSTPONABLE_WORKFLOWS = ['retention', 'replicate']
-
-function getFailureOutcome(error: unknown): 'aborted' | 'skipped' | 'failed' {
-  const { code } = rootFailure(error)
-  if (isCancellation(error) || ABORT_CODES.includes(code)) return 'aborted'
-  const { workflowType, parent, searchAttributes } = workflowInfo()
-  const isAutomatic = parent !== undefined || searchAttributes['TemporalScheduledById'] !== undefined
-  return code === 'BUSY' && isAutomatic && POSTPONABLE_WORKFLOWS.includes(workflowType) ? 'skipped' : 'failed'
 }
 
 /** Runs a child workflow with the id `<parent id>/<name>` and returns its result. Throws if the child fails. */

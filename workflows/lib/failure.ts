@@ -1,6 +1,6 @@
-/** Creates and unwraps workflow failures, using the error codes of the shared registry. */
+/** Creates and unwraps workflow failures, using the error codes of the shared registry, and decides the outcome of a failed run. */
 import { ActivityFailure, ApplicationFailure, ChildWorkflowFailure, TemporalFailure, TimeoutFailure } from '@temporalio/common'
-import { isCancellation } from '@temporalio/workflow'
+import { isCancellation, workflowInfo } from '@temporalio/workflow'
 import { asFailure, ERRORS, type ErrorCode, type FailureParts, messageOf, readFailureParts } from '../../src/core/errors.ts'
 
 /**
@@ -76,4 +76,21 @@ export function explainMissingWorker(error: unknown, subject: string, host?: str
   if (code !== 'WORKER_UNREACHABLE' || details.object !== undefined) return error
   const next = host && `start a worker there: holdfast worker --roles host:${host}; then start the run again`
   return workflowFailure(code, `${subject}: ${reason}`, { object: host ?? subject, next })
+}
+
+/** Error codes that end a run as aborted instead of failed: an operator stopped the run or did not confirm it. */
+const ABORT_CODES = ['ABORTED', 'CONFIRM_MISMATCH']
+
+/**
+ * Workflow types for which a busy lock is not a failure, if a schedule or a parent workflow started the run. The run ends as `skipped`,
+ * because the next automatic run does the same work.
+ */
+const POSTPONABLE_WORKFLOWS = ['retention', 'replicate']
+
+export function getFailureOutcome(error: unknown): 'aborted' | 'skipped' | 'failed' {
+  const { code } = rootFailure(error)
+  if (isCancellation(error) || ABORT_CODES.includes(code)) return 'aborted'
+  const { workflowType, parent, searchAttributes } = workflowInfo()
+  const isAutomatic = parent !== undefined || searchAttributes['TemporalScheduledById'] !== undefined
+  return code === 'BUSY' && isAutomatic && POSTPONABLE_WORKFLOWS.includes(workflowType) ? 'skipped' : 'failed'
 }

@@ -2,7 +2,7 @@
 import { resolve } from 'node:path'
 import { loadConfig } from '../../config/load.ts'
 import type { DecryptionCheck, WorkflowResult } from '../../contract/results.ts'
-import { abbreviateRecipient } from '../../core/age-recipients.ts'
+import { abbreviateRecipient } from '../../core/format.ts'
 import { errors } from '../../core/errors.ts'
 import { generateSigningKey } from '../../repository/catalog/signing.ts'
 import type { CliCommand } from '../global-options-and-errors.ts'

@@ -2,7 +2,7 @@
 import type { OptionValues } from 'commander'
 import { loadConfig } from '../../config/load.ts'
 import type { ImportResult, ReplicationReport } from '../../contract/results.ts'
-import { abbreviateRecipient } from '../../core/age-recipients.ts'
+import { abbreviateRecipient } from '../../core/format.ts'
 import { errors, EXIT } from '../../core/errors.ts'
 import { formatBytes } from '../../core/format.ts'
 import { POINT_KINDS } from '../../core/ids.ts'

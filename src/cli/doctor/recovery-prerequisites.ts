@@ -1,6 +1,6 @@
 /** Implements `doctor --bare`, which lists the keys, secrets, programs and services that a recovery from a total loss requires. */
 import type { Config, RepositoryConfig } from '../../config/schema.ts'
-import { abbreviateRecipient } from '../../core/age-recipients.ts'
+import { abbreviateRecipient } from '../../core/format.ts'
 import type { RequiredProgram } from '../../drivers/driver.ts'
 import { findBinDir } from '../../postgres/programs.ts'
 import { findProgram } from '../../process/command.ts'

@@ -19,14 +19,8 @@ import {
   selectCollections,
 } from './collections.ts'
 import type { QdrantSourceConfig } from './config.ts'
-import {
-  isExportRestore,
-  loadFromExport,
-  loadFromSnapshots,
-  type QdrantRestoreJob,
-  readStoredSample,
-  requireCompatibleVersion,
-} from './load-collection.ts'
+import { isExportRestore, loadFromExport, loadFromSnapshots, type QdrantRestoreJob, readStoredSample } from './load-collection.ts'
+import { requireCompatibleVersion } from './version-compatibility.ts'
 import { collectionInventoryKey, digestSettings, findArtifacts, requireArtifact, selectCollectionsToRestore } from './manifest.ts'
 import { digestJson } from './sample-points.ts'
 import { type CollectionPlan, deleteUploadedSnapshot, removeStagedCollections, stageCollections, stagingPrefix } from './stage.ts'

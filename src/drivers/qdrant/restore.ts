@@ -15,8 +15,8 @@ import {
   loadFromSnapshots,
   type QdrantRestoreJob,
   readStoredSample,
-  requireSameOrNewerVersion,
 } from './load-collection.ts'
+import { requireSameOrNewerVersion } from './version-compatibility.ts'
 import { findArtifacts, selectCollectionsToRestore } from './manifest.ts'
 
 /**

@@ -1,15 +1,15 @@
 /** Lists and summarizes the recovery points of a repository. An index of cached summaries avoids reading unchanged records. */
-import { clearsFailure, getDepthRank, type VerificationOutcome } from '../../core/verification-failures.ts'
-import { type Hold, isRestoreDepth, type Manifest, type Omission, type PointSummary, type VerificationRecord } from '../../core/records.ts'
+import type { PointSummary } from '../../core/records.ts'
 import { findShrinkHold } from '../../core/shrink.ts'
 import { type StoreReader, compareKeys } from '../stores/store.ts'
 import { mapConcurrently } from '../../process/concurrency.ts'
 import { type IndexGeneration, type IndexEntry, readGeneration, writeGeneration } from './index-cache.ts'
 import { parsePointKey, CATALOG_ROOT, sourcePrefix, type PointObject } from './layout.ts'
 import { readManifest } from './manifests.ts'
-import { hasManualHold, holdRecords, verificationRecords } from './annotations.ts'
+import { holdRecords, verificationRecords } from './annotations.ts'
 import { type CatalogContext, misplacedRecordError, writeIfPossible, type CatalogProblem, readOrReport } from './signed-records.ts'
 import { blake3Hex } from './signing.ts'
+import { summarizePoint } from './point-summary.ts'
 
 /** The recovery points of a repository, and the invalid records found while listing them. */
 export interface CatalogListing {
@@ -162,58 +162,3 @@ function toSortedSummaries(entries: IndexEntry[]): PointSummary[] {
 }
 
 const formatPointName = ({ source, id }: { source: string; id: string }): string => `${source}/${id}`
-
-/** Builds the listing entry of a recovery point. `verifications` and `holds` must be sorted oldest first. */
-function summarizePoint(manifest: Manifest, verifications: VerificationRecord[], holds: Hold[]): PointSummary {
-  const { omissions = [] } = manifest
-  const verification = combineVerifications(verifications)
-  return {
-    source: manifest.source,
-    id: manifest.id,
-    kind: manifest.kind,
-    driver: manifest.driver,
-    createdAt: manifest.createdAt,
-    completedAt: manifest.completedAt,
-    sizeBytes: manifest.sizeBytes,
-    storedBytes: manifest.storedBytes,
-    fileCount: manifest.fileCount,
-    tags: manifest.tags,
-    parents: manifest.parents,
-    description: manifest.description,
-    schemaVersion: manifest.schemaVersion,
-    label: manifest.reference?.label,
-    omitted: countOmitted(omissions),
-    unavailable: countOmitted(omissions.filter(({ cause }) => cause === 'unavailable')),
-    counts: manifest.counts,
-    shrink: manifest.shrink,
-    shrinkAcceptedUpTo: holds.some(({ acceptsShrink }) => acceptsShrink) ? manifest.createdAt : manifest.shrinkAcceptedUpTo,
-    held: hasManualHold(holds),
-    verification,
-    verified: verification?.ok === true && isRestoreDepth(verification.depth),
-    signers: [...new Set([manifest, ...verifications, ...holds].flatMap(({ signature }) => signature?.keyId ?? []))].sort(),
-  }
-}
-
-const countOmitted = (omissions: Omission[]) => (omissions.length > 0 ? omissions.reduce((sum, { count }) => sum + count, 0) : undefined)
-
-/**
- * Reduces the verification history of a recovery point to one result. A verification's depth is its level of thoroughness.
- *
- * A failure is resolved only by a later success of at least the same depth. If unresolved failures exist, returns a failure with their
- * greatest depth and latest time. Otherwise returns the deepest success since the last failure. Verifications that ran no checks are
- * ignored.
- */
-function combineVerifications(verifications: VerificationRecord[]): PointSummary['verification'] {
-  const all = verifications
-    .filter(({ checks }) => checks.length > 0)
-    .map(({ depth, completedAt, ok }) => ({ depth, at: completedAt, ok }))
-    .sort((a, b) => Date.parse(a.at) - Date.parse(b.at))
-  const unresolved = all.filter((outcome) => !outcome.ok && !all.some((later) => clearsFailure(later, outcome)))
-  const newest = unresolved.at(-1)
-  if (newest) return { ...selectDeepest(unresolved), at: newest.at }
-  const passed = all.slice(all.findLastIndex(({ ok }) => !ok) + 1)
-  return passed.length > 0 ? selectDeepest(passed) : undefined
-}
-
-const selectDeepest = (outcomes: VerificationOutcome[]): VerificationOutcome =>
-  outcomes.reduce((deepest, outcome) => (getDepthRank(outcome) >= getDepthRank(deepest) ? outcome : deepest))

@@ -3,7 +3,7 @@ import { createUnorderedDigest } from '../../../src/drivers/kit/digest.ts'
 import { canonicalJson, isNear, normalizePoint, parseJson, scrollPoints } from '../../../src/drivers/qdrant/sample-points.ts'
 import { selectCollections } from '../../../src/drivers/qdrant/collections.ts'
 import type { QdrantServer } from '../../../src/drivers/qdrant/client.ts'
-import { requireCompatibleVersion, requireSameOrNewerVersion } from '../../../src/drivers/qdrant/load-collection.ts'
+import { requireCompatibleVersion, requireSameOrNewerVersion } from '../../../src/drivers/qdrant/version-compatibility.ts'
 import type { Manifest } from '../../../src/core/records.ts'
 
 describe('canonical JSON of a Qdrant point', () => {

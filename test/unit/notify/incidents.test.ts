@@ -1,8 +1,8 @@
 import { describe, expect, it } from 'vitest'
 import type { GroupOverview } from '../../../src/status/failover-groups.ts'
 import { groupIncidents, healthIncidents, runIncidents } from '../../../src/notify/incidents.ts'
-import { planNotifications } from '../../../src/notify/plan-messages-and-pings.ts'
-import { failedRuns } from '../../../src/status/overview.ts'
+import { planNotifications } from '../../../src/notify/reminders-and-routing.ts'
+import { failedRuns } from '../../../src/status/failed-runs.ts'
 import { AT, CHANNELS, configOf, minutesLater, overviewOf, runOf, well } from './support.ts'
 
 const config = configOf(CHANNELS)
