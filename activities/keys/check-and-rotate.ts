@@ -14,7 +14,7 @@ import {
   readAgeHeader,
   readAgeIdentities,
   unwrapFileKey,
-} from '../../src/repository/stream/age-header.ts'
+} from '../../src/repository/stream/key-rotation.ts'
 import { checkDecryptable } from '../../src/repository/stream/artifact-source.ts'
 import type { Store } from '../../src/repository/stores/store.ts'
 import { type AttemptContext, withContext } from '../runtime/heartbeat-context.ts'

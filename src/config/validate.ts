@@ -3,7 +3,7 @@
  *
  * The checks run on the raw YAML value, so that problems are reported together with schema errors. Values of the wrong type are skipped.
  */
-import { parseCalendar } from '../core/calendar.ts'
+import { parseCalendar } from '../core/schedule-calendar.ts'
 import { parseDurationSeconds } from '../core/format.ts'
 import { messageOf } from '../core/errors.ts'
 import { kindOfSchedule } from '../core/ids.ts'

@@ -1,6 +1,6 @@
 /** Weekly time windows and closed dates, for backup windows and bandwidth limits. */
 import { errors } from './errors.ts'
-import { DAYS, createOffsetReader, parseDays } from './calendar.ts'
+import { DAYS, createOffsetReader, parseDays } from './schedule-calendar.ts'
 
 /** A weekly time window. `from` and `to` are minutes after midnight. If `to` is less than `from`, the window ends on the next day. */
 export interface WeeklyWindow {

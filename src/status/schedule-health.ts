@@ -1,9 +1,9 @@
 /** Compares the schedules in Temporal with the configuration, and checks that they ran when they were due. */
 import type { Client, ScheduleDescription, ScheduleSummary } from '@temporalio/client'
 import type { Config } from '../config/schema.ts'
-import { findLastDueTime } from '../core/calendar.ts'
+import { findLastDueTime } from '../core/schedule-calendar.ts'
 import { parseDateRange, parseWeeklyWindow, getWindowState } from '../core/time-windows.ts'
-import { type DesiredSchedule, ignoreMissingSchedule, planSchedules, SCHEDULE_PREFIX } from '../temporal/plan-schedules.ts'
+import { type DesiredSchedule, ignoreMissingSchedule, planSchedules, SCHEDULE_PREFIX } from '../temporal/schedules.ts'
 
 export interface ScheduleStatus {
   /** The name of the schedule, such as `orders/full`: a source, recovery set or failover group, followed by the task. */

@@ -15,7 +15,7 @@ import { createArtifactSource } from '../../src/repository/stream/artifact-sourc
 import { run } from '../../src/process/run.ts'
 import { until } from '../../src/process/wait.ts'
 import { readObject } from '../../src/repository/stores/store.ts'
-import { planSchedules } from '../../src/temporal/plan-schedules.ts'
+import { planSchedules } from '../../src/temporal/schedules.ts'
 import { contextFor, failures, nextRequest, openRepository, type Repository, takePoint } from '../conformance/driver.ts'
 import { type ClusterSource, fill, openClusterSource, put } from '../support/raft-cluster.ts'
 

@@ -5,7 +5,7 @@ import { parse } from 'yaml'
 import { loadConfig } from '../../src/config/load.ts'
 import { resolveRetentionRules } from '../../src/config/merge-retention-settings.ts'
 import type { Config } from '../../src/config/schema.ts'
-import { planSchedules } from '../../src/temporal/plan-schedules.ts'
+import { planSchedules } from '../../src/temporal/schedules.ts'
 
 const FOLDER = new URL('../../examples/', import.meta.url)
 const files = readdirSync(FOLDER, { recursive: true, encoding: 'utf8' }).filter((name) => name.endsWith('.yaml'))

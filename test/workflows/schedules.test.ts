@@ -9,8 +9,8 @@ import { WORKFLOWS } from '../../src/contract/inputs.ts'
 import { until } from '../../src/process/wait.ts'
 import { inspectSchedules } from '../../src/status/schedule-health.ts'
 import { connectClient } from '../../src/temporal/connection.ts'
-import { planSchedules } from '../../src/temporal/plan-schedules.ts'
-import { reconcileSchedules } from '../../src/temporal/plan-schedules.ts'
+import { planSchedules } from '../../src/temporal/schedules.ts'
+import { reconcileSchedules } from '../../src/temporal/schedules.ts'
 import { registerSearchAttributes } from '../../src/temporal/search-attributes.ts'
 
 const base = `

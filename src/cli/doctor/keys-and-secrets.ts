@@ -8,7 +8,7 @@ import { quoteShellArg } from '../../core/shell.ts'
 import { parseConnection } from '../../postgres/client.ts'
 import { checkAgeKeys } from '../../repository/stream/artifact-sink.ts'
 import { run } from '../../process/run.ts'
-import { listUpcomingClockChanges } from '../../temporal/plan-schedules.ts'
+import { listUpcomingClockChanges } from '../../temporal/schedules.ts'
 import type { DoctorRecorder } from './report.ts'
 
 /** Checks that the signing key and the encryption keys are usable and private. */

@@ -8,7 +8,7 @@ import { checkUrlTls, checkTemporalTls } from './tls.ts'
 import type { Client } from '@temporalio/client'
 import { countWorkers, type RequiredQueue, listRequiredQueues } from '../../status/task-queues.ts'
 import { connectClient, connectionSettings } from '../../temporal/connection.ts'
-import { reconcileSchedules } from '../../temporal/plan-schedules.ts'
+import { reconcileSchedules } from '../../temporal/schedules.ts'
 import { listMissingSearchAttributes } from '../../temporal/runs/control.ts'
 
 /** The retry policy for repository checks. The user is waiting, and two attempts are enough to tell an outage from a transient error. */

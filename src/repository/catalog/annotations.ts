@@ -8,7 +8,7 @@ import {
   type Manifest,
   verificationRecordSchema,
 } from '../../core/records.ts'
-import type { RotatedHeaderLookup } from '../stream/age-header.ts'
+import type { RotatedHeaderLookup } from '../stream/key-rotation.ts'
 import { listObjects, putOnce, type Store } from '../stores/store.ts'
 import { mapConcurrently } from '../../process/concurrency.ts'
 import { dataPrefix, holdsPrefix, manifestKey, parsePointKey, rotationsPrefix, timestampedKey, verificationsPrefix } from './layout.ts'

@@ -2,7 +2,7 @@
 import { errors, hasErrorCode } from '../../core/errors.ts'
 import type { Artifact } from '../../core/records.ts'
 import type { Progress } from '../../core/progress.ts'
-import { type BandwidthLimiter, uploadStream } from '../stream/upload.ts'
+import { type BandwidthLimiter, uploadStream } from '../stream/multipart-upload.ts'
 import { downloadArtifact, requireStoredObject } from '../stream/download.ts'
 import type { ObjectInfo, StoreReader, Store } from '../stores/store.ts'
 import { mapConcurrently } from '../../process/concurrency.ts'

@@ -8,7 +8,7 @@ import { startChain } from '../../process/pipeline.ts'
 import type { Command } from '../../process/command.ts'
 import type { Store } from '../stores/store.ts'
 import { progressWatchdog } from '../../process/watchdog.ts'
-import { type BandwidthLimiter, uploadStream } from './upload.ts'
+import { type BandwidthLimiter, uploadStream } from './multipart-upload.ts'
 import { run } from '../../process/run.ts'
 
 /** Stores each part of a backup, such as a dump or a file archive, as one compressed and encrypted object (an artifact). */

@@ -10,7 +10,7 @@ import type { Exit } from '../../process/launch.ts'
 import { describeExit } from '../../process/output.ts'
 import type { StoreReader } from '../stores/store.ts'
 import { downloadArtifact, requireStoredObject, type DownloadOptions } from './download.ts'
-import { type RotatedHeaderLookup, substituteDecryptableHeader, WRONG_KEY_PATTERN } from './age-header.ts'
+import { type RotatedHeaderLookup, substituteDecryptableHeader, WRONG_KEY_PATTERN } from './key-rotation.ts'
 
 /** Downloads, decrypts and decompresses artifacts. A read fails at its end if the BLAKE3 does not match. */
 export interface ArtifactSource {

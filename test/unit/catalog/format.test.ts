@@ -19,7 +19,7 @@ import {
   referenceSchema,
 } from '../../../src/core/records.ts'
 import { setMemberSchema, setRecordSchema } from '../../../src/core/sets.ts'
-import { buildAgeHeader, readAgeHeader, readAgeIdentities, unwrapFileKey } from '../../../src/repository/stream/age-header.ts'
+import { buildAgeHeader, readAgeHeader, readAgeIdentities, unwrapFileKey } from '../../../src/repository/stream/key-rotation.ts'
 import { createArtifactSink } from '../../../src/repository/stream/artifact-sink.ts'
 import { createFolderStore } from '../../../src/repository/stores/folder.ts'
 import { createMemoryStore } from '../../support/memory-store.ts'

@@ -8,7 +8,7 @@ import { dataPrefix, rotationsPrefix } from '../../../src/repository/catalog/lay
 import { listPointRecipients, listOwnEncryptedArtifacts } from '../../../src/repository/catalog/annotations.ts'
 import type { Artifact, KeyRotationRecord, Manifest } from '../../../src/core/records.ts'
 import { createArtifactSink } from '../../../src/repository/stream/artifact-sink.ts'
-import { buildAgeHeader, readAgeHeader, readAgeIdentities, unwrapFileKey } from '../../../src/repository/stream/age-header.ts'
+import { buildAgeHeader, readAgeHeader, readAgeIdentities, unwrapFileKey } from '../../../src/repository/stream/key-rotation.ts'
 import { createArtifactSource, readAndDiscardArtifact } from '../../../src/repository/stream/artifact-source.ts'
 import { createMemoryStore, type MemoryStore } from '../../support/memory-store.ts'
 import { readObject } from '../../../src/repository/stores/store.ts'

@@ -1,5 +1,5 @@
 import { expect, it } from 'vitest'
-import { findLastDueTime, parseCalendar } from '../../../src/core/calendar.ts'
+import { findLastDueTime, parseCalendar } from '../../../src/core/schedule-calendar.ts'
 
 // A Wednesday.
 const NOW = '2026-03-11T10:20:30Z'

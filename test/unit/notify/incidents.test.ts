@@ -1,7 +1,7 @@
 import { describe, expect, it } from 'vitest'
 import type { GroupOverview } from '../../../src/status/failover-groups.ts'
 import { groupIncidents, healthIncidents, runIncidents } from '../../../src/notify/incidents.ts'
-import { planNotifications } from '../../../src/notify/reminders-and-routing.ts'
+import { planNotifications } from '../../../src/notify/due-messages.ts'
 import { failedRuns } from '../../../src/status/failed-runs.ts'
 import { AT, CHANNELS, configOf, minutesLater, overviewOf, runOf, well } from './support.ts'
 

@@ -1,7 +1,7 @@
 import { describe, expect, it } from 'vitest'
 import type { Config } from '../../../src/config/schema.ts'
 import type { PendingNotifications, NotifyState } from '../../../src/contract/notify.ts'
-import { planNotifications } from '../../../src/notify/reminders-and-routing.ts'
+import { planNotifications } from '../../../src/notify/due-messages.ts'
 import type { Observations } from '../../../src/status/overview.ts'
 import { CHANNELS, configOf, minutesLater, overviewOf, runOf, stale, well } from './support.ts'
 

@@ -3,7 +3,7 @@ import { afterAll, beforeAll, expect, it } from 'vitest'
 import { emptyObservations, openSamplePage, type SamplePage } from '../../../scripts/sample-page.ts'
 import { showStatus } from '../../../src/cli/commands/status.ts'
 import type { CommandOutput } from '../../../src/cli/output.ts'
-import { planNotifications } from '../../../src/notify/reminders-and-routing.ts'
+import { planNotifications } from '../../../src/notify/due-messages.ts'
 import {
   assessHealth,
   type Health,

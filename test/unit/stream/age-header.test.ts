@@ -12,7 +12,7 @@ import {
   readAgeHeader,
   readAgeIdentities,
   unwrapFileKey,
-} from '../../../src/repository/stream/age-header.ts'
+} from '../../../src/repository/stream/key-rotation.ts'
 import { run } from '../../../src/process/run.ts'
 import { createMemoryStore } from '../../support/memory-store.ts'
 import { type Identity, makeIdentity } from '../../support/age.ts'

@@ -22,7 +22,7 @@ import {
   waitingIncidents,
 } from './incidents.ts'
 import type { Overview } from '../status/health.ts'
-import { planPings } from './plan-messages-and-pings.ts'
+import { planPings } from './pings.ts'
 
 export interface NotificationInput {
   overview: Overview

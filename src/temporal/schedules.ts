@@ -5,7 +5,7 @@ import type { Client, ScheduleDescription, ScheduleOptions, ScheduleOptionsStart
 import canonicalize from 'canonicalize'
 import { listReplicaTargets } from '../config/lookup.ts'
 import type { Config, SourceConfig } from '../config/schema.ts'
-import { type Calendar, parseCalendar, findClockChanges, findMovedRuns } from '../core/calendar.ts'
+import { type Calendar, parseCalendar, findClockChanges, findMovedRuns } from '../core/schedule-calendar.ts'
 import { kindOfSchedule } from '../core/ids.ts'
 import { CONTROL_QUEUE } from '../contract/queues-and-roles.ts'
 import { clockChangeSpec, describeMovedRun } from './daylight-saving.ts'
