@@ -9,8 +9,7 @@ import { WORKFLOWS } from '../../src/contract/inputs.ts'
 import { until } from '../../src/process/wait.ts'
 import { inspectSchedules } from '../../src/status/schedule-health.ts'
 import { connectClient } from '../../src/temporal/connection.ts'
-import { planSchedules } from '../../src/temporal/schedules.ts'
-import { reconcileSchedules } from '../../src/temporal/schedules.ts'
+import { planSchedules, reconcileSchedules } from '../../src/temporal/schedules.ts'
 import { registerSearchAttributes } from '../../src/temporal/search-attributes.ts'
 
 const base = `
