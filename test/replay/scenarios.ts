@@ -19,6 +19,7 @@ import { until } from '../../src/process/wait.ts'
 import { createMemoryStore } from '../support/memory-store.ts'
 import { catalogOn, putArtifact } from '../support/catalog.ts'
 import { FACTS, failoverGroupFakes, PLAN } from '../support/workflows/pair.ts'
+import { importScenario } from './import.ts'
 import { notification } from './notification.ts'
 import { createGate, FINGERPRINT, POINT, nonRetryableFailure, sourceFakes } from '../support/workflows/source.ts'
 import type { Fakes, Scenario } from '../support/workflows/stage.ts'
@@ -214,37 +215,6 @@ function migrations(): Scenario[] {
 }
 
 /** Imports two backups. A third is already imported, and one file is not a backup. */
-function importer(): Scenario {
-  const found = (day: string) => ({
-    origin: day.repeat(32),
-    from: `/var/backups/orders_202501${day}.dump`,
-    kind: 'imported',
-    createdAt: `2025-01-${day}T02:00:00.000Z`,
-    completedAt: `2025-01-${day}T02:00:00.000Z`,
-    description: 'imported',
-    tags: ['imported'],
-    sizeBytes: 1000,
-    warnings: [],
-  })
-  const skipped = [{ from: '/var/backups/README', reason: 'it is no dump', damaged: false }]
-  return {
-    name: 'import',
-    type: 'importBackups',
-    input: { ...source, from: ['/var/backups'], requestedBy: 'ana' },
-    fakes: sourceFakes({
-      findBackups: async () => ({
-        backups: [found('11'), found('12')],
-        alreadyImported: 1,
-        remaining: 0,
-        skipped,
-        skippedCount: 1,
-        damagedCount: 0,
-      }),
-      importBackup: async () => ({ attempt: 1, digest: 'd'.repeat(64), sizeBytes: 1000, storedBytes: 400, fileCount: 1, warnings: [] }),
-    }),
-  }
-}
-
 /** Scenarios for replicas: standalone replication, replication after a backup, and fallback from a corrupt recovery point. */
 function replicas(): Scenario[] {
   const copied: Fakes = { resolveSource: async () => ({ driver: 'postgres-logical', replicas: ['dr'] }) }
@@ -367,7 +337,7 @@ function archived(): Scenario[] {
 function points(): Scenario[] {
   const point = { ...source, recoveryPoint: POINT }
   return [
-    importer(),
+    importScenario(),
     ...replicas(),
     { name: 'retention', type: 'retention', input: {}, fakes: sourceFakes(prunes) },
     ...archived(),

@@ -188,7 +188,9 @@ const formatOldDataDir = (site: string, kept: string | undefined): string | unde
   kept && `the old data of ${site} is kept in ${kept}: delete it when it is no longer needed`
 
 const formatLostWrites = (lost: LostWrites): string[] => [
-  lost.known ? `${lost.transactions} transactions existed only on the old primary` : `The lost writes could not be determined: ${lost.reason}`,
+  lost.known
+    ? `${lost.transactions} transactions existed only on the old primary`
+    : `The lost writes could not be determined: ${lost.reason}`,
   ...lost.tables.map(({ name, rows, deletes }) => `  ${name}: ${rows} rows, ${deletes} deletes`),
   ...lost.exported.map((key) => `  exported ${key}`),
   ...(lost.warnings ?? []).map((warning) => `  not exported: ${warning}`),

@@ -89,8 +89,8 @@ describe('doctor configuration checks', () => {
     const all = await runChecks(checkConfig, { ...config, sources: { orders } })
     const said = all.filter(({ name }) => name === 'clock change').map(({ object, ok, detail }) => `${object} ${ok} ${detail.slice(11)}`)
     expect(said.sort()).toEqual([
-      'orders/logical true 02:30 occurs twice in Europe/Berlin: it runs once, at 03:30',
       'orders/logical true 02:30 does not exist in Europe/Berlin: it runs at 03:30',
+      'orders/logical true 02:30 occurs twice in Europe/Berlin: it runs once, at 03:30',
     ])
   })
 

@@ -42,7 +42,7 @@ describe('potential data loss', () => {
     expect(lossOf(wal(300, 7, { gaps: [gap] }))).toBe(600 * 60)
     expect(lossOf(wal(300, 7, { gaps: [gap] }), point(200))).toBe(2 * 60)
     expect(lossOf(wal(300, 7, { gaps: [{ ...gap, expired: true }] }))).toBe(2 * 60)
-    expect(lossOf(wal(600, 7, { windows: wal(600, 7).windows.map((one) => ({ ...one, alone: true })) }))).toBe(600 * 60)
+    expect(lossOf(wal(600, 7, { windows: wal(600, 7).windows.map((one) => ({ ...one, isBackupOnly: true })) }))).toBe(600 * 60)
     expect(lossOf(wal(0, 0, { windows: [] }))).toBe(600 * 60)
   })
 })
