@@ -86,6 +86,9 @@ export const FAILOVER_PHASES = ['detect', 'approval', 'fence', 'drain', 'promote
 /** Duration of each phase, in seconds. */
 export type PhaseDurations = Record<(typeof FAILOVER_PHASES)[number], number>
 
+/** The run phase that tests a write on the new primary. Notifications treat it as part of the service interruption. */
+export const FIRST_WRITE_PHASE = 'first successful write'
+
 /** The result of moving the primary to the other site. */
 export interface SwitchReport {
   group: string

@@ -1,5 +1,6 @@
 /** Derives incidents from the health verdict, failovers, runs and delivery failures. Performs no I/O. */
 import type { Config } from '../config/schema.ts'
+import { FIRST_WRITE_PHASE } from '../contract/failover.ts'
 import type { IncidentKind, IncidentText } from '../contract/notify.ts'
 import { formatLocalTime, getLocalTimeZone, plural } from '../core/format.ts'
 import { quoteShellArg } from '../core/shell.ts'
@@ -44,9 +45,9 @@ export function groupIncidents(overview: Overview, { failoverGroups }: Config, r
 
 /** The phases of a failover and of a failback in which clients may be unable to write. */
 const INTERRUPTING_PHASES: Record<string, readonly string[]> = {
-  failover: ['fence', 'drain', 'promote', 'traffic', 'first good write'],
+  failover: ['fence', 'drain', 'promote', 'traffic', FIRST_WRITE_PHASE],
   // A failback fences and rebuilds the old primary site while the current primary keeps serving.
-  failback: ['drain', 'promote', 'traffic', 'first good write'],
+  failback: ['drain', 'promote', 'traffic', FIRST_WRITE_PHASE],
 }
 const CHECK_PHASES = ['starting', 'readiness']
 const PREPARATION_PHASES = [...CHECK_PHASES, 'approval']

@@ -4,6 +4,7 @@ import {
   type DrainSummary,
   FAILOVER_PHASES,
   type FenceSummary,
+  FIRST_WRITE_PHASE,
   type PhaseDurations,
   type SwitchReport,
 } from '../../src/contract/failover.ts'
@@ -96,7 +97,7 @@ async function completeSwitchOver(job: SwitchJob, clock: PhaseTimer, fence: Fenc
   )
   clock.mark('traffic')
 
-  run.phase('first successful write')
+  run.phase(FIRST_WRITE_PHASE)
   const testWrite = await steps.skippable(
     'checks',
     'no write on the new primary was tested',

@@ -1,4 +1,5 @@
 import { describe, expect, it } from 'vitest'
+import { FIRST_WRITE_PHASE } from '../../../src/contract/failover.ts'
 import type { GroupOverview } from '../../../src/status/failover-groups.ts'
 import { groupIncidents, healthIncidents, runIncidents } from '../../../src/notify/incidents.ts'
 import { planNotifications } from '../../../src/notify/due-messages.ts'
@@ -135,6 +136,12 @@ describe('a failover', () => {
       ['operators', 'running', undefined, 'Failover of shop has begun.'],
       ['customers', 'interrupted', undefined, expect.stringMatching(/^The shop is being moved/)],
     ])
+  })
+
+  it('is still an interruption until the first write on the new primary has succeeded', () => {
+    expect(told({ phase: FIRST_WRITE_PHASE }).map(([, state]) => state)).toEqual(['running', 'interrupted'])
+    const failed = { phase: FIRST_WRITE_PHASE, outcome: 'failed', endedAt: minutesLater(-1) }
+    expect(told(failed).map(([, state]) => state)).toEqual(['failed', 'interrupted'])
   })
 
   it('that succeeded is reported to operators and customers, even if it ran between two polls', () => {
