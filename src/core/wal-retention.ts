@@ -97,6 +97,8 @@ export type WalExpiry =
       keepFulls: number
       /** Names of the WAL segments to prune, oldest first. */
       segments: string[]
+      /** Labels of the backups whose subsequent WAL is pruned. They remain restorable, but not to a later point in time. */
+      backupsOnly: string[]
     }
   | { skipReason: string; unhealthy?: true }
 
@@ -133,6 +135,7 @@ export function planWalExpiry(archive: WalArchiveListing, backups: readonly Arch
   return {
     keepFulls: backups.slice(root).filter(({ type }) => type === 'full').length,
     segments,
+    backupsOnly: backups.slice(0, root).map(({ label }) => label),
   }
 }
 

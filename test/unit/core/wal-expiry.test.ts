@@ -46,6 +46,7 @@ describe('WAL expiry', () => {
     expect(planWalExpiry(whole, backups, minute(30))).toEqual({
       keepFulls: 2,
       segments: names(1, [1, 3, 4, 6, 7, 8, 9, ...upTo(12, 19)]),
+      backupsOnly: ['b2', 'b5', 'b10'],
     })
   })
 

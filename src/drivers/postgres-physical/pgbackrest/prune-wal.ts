@@ -6,6 +6,7 @@ import { type ArchivedBackup, listWindowBaseLabels, planWalExpiry } from '../../
 import type { WalRetentionRequest } from '../../capabilities.ts'
 import type { StanzaBackup } from './client.ts'
 import { listDatabaseSystems, type Stanza } from './stanza.ts'
+import { hasBundledWal } from '../bundled-wal.ts'
 
 const NOTHING_PRUNED = { segments: 0, bytes: 0 }
 const BACKUP_RUNNING = 'a backup is running: the next retention run continues'
@@ -21,6 +22,11 @@ export async function expireArchive(
   const remaining = backups.filter(({ label }) => !prunedLabels.has(label))
   const plan = planWalExpiry(archive, remaining.map(toArchivedBackup(points)), now - parseDurationSeconds(window) * 1000)
   if ('skipReason' in plan) return { ...NOTHING_PRUNED, ...plan }
+  const pointWithoutWal = points.find(({ manifest }) => plan.backupsOnly.includes(getLabel(manifest)) && !hasBundledWal(manifest))
+  if (pointWithoutWal) {
+    const skipReason = `${pointWithoutWal.manifest.id} needs the archive, because it does not contain the WAL up to its restore point`
+    return { ...NOTHING_PRUNED, skipReason }
+  }
   const expired = new Set(plan.segments)
   const bytes = archive.segments.reduce((sum, segment) => sum + (expired.has(segment.wal) ? (segment.bytes ?? 0) : 0), 0)
   if (!dryRun && expired.size > 0) {
