@@ -9,6 +9,7 @@ import { readEpoch } from '../../../../src/failover/epoch.ts'
 import { listPromotionIntents } from '../../../../src/failover/promote/promote.ts'
 import { resolveCurrentAddress } from '../../../../scripts/toolbox/dns.ts'
 import { until } from '../../../../src/process/wait.ts'
+import { ifMissing } from '../../../../src/repository/stores/missing-files.ts'
 import { siteOf } from '../../sites.ts'
 import { serverProblems } from './source.ts'
 
@@ -78,7 +79,9 @@ const expectedEpoch = (epoch: ExpectedGroupState['epoch'], site: string): number
 async function intentProblems(stack: Stack, { primary, epoch }: ExpectedGroupState): Promise<string[]> {
   const found = listSites(stack).map(async (site) => {
     const own = site.name === primary ? `promote-${expectedEpoch(epoch, primary)}.json` : ''
-    return (await listPromotionIntents(siteOf(stack.pair, site))).filter((name) => name !== own).map((name) => `${name} on ${site.name}`)
+    // A site that was never fenced or promoted has no folder for these files.
+    const intents = await listPromotionIntents(siteOf(stack.pair, site)).catch(ifMissing([]))
+    return intents.filter((name) => name !== own).map((name) => `${name} on ${site.name}`)
   })
   return (await Promise.all(found)).flat()
 }
