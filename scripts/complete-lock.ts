@@ -49,8 +49,8 @@ function pickDevFlags({ dev, devOptional }: LockedPackage): LockedPackage {
 }
 
 /**
- * Derives `os`, `cpu` and `libc` from a name such as `@swc/core-linux-arm-gnueabihf`. npm needs only these fields to skip the package on
- * other platforms.
+ * Derives the lockfile fields `os`, `cpu` and `libc` from a package name such as `@swc/core-linux-arm-gnueabihf`. npm uses these fields to
+ * skip packages that are built for another platform.
  */
 function parsePlatform(name: string): LockedPackage {
   const words = name.split(/[-/]/)

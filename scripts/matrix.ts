@@ -93,8 +93,8 @@ async function install(major: string): Promise<void> {
 }
 
 /**
- * Returns the bin directory of a PostgreSQL major version. Also links the newest pgBackRest into `folder`, because the system's pgBackRest
- * may not support that version.
+ * Returns the bin directory of a PostgreSQL major version. The system's pgBackRest may not support that version, so this function also
+ * links the newest pgBackRest into `folder`. The caller must put `folder` first in PATH.
  */
 async function prepareBinDir(major: string, folder: string): Promise<string> {
   await symlink(await realpath(findProgram('pgbackrest-newest')), join(folder, 'pgbackrest'))

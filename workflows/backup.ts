@@ -17,9 +17,8 @@ import { type Run, unlessEmpty } from './lib/run-state.ts'
 import { listPruned } from './retention.ts'
 
 /**
- * The kinds of backup that get a higher queue priority than normal. Each value names the operation whose priority the backup uses. Backups
- * before a restore or migration are urgent because applications may be stopped until they finish. A backup after a failover is urgent
- * because the new PostgreSQL timeline has no base backup yet.
+ * Maps each urgent kind of backup to the operation whose queue priority it uses. Applications may be stopped while a backup before a
+ * restore or migration runs. After a failover, the new PostgreSQL timeline has no base backup yet.
  */
 const PRIORITY_BY_KIND: Partial<Record<PointKind, OperationKind>> = {
   pre_restore: 'restore',

@@ -5,10 +5,12 @@ import { workflowFailure } from './lib/failure.ts'
 import { withLocks } from './lib/with-locks.ts'
 
 /**
- * Deletes one recovery point. The outcome is degraded if an object lock, a hold or a dependent backup prevents the deletion.
+ * Deletes one recovery point. The outcome is degraded if an object lock prevents the deletion, or if a hold or a dependent backup is found
+ * only after the initial check.
  *
- * @throws CONFIRM_MISMATCH if `confirm` is not its id.
- * @throws POINT_PROTECTED if it is on hold, another recovery point depends on it, or it is the last verified one.
+ * @throws CONFIRM_MISMATCH if `confirm` is not the ID of the recovery point.
+ * @throws POINT_PROTECTED if the initial check finds that the recovery point is on hold, is needed by another backup, or is the last
+ *   verified recovery point.
  */
 export const deleteRecoveryPoint = defineWorkflow('deleteRecoveryPoint', {
   kind: 'delete',

@@ -54,8 +54,8 @@ async function rotateSource(run: Run, request: { source: string; dryRun: boolean
 }
 
 /**
- * Merges the reports of the two passes of a source's key rotation. The second pass handles recovery points that first had to be retrieved
- * from a storage class such as GLACIER.
+ * Merges a source's key rotation report with the report for the same source in `later`, if any. `later` covers the recovery points that
+ * could be rotated only after their retrieval from cold storage.
  */
 function mergeRotationReports({ toRetrieve: _, ...first }: RotationReport, later: readonly RotationReport[]): RotationReport {
   const second = later.find(({ source }) => source === first.source)

@@ -41,8 +41,8 @@ type RebuildOutcome = Pick<StandbyReport, 'method' | 'methodReason' | 'lostWrite
 /**
  * Rebuilds the standby site, unless the standby is healthy or only needs a restart.
  *
- * @param discardOldData - The workflow's `discardOldData` option. If true, the standby is assumed to have no writes of its own, and its data
- *   is discarded without a check or an export.
+ * @param discardOldData - If true, skips the check for writes that exist only on the standby, and deletes the standby's data without
+ *   exporting such writes.
  */
 async function rebuildIfNeeded(job: GroupJob, discardOldData: boolean): Promise<RebuildOutcome> {
   const { run, steps, plan } = job

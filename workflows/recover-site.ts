@@ -61,8 +61,8 @@ export const recoverSite = defineWorkflow('recoverSite', {
 })
 
 /**
- * Returns an identifier (fingerprint) of the live system that restoring `source` will overwrite, for the operator to confirm. Throws if the
- * system is unreachable, before the recovery has changed anything.
+ * Returns the fingerprint of the live system that restoring `source` will overwrite. The operator enters this identifier to confirm the
+ * restore. Throws if the system is unreachable.
  */
 async function identifyTarget(source: string, planned: PlannedSetMember | undefined): Promise<{ source: string; fingerprint: string }> {
   try {

@@ -18,9 +18,7 @@ interface ReplicationJob {
   worker: DataWorker
   source: string
   retrieve: boolean
-  /**
-   * The replication results by repository name. If archived recovery points are retrieved and replicated later, those results are added.
-   */
+  /** The replication results so far, by target repository name. Repeated replication to a repository updates its entry. */
   summaries: Map<string, ReplicationSummary>
 }
 
@@ -79,8 +77,9 @@ export const replicate = defineWorkflow('replicate', {
 })
 
 /**
- * Copies backups to one target repository, except for backups in cold storage, which cannot be read immediately. If the job's `retrieve`
- * option is set, returns those backups, so that the caller can request them from cold storage and copy them later.
+ * Copies backups to one target repository. Skips backups in cold storage, which must be retrieved before they can be read.
+ *
+ * @returns The backups that the caller must retrieve from cold storage. Empty unless the job's `retrieve` option is set.
  */
 async function replicateTo({ run, worker, source, retrieve, summaries }: ReplicationJob, target: ReplicaTarget): Promise<ArchivedPoint[]> {
   const { to } = target

@@ -26,13 +26,13 @@ import { controlWith } from './lib/activity-options.ts'
  */
 const { isRunOpen } = controlWith({ retry: { initialInterval: '500ms', maximumInterval: '2s' } })
 /**
- * Time that a lock holder has to stop after a failover requests its lock. After that, the lock is taken away. A failover must get the lock
- * within ten seconds, so this value leaves two seconds for timer rounding and signal delivery.
+ * The time that a lock holder has to stop before a failover takes its lock by force. A failover must get the lock within ten seconds, of
+ * which two are reserved for timer rounding and signal delivery.
  */
 const PREEMPT_GRACE_MS = 8_000
 /**
- * The first and the longest interval between checks that the lock holder is still running. The interval grows to keep the workflow history
- * small, and is capped because a failover may be waiting.
+ * The initial and maximum interval for polling whether the lock holder is still running. The backoff keeps the workflow history small. The
+ * maximum limits how long a failover waits for the lock of a finished run.
  */
 const HOLDER_POLL_MS = { first: 2_000, max: 10_000 }
 

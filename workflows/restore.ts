@@ -88,8 +88,8 @@ async function restoreInPlace(job: RestoreJob): Promise<RestoreReport> {
 }
 
 /**
- * Selects the recovery point to restore and the repository to read from. In that repository, the preconditions of the restore must hold,
- * and every object must have the expected size and checksum.
+ * Selects the recovery point to restore, checks the preconditions of the restore, and finds a repository with an intact copy. A copy counts
+ * as intact if every object has the expected size and checksum.
  */
 async function selectAndCheckPoint({ run, input, options, host }: RestoreJob) {
   const { source, recoveryPoint, target, confirm } = input
@@ -123,9 +123,8 @@ async function selectAndCheckPoint({ run, input, options, host }: RestoreJob) {
 }
 
 /**
- * Restores a backup without replacing live data: to a new instance, or to a temporary location in preparation for a restore in place.
- * Checksums are verified during the restore, so corruption is found while the live data is unchanged. If the repository fails, uses the
- * other repositories that have a copy of the backup.
+ * Restores a backup to a new instance, or to a staging location for a later restore in place. Verifies checksums and does not change the
+ * live data. If reading from one repository fails, falls back to the other repositories that have a copy of the backup.
  */
 async function stageRestore({ run, input: { source, target }, options, host }: RestoreJob, point: PointLocation) {
   const { id } = point

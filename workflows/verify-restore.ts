@@ -64,9 +64,8 @@ async function verifyPoint(run: Run, input: ParsedInput<'verifyRestore'>): Promi
 }
 
 /**
- * Returns the failures of a verification that only checked the stored objects, so that the caller can try a replica repository. Returns
- * undefined if the verification passed. Also returns undefined after a test restore, because wrong restored data means that the backup
- * itself is bad, in every repository.
+ * Describes the damage that a verification found in the stored objects, so that the caller can try a replica repository. Returns undefined
+ * if the verification passed or included a test restore. A failed test restore indicates a bad backup, whose replicas would fail too.
  */
 const findRepositoryDamage = ({ ok, depth, failures }: VerificationResult): string | undefined =>
   ok || isRestoreDepth(depth) ? undefined : failures.join('; ')

@@ -67,9 +67,11 @@ export function createBackupActivities(services: Services) {
   const { config } = services
   return {
     /**
-     * Returns a source's driver and the host whose worker must run its activities. For a primary with a standby (a failover group), this is
-     * the host of the current primary. Set `repositoryOnly` (the database is not used) or `inPlace` (the database will be overwritten) to
-     * get a host even while no primary is running.
+     * Returns a source's driver and the host whose worker must run the source's activities. For a failover group (a primary and its
+     * standby), this is the host of the current primary.
+     *
+     * To get a host even while no primary is running, set `repositoryOnly` if the activities use only the repository, or `inPlace` if they
+     * overwrite the database.
      */
     async resolveSource(input: { source: string; repositoryOnly?: boolean; inPlace?: boolean }): Promise<ResolvedSource> {
       const { source, repositoryOnly, inPlace } = input
@@ -245,7 +247,8 @@ export async function stageBackup(
 
 /**
  * Deletes the pgBackRest backup or database snapshot that this activity attempt created, if the workflow has already given up on the
- * backup. Call it at the end of the attempt: an attempt can outlive the workflow's cleanup, and would otherwise leave its data behind.
+ * backup. Call this function at the end of the attempt. A timed-out attempt can keep running and create data after the workflow's own
+ * cleanup.
  */
 async function discardIfAbandoned(services: Services, context: AttemptContext, { source, id }: BackupRef): Promise<void> {
   const { store, catalog } = await openSourceRepository(services, source)

@@ -27,10 +27,10 @@ export function createImportActivities(services: Services) {
   }
 
   /**
-   * Lists the existing backups, so that an import can skip them.
+   * Lists the backups that Holdfast has already recorded, so that an import can skip them.
    *
-   * @returns `known`: the original locations of imported backups, and the pgBackRest backup labels recorded by any source with the same
-   *   pgBackRest stanza. `own`: the labels recorded by this source.
+   * @returns Two sets. `own` has the pgBackRest backup labels of this source. `known` has the labels of all sources that share this
+   *   source's pgBackRest stanza, plus the original locations of earlier imports.
    */
   const listKnownBackups = async (source: string): Promise<{ known: Set<string>; own: Set<string> }> => {
     const { catalog } = await openSourceRepository(services, source)

@@ -153,9 +153,9 @@ function listObjectOwners(id: string, artifacts: readonly Artifact[]): string[] 
 }
 
 /**
- * Converts pgBackRest backup labels to recovery point IDs. `needs` has the labels of the backups that a new backup depends on.
+ * Returns the recovery point IDs of the pgBackRest backups that a new backup depends on. `needs` lists the labels of those backups.
  *
- * @throws INTEGRITY if a label has no recovery point. Retention could then delete a backup that the new backup needs.
+ * @throws INTEGRITY if one of those backups has no recovery point, because nothing would protect that backup from retention.
  */
 function resolveParentIds(source: string, needs: readonly string[], points: readonly PointSummary[]): string[] {
   return needs.map((label) => {

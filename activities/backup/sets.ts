@@ -28,8 +28,11 @@ export interface SetPlan {
 }
 
 /**
- * The result of backing up one source in a group of sources. `barrier` is the position in the source's write history just before the
- * group's backups started. `id` identifies the new backup, and `problem` is the error message if the backup failed.
+ * The result of backing up one source of a recovery set (a group of sources backed up together).
+ *
+ * - `barrier`: the source's write position, such as a WAL position, before the set's backups started.
+ * - `id`: the ID of the new backup.
+ * - `problem`: the error message, if the backup failed.
  */
 export type SetMemberBackup = Pick<SetMember, 'source' | 'barrier' | 'id' | 'problem'>
 
@@ -43,8 +46,8 @@ interface SetBackupResults {
 }
 
 /**
- * The stored record of a recovery set (a group of sources backed up together). `warnings` lists the repositories and records that could not
- * be read. If there are any, a newer recovery set than this one may exist.
+ * The result of looking up a recovery set (a group of sources backed up together). `warnings` lists unreadable repositories and records,
+ * which may hold a newer recovery set.
  */
 export type SetLookupResult = SetRecord & { warnings?: string[] }
 
@@ -53,8 +56,8 @@ export function createSetActivities(services: Services) {
   const { config } = services
   return {
     /**
-     * Lists the sources of a recovery set (a group of sources backed up together), each with the host on which to back it up. If `restored`
-     * is true, returns the hosts on which to restore them instead. That lookup also works while a source has no running primary.
+     * Lists the sources of a recovery set (a group of sources backed up together), each with a host. The host is where the source is backed
+     * up or, if `restored` is true, where the source is restored.
      */
     async planSet({ set, restored }: { set: string; restored?: boolean }): Promise<SetPlan> {
       const members = listSetMembers(config, set)
@@ -120,8 +123,8 @@ export function createSetActivities(services: Services) {
     }),
 
     /**
-     * Returns the value that an operator must enter to confirm the restore of a group of sources (a recovery set). The value is a hash of
-     * the set's ID and the identifiers of the live systems to be overwritten, so it is not valid for any other restore.
+     * Returns the code that an operator must enter to confirm the restore of a recovery set (a group of sources backed up together). The
+     * code is valid only for this recovery set and these target systems.
      */
     async computeConfirmationDigest({ recoverySet, targets }: { recoverySet: string; targets: { source: string; fingerprint: string }[] }) {
       const serialized = JSON.stringify([recoverySet, targets.map(({ source, fingerprint }) => [source, fingerprint])])

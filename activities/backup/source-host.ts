@@ -39,8 +39,8 @@ export async function findPrimarySite(group: FailoverGroupConfig): Promise<strin
 }
 
 /**
- * Selects the site for work that needs only the repository: the primary, if there is exactly one. Otherwise selects a reachable site,
- * preferably on the configured host, because restores must work during an outage.
+ * Selects the server of a failover group whose host will run repository-only work. Prefers the primary. Without exactly one primary, falls
+ * back to a reachable server, preferably on the host `configured`, so that restores work during an outage.
  */
 async function selectRepositorySite(group: FailoverGroupConfig, configured: string | undefined): Promise<string | undefined> {
   const roles = await probeSiteRoles(group)
@@ -52,8 +52,10 @@ async function selectRepositorySite(group: FailoverGroupConfig, configured: stri
 }
 
 /**
- * Selects the server of a failover group whose data a restore in place will replace. Prefers the running primary. If only the standby
- * responds, selects the other server, which is presumably the failed primary. Otherwise selects the configured primary.
+ * Selects the server of a failover group whose data a restore in place will replace. In order of preference:
+ * 1. The running primary.
+ * 2. The unreachable server, if the other server is a running standby.
+ * 3. The primary named in the configuration.
  *
  * @throws SOURCE_UNREACHABLE if both servers accept writes.
  */
@@ -110,8 +112,8 @@ export async function resolveRepositoryHost(config: Config, name: string): Promi
 }
 
 /**
- * Returns the name and configuration of a source's failover group, but only if the source uses pgBackRest. pgBackRest reads the data
- * directory, so it must run on the host of one of the group's servers.
+ * Returns the name and configuration of the failover group of a pgBackRest source. Returns undefined if the source has no group or does not
+ * use pgBackRest.
  */
 export const findGroupOfPhysicalSource = (config: Config, name: string): [string, FailoverGroupConfig] | undefined =>
   usesPgbackrest(getSourceConfig(config, name)) ? findGroupOfSource(config, name) : undefined
@@ -133,8 +135,8 @@ export function listSourceHosts(config: Config, name: string): string[] {
 }
 
 /**
- * Returns the configuration of a source on `host`. On a site of its failover group, the site's paths and service commands override the
- * source's settings.
+ * Returns the configuration of a source as it applies on `host`. If the source uses pgBackRest and `host` runs a server of its failover
+ * group, the result has that server's paths and service commands.
  */
 export function getSourceConfigOnHost(config: Config, name: string, host: string | undefined): SourceConfig {
   const source = getSourceConfig(config, name)

@@ -81,7 +81,8 @@ async function checkRunningServers(sites: Site[], facts: FactsBySite): Promise<F
 }
 
 /**
- * Probes the database port of each site whose worker is unreachable. A stopped worker does not justify a failover if the server still runs.
+ * Probes the database port of each site whose Holdfast worker is unreachable. PostgreSQL may still be running on such a site, in which case
+ * the worker's outage does not justify a failover.
  */
 async function probeUnreachableSites(group: FailoverGroupConfig, facts: FactsBySite, signal: AbortSignal): Promise<FactsBySite> {
   const probes = Object.entries(facts).map(async ([name, siteFacts]) => {
@@ -93,9 +94,8 @@ async function probeUnreachableSites(group: FailoverGroupConfig, facts: FactsByS
 }
 
 /**
- * Summarizes the replication lag for a failover plan. The lag cannot be measured if the primary is down. It is still reported as `known` if
- * the standby can catch up through the WAL archive before its promotion. That requires a WAL archive, readable WAL on the old primary, and
- * both sites on the same timeline.
+ * Summarizes the replication lag for a failover plan. If the primary is down, the lag cannot be measured. The summary still has `known:
+ * true` if the standby can recover the old primary's remaining WAL through the WAL archive, because no data is then lost.
  */
 function summarizeLag(lag: ReplicationLag, facts: FactsBySite, { from, to }: FailoverDecision, archived: boolean): FailoverPlan['lag'] {
   const { receivedLsn, replayedLsn, primaryLsn, bytes = 0, seconds: age } = lag
@@ -112,8 +112,8 @@ function summarizeLag(lag: ReplicationLag, facts: FactsBySite, { from, to }: Fai
 }
 
 /**
- * Reads a DNS record and runs its checks. Failures do not block the plan, because an unreachable name server must not delay fencing. The
- * record is read again when it is updated.
+ * Reads the DNS record that the failover will update, and checks that the update is possible. Problems are returned as non-blocking checks,
+ * because an unreachable name server must not delay the shutdown of the old primary.
  */
 async function inspectTraffic(config: TrafficConfig, signal: AbortSignal) {
   const check = (name: string, detail: string) => ({ name: `traffic: ${name}`, ok: false, blocking: false, detail })

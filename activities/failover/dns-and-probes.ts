@@ -101,8 +101,8 @@ async function firstWrite({ group, site, signal }: SiteJob, input: SiteRef & { e
 }
 
 /**
- * Builds the error for an old primary that cannot be stopped: the worker on its host does not answer, and no command is configured to power
- * off or isolate the host. If the database does not answer either, the error suggests that two operators confirm that it is down.
+ * Builds the error for an old primary that a failover cannot stop, because its worker is unreachable and no fence (power-off or isolation)
+ * command is configured. The advice in the error depends on whether the database still accepts connections.
  */
 async function noFenceCommandError(site: Site): Promise<HoldfastError> {
   const reason = `the worker on the host of ${site.name} does not answer, and the group has no command that fences ${site.name}`

@@ -26,8 +26,11 @@ import type { Services } from '../runtime/services.ts'
 import { createSiteActivities, createWalCommands, getOtherSiteName, getStopTimeoutMs, type SiteJob } from './resolve-site.ts'
 
 interface ReplayTarget {
+  /** The old primary's final WAL position after a clean shutdown. Takes precedence over `mustPass`. */
   mustReach?: { lsn: string; timeline: number }
+  /** A WAL position that the old primary is known to have written. The replay must go beyond this position. */
   mustPass?: string
+  /** If true, a replay that stops short of `mustPass` returns `reached: false` instead of throwing. */
   mayMiss?: boolean
   timeoutMs?: number
 }
@@ -84,11 +87,9 @@ const HOST_STEPS = {
   },
 
   /**
-   * Waits until the standby has replayed the old primary's WAL. `mustReach` is the old primary's final position after a clean shutdown.
-   * Without it, waits until replay passes `mustPass`, a position that the old primary is known to have written. If neither is set, waits
-   * until no more WAL arrives.
+   * Waits until the standby has replayed the old primary's WAL. Without a target position, waits until no more WAL arrives.
    *
-   * @throws LAG_TOO_LARGE on timeout. With `mayMiss`, a failure to pass `mustPass` is returned as `reached: false` instead.
+   * @throws LAG_TOO_LARGE if the replay does not reach the target position in time, unless `mayMiss` applies.
    */
   async awaitReplay({ site }: SiteJob, { mustReach, mustPass, mayMiss, timeoutMs = 60_000 }: ReplayTarget) {
     if (mustReach) return { replayedLsn: await awaitReplayPast(site, mustReach, timeoutMs), reached: true }

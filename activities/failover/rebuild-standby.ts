@@ -129,9 +129,11 @@ async function prepareRebuild({ site, getSite, reportPhase }: SiteJob, { epoch, 
 }
 
 /**
- * Returns the WAL position after which a site may have writes that the primary never received. These writes are exported before the site is
- * rebuilt. Returns undefined if the site is already a standby, unless an earlier rebuild left a copy of its old data directory that was not
- * fully exported.
+ * Returns the WAL position at which `site` diverged from the primary. The site's writes after this position must be exported before a
+ * rebuild.
+ *
+ * If the site is already a standby, such writes can exist only in a copy of the old data directory that an earlier rebuild left behind.
+ * Returns undefined if the standby has no such copy, or if the copy was fully exported.
  */
 async function findExportStart(site: Site, primary: Site): Promise<DivergencePoint | undefined> {
   if ((await inspectSite(site)).role !== 'standby') return findDivergence(site, primary)

@@ -104,8 +104,8 @@ export interface SiteWalCommands {
   push: ArchivePush
   get: ArchiveGet
   /**
-   * The `restore_command` with which PostgreSQL fetches archived WAL while pg_rewind rebuilds a standby. It passes pgBackRest the temporary
-   * path of the data directory during that rebuild.
+   * The `restore_command` that fetches archived WAL while pg_rewind rebuilds a standby. The data directory has a temporary path during the
+   * rebuild, and the command uses that path.
    */
   restoreCommand: string
 }

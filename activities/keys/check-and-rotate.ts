@@ -100,9 +100,10 @@ interface RotationRequest {
 }
 
 /**
- * Encrypts the file keys of a source's recovery points for the current recipients. Skips recovery points that all current recipients can
- * already decrypt, so a retry does not repeat finished work. The new keys are stored in a key rotation record next to each recovery point,
- * and no data is rewritten.
+ * Makes a source's recovery points decryptable by the configured recipients (age public keys). Only the file keys are encrypted again, and
+ * stored in a key rotation record next to each recovery point. The backup data is not rewritten.
+ *
+ * Idempotent: skips recovery points that all recipients can already decrypt.
  */
 async function rotateKeys(
   services: Services,
@@ -195,8 +196,8 @@ function countFormerRecipients(points: readonly PointRecipients[], recipients: r
 }
 
 /**
- * Decrypts the file key of an artifact from the object's age header, or else from a key rotation record. Those records are always readable,
- * because they are never moved to an archive storage class.
+ * Decrypts the file key of an artifact. Reads the age header of the stored object first, and then the headers that key rotations wrote. The
+ * rotated headers are readable even if the object is in an archive storage class.
  */
 async function findArtifactFileKey(
   store: Store,

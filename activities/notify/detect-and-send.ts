@@ -48,8 +48,8 @@ export function createNotifyActivities(services: Services): NotifyActivities {
 }
 
 /**
- * Reads the notification state from the result of the last completed run. Temporal should pass that result to the next scheduled run, but
- * server 1.31 does not. Without the state, every incident would be reported again each minute.
+ * Returns the result of the last completed `notify` workflow, which records the incidents that were already reported. The result is fetched
+ * explicitly, because Temporal server 1.31 does not pass it to the next scheduled run.
  */
 async function readLastNotifyState({ workflow }: Client): Promise<NotifyState | undefined> {
   const query = "WorkflowType = 'notify' AND ExecutionStatus = 'Completed'"

@@ -18,7 +18,7 @@ export interface DependentLocation {
  */
 export interface SourceDependents {
   applications: DependentLocation[]
-  /** The projections (data derived from the source) to rebuild. Restart the applications first, because they perform the rebuild. */
+  /** The projections (data derived from the source) to rebuild. The applications perform the rebuild, so they must be running. */
   projections: DependentLocation[]
 }
 

@@ -73,8 +73,8 @@ interface RestoredInstance {
 }
 
 /**
- * Prepares a restored instance for copying tables back to the live database: writes the instance's metadata file, and previews the changes.
- * Does nothing for sources other than PostgreSQL.
+ * Prepares for copying tables from a restored PostgreSQL instance to the live database. Saves the instance's connection details for the
+ * later copy, and returns a preview of each requested table. Does nothing for other source types.
  */
 export async function prepareCopyBack(
   services: Services,

@@ -23,9 +23,10 @@ export function instanceDir(services: Services, source: string, instance: string
 }
 
 /**
- * Calls `restore` with an instance name and directory that are unique to this activity attempt. A stale attempt therefore cannot delete the
- * instance of a later attempt. Removes the instances of earlier attempts first, and removes the new instance if this attempt fails or
- * becomes stale.
+ * Calls `restore` with an instance name and directory that are unique to this activity attempt, so that a timed-out attempt that is still
+ * running cannot delete the instance of its retry.
+ *
+ * First removes the instances of earlier attempts. Also removes the new instance if this attempt fails or is superseded by a retry.
  */
 export async function withAttemptInstance<T>(
   context: AttemptContext,

@@ -59,9 +59,7 @@ async function recordFailure(services: Services, context: AttemptContext, restor
   if (writeError) throw writeError
 }
 
-/**
- * Returns true if the error reports corrupt data in one of this recovery point's stored objects or in its pgBackRest stanza. Testing for
- * the error code INTEGRITY is not enough, because problems with a key or a live server use that code too.
- */
+/** Returns true if the error reports damage to this recovery point: to one of its artifacts, or to the pgBackRest stanza that stores it. */
 const indicatesDamage = ({ artifacts, reference }: Manifest, { object, details }: HoldfastError): boolean =>
+  // The error code INTEGRITY is not specific enough: problems with a key or a live server use it too.
   details['isDamaged'] === true && (object === reference?.stanza || artifacts.some(({ key }) => key === object))

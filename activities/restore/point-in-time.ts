@@ -102,8 +102,8 @@ const FALLBACK_CODES: readonly string[] = [...FALLBACK_ERROR_CODES, 'TARGET_OUT_
 const WAL_UNAVAILABLE_CODES: readonly string[] = ['STORE_UNREACHABLE', 'STORE_DENIED', 'SOURCE_UNREACHABLE', 'NOT_FOUND']
 
 /**
- * Thrown if the WAL for a point-in-time recovery cannot be read from any repository. The caller does not retry with a base backup from
- * another repository, because that backup would need the same WAL.
+ * Thrown if the WAL for a point-in-time recovery cannot be read from any repository. This error ends the search for a base backup, because
+ * a base backup from another repository would need the same WAL.
  */
 class WalUnavailableError extends HoldfastError {}
 

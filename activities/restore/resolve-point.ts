@@ -82,8 +82,8 @@ function refuseUntrusted(problems: readonly CatalogProblem[], id: string): void 
 }
 
 /**
- * Builds the warning that a recovery point is read from a replica. Returns undefined if the recovery point was requested by id and exists
- * only in the replica.
+ * Builds the warning that a recovery point is read from a replica repository instead of the source's own repository. Returns undefined if
+ * the user requested a specific ID that only the replica has, because that case needs no warning.
  */
 function describeFallback(own: string, replica: string, { code, object, message }: HoldfastError, requested: string): string | undefined {
   const isMissing = code === 'NOT_FOUND' && object === requested

@@ -22,7 +22,7 @@ interface RestoreStepInput extends RestorePointRef {
 
 type RestoreTarget = RestoreReport['target']
 
-/** Information that is collected while a restore request is validated. Only a restore in place, which overwrites the live data, uses it. */
+/** The result of validating a restore request. The fields are filled only for a restore in place, which overwrites the live data. */
 export interface RestorePreconditions {
   fingerprint: string
   dependents?: SourceDependents
@@ -156,10 +156,10 @@ function requireTableRestoreSupport(config: SourceConfig, source: string, target
 export type RestoreActivities = ReturnType<typeof createRestoreActivities>
 
 /**
- * Refuses a restore in place if the source is the database of Holdfast's own Temporal server (`temporalPersistence`). Such a restore would
- * roll back the running workflow and all other recent workflow state. The rollback of a failed migration is refused for the same reason.
+ * Prevents Holdfast from overwriting the database of its own Temporal server. Restoring that database in place would roll back the state of
+ * all workflows, including the workflow that runs the restore.
  *
- * @throws SOURCE_UNFIT for such a source.
+ * @throws SOURCE_UNFIT if the source `name` is that database, as declared by the setting `temporalPersistence`.
  */
 export function refuseSelfRestore(config: Config, name: string): void {
   const source = getSourceConfig(config, name)

@@ -70,9 +70,9 @@ interface ReplicationOrigin {
 
 /**
  * Splits the recovery points to replicate into two groups. `selection` is readable now, and `toRetrieve` must first be retrieved from an
- * archive storage class such as Glacier.
+ * archive storage class such as GLACIER.
  *
- * @param choose - Selects the recovery points to replicate. It must treat the archived recovery points in `retrieved` as readable.
+ * @param choose - Selects the recovery points to replicate. Receives the IDs of archived recovery points that it must treat as readable.
  */
 export async function partitionByReadability(
   origin: ReplicationOrigin,

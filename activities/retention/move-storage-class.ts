@@ -64,8 +64,9 @@ export function createStorageClassActivities(services: Services) {
 }
 
 /**
- * Checks a stored object against the manifest before its storage class changes. Returns a description of the problem, or undefined. The
- * change rewrites the object, so a damaged object would get a valid new checksum and could replace an intact older version.
+ * Checks a stored object against its manifest entry. Returns a description of the problem, or undefined if the object matches.
+ *
+ * Call this before changing the storage class. S3 rewrites the object with a new checksum then, which would hide any damage.
  */
 async function findObjectProblem(store: Store, key: string, artifact: Artifact | undefined): Promise<string | undefined> {
   if (!artifact) return `the manifest of its recovery point does not list ${key}`
@@ -79,9 +80,10 @@ async function findObjectProblem(store: Store, key: string, artifact: Artifact |
 }
 
 /**
- * Copies the age encryption headers of a recovery point's objects into a small record, before the objects move to an archive class such as
- * Glacier. A key rotation needs only these headers, so it can then run without retrieving the objects. Does nothing if such a record
- * already exists, or if a header is missing, damaged or already archived.
+ * Saves a copy of the age encryption headers of a recovery point before its objects move to an archive class such as Glacier. A later key
+ * rotation can then use the copy instead of retrieving the objects.
+ *
+ * Does nothing if a key rotation record already holds the headers, or if a header cannot be read.
  */
 async function saveEncryptionHeaders(
   store: Store,

@@ -115,8 +115,8 @@ export function createRetentionActivities(services: Services) {
     },
 
     /**
-     * Places or releases a hold, which protects a recovery point from deletion. With `acceptShrink`, instead records that a sudden drop in
-     * the source's size was intended. All attempts use the same timestamp `at`, so a late retry cannot override a newer record.
+     * Places or releases a hold, which protects a recovery point from deletion. Idempotent for the same timestamp `at`.
+     * If `acceptShrink` is set, the request instead confirms that a sudden drop in the source's size was intended.
      */
     async holdPoint({ repository, acceptShrink: isAcceptance, ...hold }: HoldRequest): Promise<void> {
       const { source, id } = hold
@@ -204,15 +204,12 @@ const unlessEmpty = <T>(items: T[]): T[] | undefined => (items.length > 0 ? item
 export type RetentionActivities = ReturnType<typeof createRetentionActivities>
 
 /**
- * Records that an operator accepted a shrink (a sudden drop in the size of a source) as intended. The recovery point `id` from before the
- * shrink was protected from deletion, and this protection now ends. Idempotent for the same `at`.
+ * Records that an operator accepted a shrink (a sudden drop in the size of a source) as intended. A shrink protects an earlier recovery
+ * point, `request.id`, from deletion. Accepting the shrink ends that protection. Idempotent for the same `request.at`.
  *
- * The record is stored with the newest recovery point. Retention keeps that recovery point until the next backup has copied the acceptance
- * into its manifest.
- *
- * @param threshold - The source's `shrinkThreshold` as a fraction, or undefined if it is off.
- * @throws NOT_FOUND if `id` is not protected because of an unaccepted shrink.
- * @throws CONFIRM_MISMATCH if the source has shrunk again, and `id` is not the recovery point before that second shrink.
+ * @param threshold - The source's `shrinkThreshold` as a fraction, or undefined if shrink detection is off.
+ * @throws NOT_FOUND if no unaccepted shrink protects the recovery point.
+ * @throws CONFIRM_MISMATCH if the source has shrunk a second time, and the request names only the first shrink.
  */
 async function acceptShrink(
   catalog: Catalog,
@@ -232,6 +229,7 @@ async function acceptShrink(
         object: id,
         next: `if it was an accident: holdfast restore ${source} ${second.heldId}. To accept both: ${acceptShrinkCommand(source, second)}`,
       })
+    // Store the acceptance with the newest recovery point, which retention keeps until the next backup has copied the acceptance.
     await catalog.addHold({ format: 'holdfast/v1', type: 'hold', ...request, id: newest.id, held: false, acceptsShrink: id })
     return
   }

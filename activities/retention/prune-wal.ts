@@ -87,10 +87,10 @@ export function createWalPruneActivities(services: Services) {
     },
 
     /**
-     * Deletes the prunable WAL segments up to and including `last`, oldest first. Idempotent, and never deletes segments after `last`.
+     * Deletes the prunable WAL segments, oldest first, up to and including the segment `last`. Idempotent.
      *
-     * @returns `locked`, the segment at which an object lock stopped the deletion.
-     * @throws POINT_PROTECTED if `last` has become needed since the plan was made.
+     * @returns In `locked`, the name of the segment whose object lock stopped the deletion, if any.
+     * @throws POINT_PROTECTED if a recovery point needs `last`, which can happen if the pruning plan is out of date.
      */
     async deleteWal({ last, ...request }: WalPruneInput & { last: string }): Promise<{ locked?: string }> {
       return withProgress(async (context) => {
@@ -116,13 +116,12 @@ export function createWalPruneActivities(services: Services) {
   }
 }
 
-/**
- * A recovery point and its verification status. `usable` is true if neither the recovery point nor a backup that it depends on has failed
- * verification. `failed` is true if the recovery point has a verification failure that is not cleared yet.
- */
+/** A recovery point and its verification status. */
 export interface AssessedPoint {
   manifest: Manifest
+  /** True if neither the recovery point nor a backup that it depends on has failed verification. */
   usable: boolean
+  /** True if the recovery point has an unresolved verification failure. */
   failed: boolean
 }
 
@@ -156,8 +155,8 @@ export async function readPointInventory(services: Services, source: string, rep
 }
 
 /**
- * Reads the recovery points of renamed, removed or reconfigured sources that may have used a WAL archive. The WAL of these recovery points
- * must be kept. Their failed verifications do not block pruning, because such recovery points are never verified again.
+ * Reads the recovery points of sources that may have used a WAL archive before being renamed, removed or reconfigured. Pruning must keep
+ * the WAL for these recovery points.
  */
 export async function readFormerSourcePoints(services: Services, { source, archive }: WalArchiveLocation, repository: string) {
   const { config } = services
@@ -169,6 +168,7 @@ export async function readFormerSourcePoints(services: Services, { source, archi
   const former = points.filter((point) => point.driver === driver && mayBeFormerSource(point.source))
   const manifests = await mapConcurrently(former, (point) => catalog.findManifest(point.source, point.id))
   return {
+    // These recovery points are never verified again, so a failed verification would block pruning forever. Ignore such failures.
     points: manifests.flatMap((manifest) => (manifest ? [{ manifest, usable: true, failed: false }] : [])),
     untrusted: problems.flatMap(({ key }) => {
       const parsed = parsePointKey(key)
@@ -178,11 +178,11 @@ export async function readFormerSourcePoints(services: Services, { source, archi
 }
 
 /**
- * Reads all recovery points that need WAL from an archive or from its replica.
+ * Reads the recovery points that depend on a WAL archive.
  *
- * @param prunedIds - IDs of the source's recovery points that retention deletes from this repository. Their copies in other repositories
- *   are not affected.
- * @returns All the recovery points in `points`, and the subset left after the deletion in `remaining`.
+ * @param prunedIds - IDs of the source's recovery points that retention deletes from the repository in `location`.
+ * @returns `points`, which lists all dependent recovery points, and `remaining`, which omits the deleted ones. A copy of a deleted recovery
+ *   point in another repository stays in `remaining`.
  */
 async function readArchiveDependents(services: Services, location: WalArchiveLocation, prunedIds: readonly string[] = []) {
   const { config } = services

@@ -1,8 +1,8 @@
 /**
  * Limits how many long activities, such as backups and restores, run concurrently on a worker.
  *
- * Other activities bypass the limit, so failovers, rollbacks and health checks never wait for a backup. Long activities wait inside the
- * worker and not in Temporal's task queue, so a schedule-to-start timeout always means that no worker is running.
+ * Other activities bypass the limit, so failovers, rollbacks and health checks never wait for a backup. The worker accepts a long activity
+ * from Temporal immediately and queues it in memory. A busy worker therefore never causes a schedule-to-start timeout.
  */
 import { Context } from '@temporalio/activity'
 import type { ActivityExecuteInput, ActivityInboundCallsInterceptor, Next } from '@temporalio/worker'

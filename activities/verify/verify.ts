@@ -99,9 +99,8 @@ async function restoreAndCompare(job: VerificationJob, depth: 'restore' | 'full'
 }
 
 /**
- * Converts a restore error to a failed check if the content of the backup caused the error. That is the case if `details.isDataAtFault` is
- * true, or if that field is unset and the code is PROCESS_FAILED. Rethrows all other errors, including damaged or missing objects, for
- * which the workflow tries a replica.
+ * Converts a restore error to a failed verification check if the backup's content is at fault, for example a dump that does not load.
+ * Rethrows all other errors. Damaged or missing objects are rethrown too, so that the workflow can try a replica.
  */
 function toFailedRestoreCheck(error: unknown): { checks: VerificationCheck[] } {
   if (!(error instanceof HoldfastError) || error.retryable) throw error

@@ -17,7 +17,7 @@ export interface Bench {
   add(row: BenchRow): void
 }
 
-/** Waits for a promise that cannot be cancelled, but rejects as soon as `signal` aborts. The cleanup stops the underlying work. */
+/** Waits for a promise, but rejects as soon as `signal` aborts. The work behind the promise continues until the caller stops it. */
 export function raceWithAbort<T>(promise: Promise<T>, signal: AbortSignal): Promise<T> {
   promise.catch(() => {})
   return Promise.race([

@@ -113,8 +113,8 @@ async function rejoinAsStandby(site: PairSite, primary: PairSite, slot: string):
 }
 
 /**
- * Waits until the standby's control file shows the primary's timeline. PostgreSQL records it only at the next restartpoint, and until then
- * the next failover would consider the standby to be on the old timeline.
+ * Waits until the standby's control file shows the primary's timeline. PostgreSQL updates that file only at a restartpoint. Without this
+ * wait, the next failover would read the old timeline from the file.
  */
 async function awaitTimeline(site: PairSite, primary: PairSite): Promise<void> {
   const readTimeline = async (server: PairSite) =>

@@ -59,8 +59,8 @@ export async function benchReaders(bench: Bench, source: BenchSource): Promise<v
 }
 
 /**
- * Runs `work` while one client keeps refilling the table `stage` and another keeps reading it. Returns the slowest read's duration in
- * seconds.
+ * Measures how long `work` blocks readers. While `work` runs, one client repeatedly refills the table `stage` and another client reads the
+ * table. Returns the duration of the slowest read in seconds.
  */
 async function measureSlowestRead({ address, port, user }: BenchSource['cluster'], work: () => Promise<void>): Promise<number> {
   const [writer, reader] = [0, 1].map(() => new pg.Client({ host: address, port, user, database: DATABASE })) as [pg.Client, pg.Client]

@@ -10,8 +10,8 @@ export interface Variant {
   /** The operation to measure. It can call `lap(name)` to record an intermediate time. */
   run(lap: (name: string) => void): Promise<unknown>
   /**
-   * Returns the CPU seconds to subtract from the measurement, for a child process that starts before `run` and exits during it. The kernel
-   * charges a child's entire CPU time to the parent at exit, including the time used before the measurement began.
+   * Returns the CPU seconds that a child process used before `run` started, to subtract from the measurement. Needed if the child exits
+   * during `run`, because the kernel then adds the child's lifetime CPU usage to the parent's total.
    */
   cpuBefore?(): number
   /** Setup and teardown, which are not timed. */

@@ -21,8 +21,8 @@ const PROCEDURE = `
   end $$`
 
 /**
- * Creates the table and procedure for the background load, and waits until they are replicated to the standby. Otherwise the failback could
- * not export the table's lost rows.
+ * Creates the table and procedure for the background load, and waits until the standby has them. The failback later exports the rows that
+ * the failover lost, and can do so only for tables that reached the standby.
  */
 export async function prepareLoad({ primary, standby }: QuickstartSession): Promise<void> {
   await primary.query(PROCEDURE)

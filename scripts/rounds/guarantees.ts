@@ -11,10 +11,9 @@ export interface RoundReport {
   failureMode: 'planned' | 'killed' | 'killed with WAL loss'
   rtoSeconds: number
   acknowledged: number
-  /**
-   * Number of acknowledged writes that were missing on the new primary. `reportedLost` is the number of rows that the failback exported.
-   */
+  /** Number of acknowledged writes that were missing on the new primary. */
   lost: number
+  /** Number of lost rows that the failback found on the old primary and exported. */
   reportedLost: number
   failbackMethod: string
   failbackSeconds: number

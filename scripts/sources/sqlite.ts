@@ -14,9 +14,7 @@ const SCHEMA = `PRAGMA journal_mode = WAL;
   CREATE TABLE IF NOT EXISTS notes (id INTEGER PRIMARY KEY, title TEXT NOT NULL, revision INTEGER NOT NULL DEFAULT 1);
   CREATE INDEX IF NOT EXISTS notes_by_title ON notes (title);`
 
-/**
- * Creates the sample database `notes.db` with 200 rows in `dir`. The sample's `change()` recreates the table if `destroy()` has dropped it.
- */
+/** Creates the sample database `notes.db` in `dir`, with one table of 200 rows. */
 export const openSqlite: OpenSample = async (dir) => {
   const path = join(dir, 'notes.db')
   await querySqlite(path, SCHEMA, "INSERT INTO notes (title) SELECT 'note ' || value FROM generate_series(1, 200)")

@@ -27,7 +27,10 @@ const GIB = 2 ** 30
  */
 export const REQUIRED_SPACE = { files: 6 * GIB, memory: 10 * GIB }
 
-/** Creates the test run's temporary directory, and removes those of killed runs. If `TMPDIR` is set, it is used instead of tmpfs. */
+/**
+ * Creates the test run's temporary directory, under `TMPDIR` if that variable is set, and otherwise preferably on tmpfs. Also removes the
+ * directories that killed test runs left behind.
+ */
 export async function openTestFolder(): Promise<TestFolder> {
   const inMemory = !process.env['TMPDIR'] && (await canHostTests(TMPFS_DIR, REQUIRED_SPACE))
   const parent = inMemory ? TMPFS_DIR : tmpdir()

@@ -20,8 +20,9 @@ export interface DebianRelease {
 }
 
 /**
- * Reads the package lists of a release, like `trixie`, or of a release with its security updates, like `trixie-security`.
- * apt checks the signature of the lists against Debian's keys, and the checksum of each package against the lists.
+ * Downloads the package lists of a Debian release into the directory `state`. apt verifies the lists against Debian's signing keys.
+ *
+ * @param name - A release such as `trixie`. Use `trixie-security` to include its security updates.
  */
 export async function openRelease(name: string, state: string, signal?: AbortSignal): Promise<DebianRelease> {
   const packages = join(state, 'packages')

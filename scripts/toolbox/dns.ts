@@ -79,7 +79,8 @@ interface ResolvedDnsOptions extends DnsOptions {
 }
 
 /**
- * Returns `lock-file none;` for BIND before 9.20, which needs it to run several servers on one machine. Later versions reject the option.
+ * Returns the configuration line that disables BIND's lock file, so that several servers can run on one machine. Returns an empty string
+ * for BIND 9.20 and later, which reject the option.
  */
 async function lockFileOption(): Promise<string> {
   const { stdout } = await run({ program: findProgram('named'), args: ['-v'] })

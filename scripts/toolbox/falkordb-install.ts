@@ -18,12 +18,12 @@ const FIXED_PYTHON_ARGS = [
   ...['--ignore-requires-python', '--only-binary', ':all:', '--no-deps', '--no-compile'],
 ]
 /**
- * Maps the name of each installed launcher script to the `argv[0]` that it passes to the Redis binary. The binary runs as a server or as an
- * RDB file checker depending on that value.
+ * The `argv[0]` that each launcher script passes to the Redis binary. The binary acts as a server or as an RDB file checker depending on
+ * its `argv[0]`.
  */
 const ARGV0_BY_PROGRAM = { 'falkordb-redis-server': 'redis-server', 'falkordb-check-rdb': 'redis-check-rdb' }
 
-/** Returns true on x86-64 Linux with Debian's package tools. The wheel is built for that processor, and the libraries come from Debian. */
+/** Returns true if this machine can install FalkorDB. The installation needs x86-64 Linux, `apt-get` and `dpkg-deb`. */
 export function canInstallFalkorDB(): boolean {
   return process.platform === 'linux' && process.arch === 'x64' && ['apt-get', 'dpkg-deb'].every((name) => lookUpProgram(name))
 }

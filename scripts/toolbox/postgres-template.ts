@@ -6,7 +6,7 @@ import { join } from 'node:path'
 import { run } from '../../src/process/run.ts'
 import { withLock } from '../lock.mjs'
 
-/** The environment variable with the directory of the data directory templates. The test runner sets it. */
+/** Name of the environment variable that tells tests where to cache the output of initdb. The test runner sets this variable. */
 export const TEMPLATES_VARIABLE = 'HOLDFAST_PG_TEMPLATES'
 
 /** Byte offset of the system identifier (`xlp_sysid`) in a WAL segment's first page header. The header has no checksum to update. */

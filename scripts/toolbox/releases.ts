@@ -101,8 +101,10 @@ async function unpackAtomically(
 }
 
 /**
- * Patches the binaries in `<root>/<programs>` to use the dynamic loader and libraries that were unpacked with them. The patched paths start
- * with `target`, because the caller then renames `root` to `target`.
+ * Patches the binaries in `<root>/<programs>` to use the dynamic loader and libraries that were unpacked with them.
+ *
+ * @param root - The temporary directory that holds the unpacked files.
+ * @param target - The final path of that directory. The patched binaries refer to this path.
  */
 async function bindToLibraries(root: string, target: string, programs: string, signal: AbortSignal | undefined): Promise<void> {
   const [loader = ''] = await globPaths(root, '{usr/lib,lib}/*-linux-gnu/ld-linux*.so.*')

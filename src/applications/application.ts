@@ -123,7 +123,10 @@ export interface ProjectionRebuild {
   config: ProjectionConfig
   /** Fields that override the configured JSON body of the rebuild request. */
   parameters: Readonly<Record<string, unknown>>
-  /** True if this attempt is a retry. A retry waits for a rebuild that is still running, instead of requesting a new rebuild. */
+  /**
+   * True if this attempt is a retry. A retry first checks the status URL, if configured, and does not request a new rebuild while an
+   * earlier rebuild is still running.
+   */
   isRetry: boolean
   token?: string
   signal: AbortSignal

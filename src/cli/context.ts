@@ -131,9 +131,9 @@ export const oneOf =
   }
 
 /**
- * Parses a TCP port number. Pass a minimum of 0 (`least`) to allow port 0, which selects any free port. `next` is the advice in the error
- * message.
+ * Parses a TCP port number.
  *
+ * @param options - `least` is the lowest accepted port (default 1). `next` is the advice to include in the error.
  * @throws INPUT_INVALID if the text is not a valid port.
  */
 export function parsePort(text: string, { next, least = 1 }: { next: string; least?: number }): number {

@@ -114,7 +114,7 @@ async function showProgressUntilEnd(output: CommandOutput, handle: WorkflowHandl
   }
 }
 
-/** Queries the state of a run. Returns undefined after an abort, or for any error other than a missing worker. */
+/** Queries the state of a run. Returns `'no worker'` if no worker answers, and undefined if the query is aborted or fails otherwise. */
 async function queryRunView(handle: WorkflowHandle, signal: AbortSignal): Promise<RunView | 'no worker' | undefined> {
   const { connection } = handle.client
   try {

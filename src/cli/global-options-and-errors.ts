@@ -54,8 +54,10 @@ export class CliCommand extends Command {
   }
 
   /**
-   * Makes the command start a workflow, show its progress and print its result. The arguments and options, except `--detach`, become the
-   * workflow input. Pass `toInput` if their names differ from the field names in src/contract/inputs.ts.
+   * Makes the command start a workflow, show the workflow's progress and print the result.
+   *
+   * @param toInput - Converts the command's arguments and options, except `--detach`, to the workflow input that src/contract/inputs.ts
+   *   defines. By default, they are passed unchanged.
    */
   startsWorkflow<T extends WorkflowType>(
     type: T,

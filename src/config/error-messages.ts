@@ -40,8 +40,8 @@ function describeUnknownKey(key: string, known: string[]): string {
 }
 
 /**
- * Returns the error message for a configuration value that must be a string but has another type. Normally the message says to quote the
- * value. If quoting would not help (`"25"` is still not a duration), returns the validation error for the quoted value.
+ * Returns the error message for a configuration value that should be a string but has another type. The message advises quoting the value,
+ * unless the quoted value would also be invalid. For example, `25` for a duration gets the error message for an invalid duration.
  */
 function describeNonString(path: ConfigPath, value: unknown): string {
   const asText = structuredClone(value)

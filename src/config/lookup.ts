@@ -90,8 +90,8 @@ export function listReplicatedArchives({ archives }: Pick<Config, 'archives'>, s
 }
 
 /**
- * Returns the repository that stores the WAL archive, if the source also lists that repository as a replica with `wal` enabled. No WAL
- * needs to be copied to that replica. The result has at most one name.
+ * Returns the source's WAL replica repositories that already store the original WAL archive, and so need no copy. The result has at most
+ * one name.
  */
 export function listReplicasSharingArchive({ archives }: Pick<Config, 'archives'>, source: SourceConfig, archive: string): string[] {
   return listReplicaTargets(source).flatMap(({ to, wal }) => (wal && archives[archive]?.repository === to ? [to] : []))

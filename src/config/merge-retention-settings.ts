@@ -36,8 +36,8 @@ export function listDefaultRetentionRules({ sources }: Pick<Config, 'sources'>):
 }
 
 /**
- * Returns `kinds` (the retention rules for each kind of backup), with `byDefault: true` on each rule if the source uses its driver's
- * default retention. Reports use the flag to tell defaults from rules that the user configured.
+ * Marks the retention rules in `kinds` with `byDefault: true` if the source's retention settings equal the defaults of its driver. Reports
+ * use the flag to distinguish defaults from rules that the user configured.
  */
 function markDriverDefaults(
   kinds: RetentionSettings['retention']['kinds'],

@@ -11,8 +11,9 @@ export interface FailoverPlan {
   group: string
   /** A counter that increases with each failover. A site rejects steps from a run with an older epoch. */
   epoch: number
-  /** The name of the site that is the primary now. `to` is the site that becomes the primary. */
+  /** The name of the current primary site. */
   from: string
+  /** The name of the site to promote or, in a `rebuild`, the site to rebuild as a standby. */
   to: string
   fromHost: string
   toHost: string
@@ -86,7 +87,7 @@ export const FAILOVER_PHASES = ['detect', 'approval', 'fence', 'drain', 'promote
 /** Duration of each phase, in seconds. */
 export type PhaseDurations = Record<(typeof FAILOVER_PHASES)[number], number>
 
-/** The run phase that tests a write on the new primary. Notifications treat it as part of the service interruption. */
+/** The name of the failover phase that tests a write on the new primary. Notifications count this phase as downtime. */
 export const FIRST_WRITE_PHASE = 'first successful write'
 
 /** The result of moving the primary to the other site. */
@@ -105,8 +106,10 @@ export interface SwitchReport {
   drain: DrainSummary
   promote: PromoteSummary
   /**
-   * The data that the failover may have lost. `boundBytes` is the replication lag in bytes, and is set only if the old primary's WAL was
-   * unreadable. `lastCanary` is the time of the last test write that reached the new primary.
+   * The data that the failover may have lost.
+   *
+   * - `boundBytes`: an estimate of the loss, taken from the replication lag. Set only if the last WAL could not be replayed.
+   * - `lastCanary`: the time of the last test write that reached the new primary.
    */
   loss: { isZero: boolean; boundBytes?: number; lastCanary?: string; text: string }
   firstWrite: FirstWriteSummary

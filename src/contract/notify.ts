@@ -48,7 +48,7 @@ export interface IncidentText {
 
 /** One occurrence of an incident, from its first message to its last. */
 export interface IncidentThread {
-  /** The ID of the incident's subject, such as `source/orders`. The ID is the same for every occurrence. */
+  /** Identifies the affected resource, such as `source/orders`. If the incident ends and later recurs, this ID stays the same. */
   id: string
   /** A key that is unique to this occurrence of the incident. Every message about the occurrence includes the key. */
   key: string
@@ -113,8 +113,8 @@ export interface NotifyState {
   since: string
   threads: IncidentThread[]
   /**
-   * The end times of incidents that were already over when they were observed, such as a completed failover, by incident ID. The next run
-   * uses them to avoid reporting the same incident again.
+   * The end time of each reported one-time event, such as a completed failover, by incident ID. The next `notify` run uses these times to
+   * avoid reporting an event twice.
    */
   ended: Record<string, string>
   /**

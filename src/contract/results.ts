@@ -223,7 +223,7 @@ export interface ReplicationSummary {
 export interface ReplicationReport {
   source: string
   replicas: ReplicationSummary[]
-  /** Warnings about data that was not replicated. The next run retries it. */
+  /** Warnings about data that was not replicated. The next run retries the replication. */
   warnings: string[]
 }
 
@@ -268,8 +268,8 @@ export interface RetentionReport {
   /** Recovery points that were not deleted because a hold was placed on them after the deletion was planned. */
   held: string[]
   /**
-   * Recovery points that failed verification. No recovery point of the source is deleted until a later verification of at least the same
-   * depth passes.
+   * IDs of the recovery points that failed verification. A failure suspends all deletions for the source, until a later verification passes
+   * at the same or a greater depth.
    */
   failed?: string[]
   /** Recovery points that were kept because pgBackRest backups taken outside Holdfast (`dependents`) depend on them. */
@@ -351,8 +351,8 @@ export interface RotationReport {
   /** Recovery points that were not rotated because they are damaged, archived, or cannot be decrypted with this worker's identity. */
   problems: { id: string; repository?: string; code: string; message: string }[]
   /**
-   * Recovery points whose keys cannot be rotated until they are retrieved from cold storage, such as S3 Glacier. `archived` is the storage
-   * class. Set only if the `retrieve` option was given.
+   * Recovery points that must be retrieved from cold storage, such as S3 Glacier, before their keys can be rotated. Present only if the
+   * rotation was started with the `retrieve` option. In each entry, `archived` is the storage class.
    */
   toRetrieve?: { id: string; repository?: string; archived: string }[]
 }

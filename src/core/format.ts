@@ -41,7 +41,7 @@ const DURATION_UNITS = [
   ['s', 1],
 ] as const
 
-/** Formats seconds like `14 min` or `1 day 4 h`. The smaller unit is omitted from 3 of the larger unit upwards, as in `3 days`. */
+/** Formats seconds like `14 min` or `1 day 4 h`. Omits the second unit if the first number is 3 or more: 76 hours become `3 days`. */
 export function formatDuration(seconds: number): string {
   const whole = Math.max(0, Math.round(seconds))
   const at = DURATION_UNITS.findIndex(([, size]) => whole >= size)
@@ -79,6 +79,6 @@ export const secondsSince = (startedAt: number): number => Math.round(performanc
 export const globToRegExp = (pattern: string): RegExp =>
   new RegExp(`^${pattern.replace(/[.+?^${}()|[\]\\]/g, '\\$&').replaceAll('*', '.*')}$`, 's')
 
-/** Abbreviates a long recipient for messages. A post-quantum recipient has about 2,000 characters. */
+/** Abbreviates a long age recipient (public key) for use in messages. A post-quantum recipient has about 2,000 characters. */
 export const abbreviateRecipient = (recipient: string): string =>
   recipient.length > 100 ? `${recipient.slice(0, 16)}…${recipient.slice(-8)}` : recipient

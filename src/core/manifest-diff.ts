@@ -4,11 +4,9 @@ import type { Inventory, Manifest } from './records.ts'
 /** An artifact that was added, changed or removed. */
 interface FileChange {
   name: string
-  /**
-   * The size in bytes in the first recovery point, uncompressed if known. `after` is the size in the second recovery point. A size is
-   * absent if that recovery point lacks the artifact.
-   */
+  /** The size in bytes in the first recovery point, uncompressed if known. Absent if the artifact was added. */
   before?: number
+  /** The size in bytes in the second recovery point, uncompressed if known. Absent if the artifact was removed. */
   after?: number
 }
 interface FactChange {

@@ -105,10 +105,10 @@ export type EngineBackupReference = z.infer<typeof referenceSchema>
 
 /** A shrink: a drop in the size of a source between backups that exceeds `shrinkThreshold`, and may be an accidental data loss. */
 const shrinkSchema = z.object({
-  /** The ID of the first recovery point in which the source was much smaller than before. `at` is its creation time. */
+  /** The ID of the first recovery point in which the source was much smaller than before. */
   id: z.string(),
   at: isoTime,
-  /** The ID of a recovery point from before the drop in size. It is protected from deletion until an operator confirms the drop. */
+  /** The ID of a recovery point from before the drop in size. Holdfast keeps this recovery point until an operator confirms the drop. */
   heldId: z.string(),
   /**
    * The unit in which the source's size dropped: `bytes`, or a counted unit such as `rows`. `before` and `after` are sizes in this unit.
@@ -164,8 +164,8 @@ export const manifestSchema = defineRecord('manifest', {
    */
   shrink: shrinkSchema.optional(),
   /**
-   * Drops in the source's size up to this time were confirmed as intentional by an operator. The value is the creation time of the newest
-   * recovery point with such a confirmation when this manifest was published.
+   * The creation time of the newest recovery point whose reduced size an operator had confirmed as intentional when this manifest was
+   * published. Drops in the source's size up to this time no longer count as a possible data loss.
    */
   shrinkAcceptedUpTo: isoTime.optional(),
   artifacts: z.array(artifactSchema),
@@ -232,8 +232,8 @@ export const holdSchema = defineRecord('hold', {
   /** True places a hold on the recovery point. False releases all earlier holds. */
   held: z.boolean(),
   /**
-   * If set, this record is an operator's confirmation that a large drop in the source's size was intentional, and `held` is ignored. The
-   * value is the ID of the recovery point that was automatically protected from deletion because of the drop.
+   * The ID of a recovery point that was automatically protected from deletion because the source's size dropped sharply. Set only if this
+   * record is an operator's confirmation that the drop was intentional. The `held` field is then ignored.
    */
   acceptsShrink: z.string().optional(),
   actor: z.string(),
@@ -248,7 +248,7 @@ export const keyRotationRecordSchema = defineRecord('keys', {
   id: z.string(),
   at: isoTime,
   /**
-   * The age public keys that this key rotation grants access to. With the new `headers`, the holder of any matching private key can decrypt
+   * The age public keys for which this key rotation re-encrypted the `headers`. Any matching private key can use those headers to decrypt
    * every artifact in the recovery point's own `data/` folder.
    */
   recipients: z.array(z.string()).min(1),
@@ -284,8 +284,8 @@ export interface PointSummary
    */
   shrink?: Shrink
   /**
-   * Drops in the source's size up to this time (ISO 8601) were confirmed as intentional by an operator. Equals `createdAt` if the operator
-   * confirmed this recovery point's size, and is otherwise copied from the manifest.
+   * The time (ISO 8601) up to which drops in the source's size are confirmed as intentional. If an operator confirmed the size of this
+   * recovery point, the value is `createdAt`. Otherwise the value comes from the manifest.
    */
   shrinkAcceptedUpTo?: string
   /** Number of items that the backup left out, if any. The manifest names them. */
@@ -307,8 +307,8 @@ export interface PointSummary
    */
   verification?: { depth: VerificationDepth; at: string; ok: boolean }
   /**
-   * True if the recovery point passed a test restore (depth `restore` or `full`). A later failed verification resets this to false, until a
-   * verification of at least the failed depth passes.
+   * True if the recovery point passed a test restore (verification depth `restore` or `full`) and has no unresolved verification failure. A
+   * failure is resolved when a later verification passes at the same or a greater depth.
    */
   verified: boolean
   /** IDs of the keys that signed the recovery point's manifest, verifications and holds. */

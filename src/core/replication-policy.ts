@@ -95,8 +95,10 @@ export function findReplicaLagStart(
 }
 
 /**
- * Truncates `candidates`, which are sorted newest first, after the first `newest` recovery points that can be replicated (`usable`).
- * Unusable recovery points do not count towards the limit. Candidates beyond the limit are not reported as skipped.
+ * Returns the candidates up to and including the Nth usable recovery point, where N is `newest`. Returns all candidates if `newest` is
+ * undefined or fewer than N are usable. Both lists must be sorted newest first.
+ *
+ * @param usable - The candidates that can be replicated.
  */
 function limitToNewest(candidates: { point: PointSummary }[], usable: PointSummary[], newest: number | undefined): PointSummary[] {
   const last = newest === undefined ? undefined : usable[newest - 1]

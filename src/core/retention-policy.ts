@@ -29,8 +29,8 @@ export interface RetentionRules extends KeepRules {
    */
   pitrWindow?: string
   /**
-   * If true and the source has shrunk, keeps the largest recent backup. Later backups are compared with it to detect a gradual loss of
-   * data.
+   * If true, keeps the largest recent backup if the source has become smaller since. Comparing later backups with the kept backup reveals a
+   * gradual loss of data.
    */
   keepDeclineReference?: boolean
 }
@@ -73,11 +73,14 @@ export const isRetentionDegraded = (outcome: RetentionOutcome): boolean =>
 type KeepReasons = Map<PointSummary, string[]>
 
 /**
- * Decides, for each source in `points`, which recovery points to keep and which to delete.
+ * Decides which recovery points of each source to keep and which to delete. Deletes nothing if `healthy` is false, which means that a
+ * verification failed. Otherwise keeps:
+ * - The recovery points that `rules` select.
+ * - The newest recovery point, and the newest verified one (verified means that a test restore succeeded).
+ * - The recovery points that a hold protects from deletion.
+ * - All backups that a kept recovery point depends on.
  *
- * Besides the recovery points that `rules` select, keeps the newest, the newest verified, those protected by a hold, and all backups that
- * these depend on. "Verified" means that a test restore succeeded. A rule such as `daily: 7` keeps 7 daily recovery points and also 7
- * verified ones, which may overlap. If `healthy` is false (a verification failed), nothing is deleted.
+ * A count rule such as `daily: 7` is applied twice: to all recovery points, and to the verified ones only.
  */
 export function planRetention(
   points: readonly PointSummary[],
@@ -129,9 +132,10 @@ function collectKeepReasons(all: PointSummary[], rules: RetentionRules, now: Dat
 }
 
 /**
- * Returns the base backups to keep so that point-in-time recovery can reach any time in the last `window`, such as `7d`. Normally this is
- * the newest backup from before that period, or the oldest backup if none is that old. If that backup or one of its dependencies failed
- * verification, an intact backup is kept as well.
+ * Returns the base backups to keep so that point-in-time recovery can reach any time in the last `window`, such as `7d`.
+ *
+ * Selects the newest backup from before the window, or the oldest backup if all are within the window. Prefers backups without a failed
+ * verification. May return two backups if the first choice depends on a damaged backup.
  */
 function selectWindowBases(points: readonly PointSummary[], window: string, now: Date): Set<PointSummary> {
   const isOlder = (point: PointSummary) => ageSeconds(point.completedAt, now) >= parseDurationSeconds(window)

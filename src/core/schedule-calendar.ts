@@ -140,10 +140,7 @@ const OFFSET_SAMPLE_MS = 5 * DAY_MS
 export interface ClockChange {
   /** The first instant with the new UTC offset. */
   at: number
-  /**
-   * The start of the wall-clock period that the change skips or repeats, encoded as epoch milliseconds as if it were UTC. The period is
-   * `minutes` long.
-   */
+  /** The local time at which the skipped or repeated period begins. Encoded as the epoch milliseconds of the same date and time in UTC. */
   from: number
   minutes: number
   repeated: boolean
@@ -186,15 +183,16 @@ export interface MovedRun {
   local: number
   movedTo: number
   /**
-   * If the scheduled local time occurs twice, both occurrences in epoch milliseconds, and otherwise empty. The run starts at `at` instead.
+   * The two instants, in epoch milliseconds, at which a repeated local time occurs. The run starts at neither, but at the instant `at`.
+   * Empty if the clock change skips the local time.
    */
   skipped: number[]
   at: number
 }
 
 /**
- * Returns the scheduled runs whose local time a clock change skips or repeats. Each run is postponed by the length of the change, unless
- * the calendar already has a run at that later time.
+ * Returns the scheduled runs that fall into a period of local time that a clock change skips or repeats. Each such run is postponed by the
+ * length of that period, usually one hour. A run is omitted if the calendar already has a run at the postponed time.
  */
 export function findMovedRuns(calendar: Calendar, changes: readonly ClockChange[]): MovedRun[] {
   return changes.flatMap((change) => {

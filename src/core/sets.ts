@@ -42,8 +42,8 @@ export const setRecordSchema = defineRecord('set', {
 export type SetRecord = z.infer<typeof setRecordSchema>
 
 /**
- * A placeholder for the fingerprint (the identifier of a live system, which an operator enters to confirm overwriting it). Used for a
- * member of a recovery set whose driver cannot overwrite live data. That member is restored to a new instance instead.
+ * The fingerprint reported for a source that can only be restored to a new instance. A fingerprint normally identifies the live system that
+ * a restore will overwrite, but such a restore overwrites nothing.
  */
 export const NEW_INSTANCE_FINGERPRINT = 'new-instance'
 

@@ -21,7 +21,7 @@ export interface InPlaceCommandOptions {
   safetyBackup?: boolean
 }
 
-/** Returns the command line for a restore in place. The command includes every given option, so that it restores exactly the same data. */
+/** Formats the `holdfast restore --in-place` command line for a request, so that an error message can suggest it to the operator. */
 export function formatInPlaceCommand(request: InPlaceCommandOptions): string {
   const { source, recoveryPoint, confirm, parts, into, mode, to, toSequence, repository, safetyBackup = true } = request
   const options = { confirm, part: parts, into, mode, to, 'to-sequence': toSequence, repository }

@@ -12,16 +12,16 @@ import type { Manifest, PointSummary, Shrink } from './records.ts'
 
 const HOUR_MS = 3_600_000
 const DAY_MS = 24 * HOUR_MS
-/** A new backup's size is also compared with a backup that is at least 24 hours older. This is the maximum age of that older backup. */
+/** A new backup's size is compared with a backup from the previous day. That earlier backup must be between 24 hours and this age. */
 const MAX_REFERENCE_AGE_MS = 36 * HOUR_MS
 /**
- * After a large drop in a source's size, one earlier backup is protected from deletion: the newest backup with at least this fraction of
- * the largest recent size. A smaller backup may have been taken while the data was being deleted.
+ * A backup counts as complete if it has at least this fraction of the largest recent backup's size. After a large drop in a source's size,
+ * the newest complete backup is protected from deletion.
  */
 const NEARLY_COMPLETE = 0.9
 /**
- * If a source becomes smaller by more than this fraction, an earlier and larger backup is kept for later size comparisons. Smaller
- * decreases are normal fluctuation.
+ * The smallest decrease in a source's size, as a fraction, that is not ignored as normal fluctuation. After a larger decrease, retention
+ * keeps an earlier backup for later size comparisons.
  */
 const MIN_DECLINE = 0.01
 
@@ -73,11 +73,10 @@ export function findShrinkHold(points: readonly PointSummary[]): PointSummary | 
 }
 
 /**
- * Returns the largest backup of the last day, if the newest backup is smaller. That backup is protected from deletion, so that later
- * backups can be compared with it. Without it, a gradual data loss could go undetected: if only a few recent backups are kept, their sizes
- * differ too little.
+ * Returns the largest backup of about the last day, or undefined if the newest backup is nearly as large. Retention keeps the returned
+ * backup for later size comparisons, because a gradual data loss is too small to detect between consecutive backups.
  *
- * If a large drop in size was already detected and no operator has accepted it, considers all backups since that drop instead.
+ * While a large drop in size awaits an operator's acceptance, searches all backups since the drop instead of the last day.
  */
 export function findDeclineReference(points: readonly PointSummary[]): PointSummary | undefined {
   const [newest, ...earlier] = withoutSafetyBackups(points)
@@ -93,11 +92,11 @@ export function findDeclineReference(points: readonly PointSummary[]): PointSumm
 }
 
 /**
- * Detects a second large drop in a source's size while an operator has yet to accept the first drop as intended. No separate alert is sent
- * for a second drop, so the operator could otherwise accept both without noticing. In the result, `heldId` is the ID of the largest backup
- * between the two drops.
+ * Detects a second large drop in a source's size while an operator has not yet accepted the first drop as intended. A second drop raises no
+ * alert, so the operator must be told about it when accepting the first.
  *
  * @param threshold - The fraction (0 to 1) of the size that must be lost to count as a drop.
+ * @returns The second drop, if any. Its `heldId` identifies the largest backup between the two drops.
  */
 export function findSecondShrink(points: readonly PointSummary[], threshold: number): Shrink | undefined {
   const [newest] = withoutSafetyBackups(points)
@@ -158,8 +157,8 @@ function detectShrink(point: MeasuredPoint, points: readonly PointSummary[], thr
 }
 
 /**
- * Compares the sizes of the backup `point` with the earlier backups `references`. Returns one entry for each earlier backup and
- * measure, such as bytes or rows, that has decreased. The largest relative decrease comes first; ties keep the order of `references`.
+ * Lists the decreases in size from the earlier backups `references` to the backup `point`, largest relative decrease first. Each entry
+ * compares one earlier backup in one unit, such as bytes or rows.
  */
 function listLosses(point: MeasuredPoint, references: readonly PointSummary[]): Loss[] {
   const current = getSizesByUnit(point)
@@ -187,8 +186,8 @@ function selectReferences(point: MeasuredPoint, points: readonly PointSummary[])
 }
 
 /**
- * Returns true if two backups were made by the same method, so that their sizes are comparable. They need the same driver, and either both
- * or neither must come from pgBackRest, which is the only tool that sets `label`.
+ * Returns true if two backups were made by the same driver and tool, so that their sizes are comparable. `label` distinguishes the tools:
+ * only pgBackRest backups have a label.
  */
 const isComparable = (a: MeasuredPoint, b: MeasuredPoint): boolean =>
   a.driver === b.driver && (a.label === undefined) === (b.label === undefined)

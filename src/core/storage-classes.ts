@@ -35,8 +35,11 @@ export interface TransitionPlan {
 /**
  * Decides which recovery points of one source to move to a cheaper S3 storage class.
  *
- * Archive classes such as GLACIER take hours to read, so some recovery points are never moved there: the newest of each kind, the newest
- * verified, and the dependencies of unarchived recovery points. If `healthy` is false (a verification failed), none is moved there.
+ * Archive classes such as GLACIER take hours to read, so these recovery points are not archived:
+ * - the newest recovery point of each kind of backup
+ * - the newest verified recovery point
+ * - any recovery point on which an unarchived recovery point depends
+ * - all recovery points, if `healthy` is false because a verification of the source failed
  */
 export function planTransitions(
   points: readonly PointSummary[],

@@ -163,13 +163,13 @@ const isRangeInWindow = ({ lastStoredAt }: SegmentRange, windowStart: number) =>
 const endedBefore = ({ stoppedAt }: PitrBase, windowStart: number) => Date.parse(stoppedAt) + 1000 <= windowStart
 
 /**
- * Lists the WAL segments that pgBackRest would delete if it kept continuous WAL from the start of `backups[root]`. Each older backup keeps
- * only the WAL written during that backup. Like pgBackRest, compares segment names as strings, so all segments of an earlier timeline count
- * as older.
+ * Predicts which WAL segments pgBackRest would delete if `backups[root]` were the oldest backup to support point-in-time recovery. The
+ * result lists all segments before the start of that backup, except segments written while an older backup was running.
  */
 function listExpiredSegments(backups: readonly ArchivedBackup[], root: number, archive: WalArchiveListing): string[] {
   const from = backups[root]?.walStart ?? ''
   const backupsOnly = backups.slice(0, root)
+  // Compare names as strings, as pgBackRest does. All segments of an earlier timeline therefore count as older.
   const isKept = (wal: string) => wal >= from || backupsOnly.some(({ walStart, walStop }) => walStart <= wal && wal <= walStop)
   return archive.segments
     .map(({ wal }) => wal)

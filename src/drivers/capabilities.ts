@@ -66,8 +66,10 @@ export interface ExternalRepository<C> {
   /** Returns the labels of the backups that depend on the backup `label`. */
   dependents(job: Job<C>, label: string): Promise<string[]>
   /**
-   * Deletes the data that an abandoned backup run wrote to the backup engine's repository for the recovery point `id`. `published` lists
-   * the engine's labels of successfully completed backups, which are never deleted.
+   * Deletes the data of an abandoned backup from the backup engine's own repository.
+   *
+   * @param id - The recovery point ID of the abandoned backup.
+   * @param published - The engine's labels of the completed backups, which must not be deleted.
    */
   discard(job: Job<C>, id: string, published: readonly string[]): Promise<void>
 }
@@ -111,8 +113,8 @@ export interface WalRetentionRequest {
   /** The recovery window, such as `7d`. Every moment in it must remain recoverable. */
   window: string
   /**
-   * The recovery points of all sources that use the archive. `usable` is true if a recovery point has no failed verification, so that WAL
-   * replay may start from that recovery point.
+   * The recovery points of all sources that use the WAL archive. `usable` is false if WAL replay must not start from the recovery point
+   * because of a failed verification.
    */
   points: readonly { manifest: Manifest; usable: boolean }[]
   /** In a dry run, the expired recovery points to treat as deleted, because a real run deletes them before it prunes the WAL. */

@@ -41,8 +41,8 @@ export interface Driver<C> {
   /** True if the driver takes backups of the kinds `incremental` and `differential`. */
   isIncremental?: boolean
   /**
-   * True if a backup may refer to objects that an earlier backup (`BackupRequest.base`) stored, instead of uploading the same data again.
-   * If the driver also sets `isIncremental`, full backups never do so.
+   * True if a backup may reuse the stored objects of an earlier backup (`BackupRequest.base`) instead of uploading the same data again. In
+   * a driver that sets `isIncremental`, only incremental and differential backups reuse objects.
    */
   sharesObjects?: boolean
   /** True if the driver starts servers in `job.dir`. Holdfast then stops all processes in that directory before removing the directory. */
@@ -70,8 +70,8 @@ export interface Driver<C> {
 }
 
 /**
- * The export `driver` of each driver's `driver.ts`: a driver object, or a function that builds it from the source's configuration. Use a
- * function if the supported operations depend on the configuration.
+ * The type of the `driver` constant that each driver module exports. Export a function of the source's configuration if the supported
+ * operations depend on that configuration, and a plain driver object otherwise.
  */
 export type DriverDefinition<C> = Driver<C> | ((config: C) => Driver<C>)
 
@@ -86,20 +86,23 @@ export interface RequiredProgram {
   /** The arguments that make the program print its version. Defaults to `--version`. */
   args?: string[]
   /**
-   * Reads the version of a program that may have no version flag, instead of running the program with `args`. Returns undefined if the
-   * program runs but its version is unknown.
+   * A custom way to read the program's version, for programs that may lack a version flag. If set, `args` is ignored. Returns undefined if
+   * the program runs but its version is unknown.
    */
   readVersion?(signal: AbortSignal): Promise<string | undefined>
 }
 
 /**
- * The driver methods for a restore in place, which overwrites a live system. `stage` prepares a restored copy without changing the live
- * data. Then `commit` replaces the live data with that copy, or `rollback` discards the copy. If the database engine allows it, `commit` is
- * atomic and keeps the old data.
+ * The driver methods for a restore in place, which overwrites a live system.
  *
- * The steps may run on different workers, unless the source names a `host`. Holdfast creates the scratch directory `job.dir` before `stage`
- * and `commit` if it is missing, keeps its contents between attempts, and removes it after `commit` or `rollback`. `Staged` is the value
- * that `stage` passes to `commit`, and must be JSON-serializable.
+ * 1. `stage` prepares a restored copy without changing the live data, and returns a JSON-serializable `Staged` value.
+ * 2. `commit` receives that value and replaces the live data with the copy. Alternatively, `rollback` discards the copy.
+ *
+ * If the database engine allows it, `commit` is atomic and keeps the old data. The methods may run on different workers, unless the
+ * source's configuration sets `host`.
+ *
+ * Holdfast manages the scratch directory `job.dir`. The directory exists when `stage` or `commit` starts, keeps its contents between
+ * attempts, and is removed after `commit` or `rollback`.
  */
 export interface InPlace<C, Staged> {
   /** The options that the driver supports for a restore in place. Holdfast rejects any other option. */
@@ -130,11 +133,15 @@ export interface InPlace<C, Staged> {
   /**
    * Replaces the live data with the copy that `stage` prepared. `staged` is the value that `stage` returned.
    *
-   * An implementation must call `job.requireConfirmed` before its first change. It must also check that the copy is still the copy that
-   * `staged` identifies, because a timed-out `stage` attempt may have kept running and overwritten it with incomplete data.
+   * Before changing any data, an implementation must:
+   * - Call `job.requireConfirmed`.
+   * - Check that the copy still matches `staged`. A timed-out `stage` attempt can keep running and overwrite the copy with partial data.
    */
   commit(job: ConfirmedJob<C>, staged: Staged): Promise<InPlaceCommitResult>
-  /** Removes the staged data outside `job.dir`, and undoes an unfinished commit. Does nothing after a finished commit. */
+  /**
+   * Undoes an unfinished commit, and removes any data that `stage` wrote outside the scratch directory `job.dir`. Does nothing after a
+   * finished commit.
+   */
   rollback?(job: RestoreJob<C>): Promise<void>
   /**
    * Lists the checks to run after the live data was replaced and the applications that use it have restarted. If a check fails, the restore
@@ -169,8 +176,8 @@ export interface ConfirmedJob<C> extends RestoreJob<C> {
   /** The operator's confirmation: the identifier of the live system to overwrite (`LiveTarget.fingerprint`), as the operator entered it. */
   confirm: string
   /**
-   * Throws CONFIRM_MISMATCH unless `confirm` equals the fingerprint (identifier) of `target`, the live system that is about to be
-   * overwritten. `target` defaults to the result of `InPlace.identify`.
+   * Checks that the operator confirmed the overwrite of this live system. Throws CONFIRM_MISMATCH if `confirm` differs from
+   * `target.fingerprint`. By default, `target` is the result of `InPlace.identify`.
    */
   requireConfirmed(target?: LiveTarget): Promise<void>
 }

@@ -167,8 +167,8 @@ type BoundMethod<M, First> = M extends (first: never, ...rest: infer Rest) => in
   ? (...args: [First] extends [never] ? Rest : [First, ...Rest]) => Result
   : undefined
 /**
- * The type of a group of driver methods as callers see it. The first parameter of each method (the job, which the wrapper builds) is
- * replaced with the type `First`, or removed if `First` is `never`.
+ * Maps the driver methods in `T` to the signatures that callers use. Each method's first parameter, the job, is replaced with a parameter
+ * of type `First`, or removed if `First` is `never`.
  */
 type Bound<T, First> = { [K in keyof T]: BoundMethod<T[K], First> }
 

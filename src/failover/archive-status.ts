@@ -1,6 +1,6 @@
 /**
- * Reads and updates `pg_wal/archive_status`, and builds the site's own archive command. A primary archives every finished segment that has
- * no `.done` file.
+ * Helpers for archiving WAL on behalf of a PostgreSQL server. They expand its `archive_command` and maintain `pg_wal/archive_status`,
+ * where a `.done` file marks a segment as archived.
  */
 import { chown, mkdir, readdir, rename, stat, writeFile } from 'node:fs/promises'
 import { join } from 'node:path'
@@ -14,15 +14,15 @@ export interface WalFileToArchive {
   name: string
   path: string
   /**
-   * A directory that contains `global/pg_control`, which archivers such as pgBackRest read. Usually the data directory. If a failover has
-   * renamed that file to keep the server from starting, this is a substitute directory.
+   * The directory from which pgBackRest reads `global/pg_control`. This is normally the data directory. A failover renames the control file
+   * of the old primary to prevent a restart, so a substitute directory is used for that server.
    */
   pgPath: string
 }
 
 /**
- * A function that returns the command for archiving one WAL file, based on the server's `archive_command`. Unless the command sets `user`,
- * it runs as the operating system user of the PostgreSQL server.
+ * Builds the command that archives one WAL file, from the server's `archive_command`. The command runs as the PostgreSQL server's operating
+ * system user, unless its `user` field is set.
  */
 export type ArchivePush = (file: WalFileToArchive) => Command
 
@@ -42,12 +42,12 @@ export async function listUnarchivedWal(walDir: string): Promise<string[]> {
 /**
  * Marks the WAL segments of earlier timelines as archived (`.done`) in a rebuilt standby.
  *
- * pg_rewind leaves these segments without a status file, so the server would archive them again once it is promoted. The last segment
- * differs from the copy in the archive. Archiving it would fail on every retry and block all later segments.
+ * pg_rewind leaves these segments unmarked, so the standby would archive them again after a promotion. The standby's copy of a timeline's
+ * last segment can differ from the archived copy. The archive would reject that segment on every retry, which blocks all later segments.
  *
- * @param dir - The data directory. Its server must be stopped.
+ * @param dir - The data directory of the standby, which must be stopped.
  * @param timeline - The primary's current timeline. Only segments of lower timelines are marked.
- * @param before - The data directory from before the rebuild. Segments that were still waiting to be archived there are not marked.
+ * @param before - A copy of the data directory from before the rebuild. Segments that await archiving in that copy are not marked.
  */
 export async function markInheritedWalArchived(dir: string, timeline: number, before: string | undefined): Promise<void> {
   const walDir = join(dir, 'pg_wal')

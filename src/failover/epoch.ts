@@ -2,9 +2,8 @@
  * Manages the fencing epoch of a failover site: a counter stored next to the PostgreSQL data directory. A workflow run raises the counter,
  * and the site then rejects commands from older runs, which carry a lower number.
  *
- * Each action that could create two primaries runs as one child process, which takes a file lock, checks the epoch and then acts. The
- * worker never holds the lock itself. A frozen worker therefore cannot block a newer run, and a stuck lock holder can be killed without
- * killing a worker.
+ * Each action that could create two primaries runs in a child process, which takes a file lock, checks the epoch and then acts. The lock
+ * belongs to the child and not to the worker, so a newer run can free the lock by killing only the child.
  */
 import { chmod, mkdir, readdir, readFile, stat, writeFile } from 'node:fs/promises'
 import { join } from 'node:path'
@@ -116,10 +115,10 @@ function hideGuardInError(error: unknown, guarded: Command, command: Command): u
 }
 
 /**
- * Raises the site's fencing epoch to `to`, so that no command of an older run can start. If the epoch's file lock is still held after
- * `patienceMs`, kills the processes that hold it.
+ * Raises the site's fencing epoch to `to`. The site then rejects commands from older workflow runs, which carry a lower epoch. Waits up to
+ * `patienceMs` for a running command to release the epoch's file lock, and then kills that command.
  *
- * @throws EPOCH_STALE if the epoch is already higher.
+ * @throws EPOCH_STALE if the epoch is already higher than `to`.
  */
 export async function raiseEpoch(site: EpochSite, to: number, { patienceMs = 3_000 } = {}): Promise<{ epoch: number; killed: number[] }> {
   await ensureEpochFolder(site)

@@ -143,8 +143,8 @@ export async function readSlotFiles(dataDir: string): Promise<SlotFile[]> {
 /**
  * Deletes the failover group's replication slot and all logical slots from a former primary. The server must be stopped.
  *
- * Their consumers follow the new primary, so the slots would retain WAL forever. PostgreSQL 17 also does not synchronize a slot if an old
- * slot has the same name.
+ * After a failover, replication clients connect to the new primary, so these unused slots would retain WAL forever. An old slot would also
+ * prevent PostgreSQL 17 from synchronizing the new primary's slot of the same name.
  */
 export async function removeObsoleteSlots(dataDir: string, groupSlot: string): Promise<void> {
   const slots = await readSlotFiles(dataDir)

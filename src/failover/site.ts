@@ -17,8 +17,8 @@ export interface Site extends WithPrograms<SiteConfig> {
 }
 
 /**
- * Returns the directory of the PostgreSQL programs for a site. The version matches the site's data directory, or the preserved copy during
- * a rebuild. A worker on another host has neither directory, and can use any client version. Does not throw if the programs are missing.
+ * Returns the directory of a site's PostgreSQL programs: the configured `binDir`, or else the installation that matches the version of the
+ * data directory. If this host has no data directory for the site, any version is accepted. Does not throw if the programs are missing.
  */
 export async function resolveSiteBinDir({ binDir, dataDir }: Pick<SiteConfig, 'binDir' | 'dataDir'>): Promise<string> {
   if (binDir !== undefined) return binDir
@@ -31,7 +31,7 @@ export interface SiteState {
   /** True if any process uses the data directory, regardless of the PID file. */
   running: boolean
   pids: number[]
-  /** The server's role. The role is also `down` if processes run but the server does not answer. `answer` then holds the error message. */
+  /** The server's role, or `down` if the role query fails. After such a failure, `answer` holds the error message. */
   role: 'primary' | 'standby' | 'down'
   answer?: string
   timeline?: number

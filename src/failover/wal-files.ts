@@ -48,8 +48,8 @@ export async function holdsSegment(path: string, start: bigint): Promise<boolean
 }
 
 /**
- * Links the segment that contains `position` into `folder`. Falls back to the archive if the local file is missing or recycled. Returns
- * false if neither has the segment.
+ * Makes the WAL segment that contains `position` available in `folder`. Creates a symbolic link to the file in the WAL directory, or
+ * fetches the segment from the archive if that file is missing or holds an older segment. Returns false if the segment is not found.
  */
 export async function linkSegment(source: WalSegmentSource, position: bigint, segmentBytes: number, folder: string): Promise<boolean> {
   const name = segmentNameAt(source.timeline, position, segmentBytes)

@@ -30,8 +30,8 @@ export interface NotificationInput {
 }
 
 /**
- * Returns the notifications and monitoring pings that are due, and the state to pass to the next call. While a repository is unreachable,
- * the problems that only its contents can confirm are reported neither as new nor as resolved.
+ * Returns the notifications and monitoring pings that are due, and the state to pass to the next call. An incident that cannot be checked
+ * because a repository is unreachable keeps its previous state.
  *
  * @param previous - The state from the previous call. Undefined on the first call.
  */
@@ -135,9 +135,9 @@ export function listDueMessages(threads: readonly IncidentThread[], at: string, 
 }
 
 /**
- * Returns true if the first message about an incident is due. Operators are notified after the delay that is configured for the severity,
- * and customers immediately. An incident that ends during the delay is not reported. An incident that had already ended when it was first
- * observed is reported immediately.
+ * Returns true if the first message about an incident is due.
+ * - An ongoing incident is due immediately for customers, and after the severity's configured delay for operators.
+ * - An ended incident is due only if it was never observed as ongoing.
  */
 function isDue({ openedAt, endedAt, since, severity, customers }: IncidentThread, at: string, config: NotificationsConfig): boolean {
   if (endedAt !== undefined) return endedAt === openedAt
@@ -169,8 +169,8 @@ const getSeverity = ({ incidents }: Pick<NotificationsConfig, 'incidents'>, kind
   incidents[kind] ?? INCIDENT_KINDS[kind]
 
 /**
- * Returns the names of the operator channels to notify for a severity: the configured channels, or else the channels of the default types.
- * If no channel has a default type, returns all operator channels, so that no incident is lost.
+ * Returns the names of the operator channels to notify for a severity. Uses the channels configured for the severity, or else the channels
+ * whose type is in `DEFAULT_CHANNEL_TYPES`. If that default selects no channel, returns all operator channels.
  */
 function selectOperatorChannels({ channels, severities }: NotificationsConfig, severity: Severity): string[] {
   const named = severities[severity].channels

@@ -22,10 +22,7 @@ export interface Incident {
   customers?: true
   /** If set, the incident is reported once, and no message is sent when it ends. */
   once?: true
-  /**
-   * The time when the incident ended (ISO 8601). Unless `isQuiet` is set, a closing message is sent even if no earlier message announced
-   * the incident.
-   */
+  /** The time when the incident ended (ISO 8601). Absent while the incident is ongoing. */
   endedAt?: string
   /** If set, a closing message is sent only if an earlier message announced the incident. */
   isQuiet?: true

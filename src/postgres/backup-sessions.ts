@@ -1,15 +1,13 @@
-/**
- * Server-side helpers for the backups of both PostgreSQL drivers. Names backup sessions, so that a retry can terminate the sessions of a
- * killed worker. Also records the current WAL position, which is used when several sources are backed up together.
- */
+/** Helpers for the backups of both PostgreSQL drivers: naming and terminating backup sessions, and recording the current WAL position. */
 import { hash } from 'node:crypto'
 import { queryRows, queryValue, withClient } from './client.ts'
 
 /**
- * Returns a name that identifies the database sessions of one backup, and stays the same across retries. Backup IDs are timestamps and may
- * be equal for two sources, so the name also includes a hash of the source's configuration.
+ * Returns the name that identifies the database sessions of one backup. The name is unique per source and backup ID, and stays the same
+ * across retries.
  */
 export function buildRunName({ name, connection, config }: { name: string; connection: string; config: object }, id: string): string {
+  // Backup IDs are timestamps, so two sources can have the same ID.
   const source = hash('sha256', JSON.stringify([name, connection, config]))
   return `${id}-${source.slice(0, 8)}`
 }

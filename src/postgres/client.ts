@@ -184,8 +184,8 @@ function connectionError(server: string, cause: unknown): HoldfastError {
 }
 
 /**
- * Matches the connection errors that indicate a connection pooler. PgBouncer reports `unsupported startup parameter: options`. If PgBouncer
- * ignores the parameter instead, `connect` throws an error that also matches.
+ * Matches the connection errors caused by a connection pooler such as PgBouncer. A pooler either rejects or drops the startup parameter
+ * `options`, and the error message contains the word "options" in both cases.
  */
 const POOLER_MESSAGE = /\boptions\b/
 

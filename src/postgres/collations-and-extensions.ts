@@ -44,8 +44,8 @@ export async function listCollationWarnings(client: Client): Promise<string[]> {
 }
 
 /**
- * Checks that the worker has the given extensions, because restores and verifications start a server from the worker's own installation.
- * Returns undefined if the worker's extensions cannot be listed.
+ * Checks that the given PostgreSQL extensions are installed on the worker, which needs them to restore or verify a backup. Returns
+ * undefined if the installed extensions cannot be listed.
  */
 export async function checkExtensions(
   binDir: string,
@@ -68,8 +68,8 @@ export async function checkExtensions(
 }
 
 /**
- * Checks that the worker has the extensions of all databases in a cluster, because a physical backup contains every database. Returns an
- * empty list if the worker has no matching server programs.
+ * Checks that the worker has every PostgreSQL extension that any database of the cluster uses. Skips the check and returns an empty list if
+ * the cluster's PostgreSQL version is not installed on the worker.
  */
 export async function checkClusterExtensions(
   client: Client,

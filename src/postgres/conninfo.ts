@@ -57,8 +57,8 @@ export function withDatabase(connection: string, dbname: string): string {
 }
 
 /**
- * Formats a database name as the connection string `dbname=…`, for use as a program argument. PostgreSQL's programs would read some plain
- * names as connection strings, and pg_amcheck reads `--database` as a pattern.
+ * Formats a database name as the connection string `dbname=…`, for use as a program argument. A bare name is unsafe: PostgreSQL's programs
+ * can misread it as a connection string or, in pg_amcheck, as a pattern.
  */
 export const databaseArgument = (dbname: string): string => formatConnection({ dbname })
 

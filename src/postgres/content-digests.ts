@@ -121,14 +121,13 @@ const CHUNK_DIGEST_SQL =
 /**
  * Returns the count and a combined digest of all large objects.
  *
- * Uses the large-object functions instead of `pg_largeobject`: only a superuser may read that catalog, and its pages can differ between
- * equal objects (a hole is restored as zeros). Objects smaller than one chunk are read without `lo_open`, which gets slower with each
- * object that a transaction opens.
+ * Does not read the `pg_largeobject` catalog, which requires a superuser and can store equal objects as different pages.
  */
 export async function measureLargeObjects(client: Client, depth: ContentOptions['depth'] = 'digests') {
   const count = Number(await queryValue(client, 'select count(*) from pg_catalog.pg_largeobject_metadata'))
   if (count === 0 || depth === 'counts') return { count, digest: '' }
   let sum = 0n
+  // The first chunk of each object is read without `lo_open`, which gets slower with each object that a transaction opens.
   for (let after = '0'; ; ) {
     const found = await queryRow<{ digest: string | null; last: string | null; long: string[] }>(
       client,
@@ -211,8 +210,8 @@ async function readSequenceValues(client: Client, sequences: readonly SequenceDe
 }
 
 /**
- * Combines two readings of the same sequences into a range for each sequence. `value` is the earlier value, and `endValue` is the later value
- * if it differs.
+ * Merges two readings of the same sequences. Each sequence keeps its `value` from `before`. If the sequence has changed, its value from
+ * `after` is added as `endValue`.
  */
 export function mergeSequenceReadings(before: Sequences, after: Sequences): Sequences {
   return Object.fromEntries(

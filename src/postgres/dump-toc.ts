@@ -30,8 +30,8 @@ export interface TocEntry {
   /** Ids of the entries that this entry depends on. */
   needs: number[]
   /**
-   * The archive section of the entry. A comment or ACL inherits the section of the preceding entry. Entries parsed from a script have no
-   * `section`, `drop` or `tablespace`.
+   * The section of the dump that the entry belongs to. A comment or ACL entry gets the section of the preceding entry. Absent, like `drop`
+   * and `tablespace`, if the dump is a plain SQL script.
    */
   section?: ArchiveSection
   /** The statement that drops the object. */
@@ -66,10 +66,7 @@ export const loadTargetName = (entry: TocEntry): string =>
 export const isLoadedDirectly = (entry: TocEntry): boolean => unquoted(loadTargetName(entry)) === unquoted(qualifiedEntryName(entry))
 const unquoted = (name: string): string => name.replaceAll('"', '')
 
-/**
- * The format codes in the header of a pg_dump archive. The directory format uses the code of the tar format, because both have the same
- * files.
- */
+/** The format codes in the header of a pg_dump archive. pg_dump writes 3, its code for tar, for the directory format too. */
 const FORMATS = { custom: 1, directory: 3 } as const
 
 /** Thrown when the buffered bytes end inside a value. The parser then waits for the next chunk. */
@@ -96,8 +93,10 @@ export function createTocParser(patch: PatchSql, findDataOffset: DataOffsetLooku
   let archive: ArchiveHeader | undefined
 
   /**
-   * Parses the next chunk of a pg_dump archive. `head` has the header and table of contents bytes that this call parsed, with any patches
-   * applied. `rest` is set once the table of contents is complete, and has the remaining bytes of the chunk.
+   * Parses the next chunk of a pg_dump archive.
+   *
+   * @returns `head`, the bytes that this call parsed and patched. Once the table of contents is complete, also returns `rest`, the bytes
+   *   that follow it.
    */
   const take = (chunk: Buffer): { head: Buffer; rest?: Buffer } => {
     pending = pending.length === 0 ? chunk : Buffer.concat([pending, chunk])

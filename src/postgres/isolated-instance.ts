@@ -109,8 +109,8 @@ export async function startInstance(options: InstanceOptions): Promise<PostgresI
 }
 
 /**
- * Reports the server's CPU and I/O usage as progress to the watchdog that detects stalls. WAL replay and checkpoints show no other
- * progress. The server is found by its pid file, because it is not a child of the worker.
+ * Registers the PostgreSQL server with the watchdog that stops stalled activities. The server's CPU and I/O usage counts as progress,
+ * because WAL replay and checkpoints produce no other sign of activity.
  */
 function watchInstance(dataDir: string): void {
   const isBusy = createUsageProbe('server')
@@ -174,14 +174,15 @@ async function stopPostmaster(dataDir: string, graceMs: number): Promise<void> {
 }
 
 /**
- * Removes the leftovers of a killed server that would block the next start: backends, shared memory, the socket and the pid file. The pid
- * may belong to a zombie process, which PostgreSQL would consider alive.
+ * Removes the backend processes, shared memory, socket and pid file that a killed PostgreSQL server left behind. These leftovers could
+ * prevent the server from starting again.
  */
 async function cleanUpAfterCrash(dataDir: string, socket: string): Promise<void> {
   const lines = await readPidFile(dataDir)
   if (!lines) return
   await stopProcessesIn(dataDir)
   await removeSharedMemory(lines)
+  // PostgreSQL does not remove these files itself if the killed server is still a zombie process.
   for (const path of [join(dataDir, 'postmaster.pid'), `${socket}.lock`, socket]) await rm(path, { force: true })
 }
 
@@ -190,8 +191,9 @@ async function readPidFile(dataDir: string): Promise<string[] | undefined> {
   return text?.split('\n')
 }
 
-/** Removes the System V shared memory segment of a killed postmaster. Line 7 of the pid file has the segment's key and id. */
+/** Removes the System V shared memory segment of a killed postmaster. `pidFile` holds the lines of its postmaster.pid. */
 async function removeSharedMemory(pidFile: string[] | undefined): Promise<void> {
+  // Line 7 of the pid file has the segment's key and ID.
   const [, segmentKey, segmentId] = /^\s*(\d+)\s+(\d+)/.exec(pidFile?.[6] ?? '') ?? []
   if (segmentId === undefined) return
   const table = await readFile('/proc/sysvipc/shm', 'utf8').catch(() => '')
@@ -282,12 +284,11 @@ const SAFE_PRELOAD_LIBRARIES = ['pg_stat_statements', 'pgaudit']
 const PRELOAD_FILE = 'holdfast.preload'
 
 /**
- * Chooses the `shared_preload_libraries` for a temporary PostgreSQL instance, and saves the list in `dataDir` for later starts. Some
- * extensions work only if preloaded. A library is chosen if it is known to be safe, the backed-up server had its extension, and it is
- * installed on this machine.
+ * Chooses the `shared_preload_libraries` for a temporary PostgreSQL instance, and saves the list in `dataDir`. The list contains the
+ * libraries of the backed-up server's extensions. Libraries that are not known to be safe, or are not installed, are left out.
  *
  * @param versions - The versions recorded in the backup's manifest, with keys such as `extension pgaudit`.
- * @param more - Additional libraries to allow. The caller must prevent their side effects.
+ * @param more - Additional libraries to treat as safe. The caller must prevent their side effects.
  */
 export async function configurePreloadLibraries(
   dataDir: string,

@@ -20,7 +20,10 @@ export interface PostgresInstallation {
 export interface ProgramRequirements {
   /** A server version such as `15.18 (Debian …)` or `15`. If omitted, the newest installation is used. */
   version?: string | undefined
-  /** If true, newer major versions match too. This is safe for dumps, but a data directory needs its own major version. */
+  /**
+   * If true, newer major versions match too. pg_dump can dump an older server, but a data directory works only with the major version that
+   * created it.
+   */
   newer?: boolean
   /** If true, the installation must include the server programs, which are needed to start an instance or read a data directory. */
   server?: boolean

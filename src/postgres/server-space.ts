@@ -49,8 +49,8 @@ export async function readTablespaceFreeSpace(client: Client): Promise<{ name: s
 }
 
 /**
- * Returns the bytes needed per tablespace, with the database's default tablespace first. Sizes in other tablespaces come from statistics,
- * because measuring them would take locks.
+ * Returns the bytes that a second copy of the database needs in each tablespace, plus 10%. The default tablespace comes first. The sizes in
+ * other tablespaces are estimated from statistics, because measuring a relation would lock it.
  */
 async function listSpaceRequirements(client: Client, databaseBytes: number): Promise<SpaceRequirement[]> {
   const { rows } = await client.query<SpaceRequirement>(

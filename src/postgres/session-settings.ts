@@ -1,9 +1,8 @@
 /**
  * Configures Holdfast's PostgreSQL sessions (settings, search path and `application_name`), and monitors them for stalls.
  *
- * A database owner can set a search path with functions and operators that shadow the built-in ones, which a superuser's session would then
- * run. The owner can also set timeouts that abort a backup, a missing library that blocks all connections, or unexpected date and quoting
- * styles. These settings override all of that.
+ * Holdfast overrides the database's default settings, because the database owner controls those defaults. For example, the owner could set
+ * a timeout that aborts backups, or a search path that makes a superuser's session run the owner's functions.
  */
 import type { Client } from 'pg'
 import { messageOf } from '../core/errors.ts'
@@ -13,8 +12,8 @@ import { type ConnectionParams, describeConnection, formatConnection, parseConne
 /**
  * PostgreSQL settings that every Holdfast session sends when it connects. They override the defaults of the database and the role.
  *
- * `default_transaction_read_only` is not overridden here. Holdfast uses test writes to check that applications can write, so those writes
- * must fail in a read-only database.
+ * Do not add `default_transaction_read_only`. Holdfast checks with a test write that applications can write to a database, and overriding
+ * that setting would let the test pass in a read-only database.
  */
 const STARTUP_SETTINGS: Readonly<Record<string, string>> = {
   statement_timeout: '0',
@@ -58,16 +57,16 @@ const SEARCH_PATH = 'pg_catalog,pg_temp'
  */
 export const USER_SEARCH_PATH = `unnest(current_setting('holdfast.schemas')::name[]) with ordinality path (schema, at)`
 
-/**
- * SQL expression that is true if the login role is a superuser. Only superuser sessions switch back to their login role after connecting.
- * Other users may get their privileges from a default role (`alter role … set role`), and must keep it.
- */
+/** SQL expression that is true if the session's login role is a superuser, regardless of the current role. */
 const IS_SUPERUSER = `(select r.rolsuper from pg_catalog.pg_roles r where r.rolname operator(pg_catalog.=) session_user)`
 
 /**
- * The first SQL statement of every session. It restricts `search_path` to system schemas, so that user-defined functions cannot shadow
- * built-in ones. The path is not set as a connection option, because `reset search_path` must still return to the user's path. This
- * statement itself runs with the user's path, so all its names and operators are schema-qualified.
+ * The first SQL statement of every session. Restricts `search_path` to system schemas, so that user-defined functions cannot shadow
+ * built-in ones. The statement itself still runs with the user's path, so every name and operator in it must be schema-qualified.
+ *
+ * Setting the path as a connection option instead would prevent `reset search_path` from restoring the user's path.
+ *
+ * Also resets a superuser's session to its login role. Other users keep their default role, which may be the source of their privileges.
  */
 const BEGIN_SESSION_SQL = `select pg_catalog.set_config('holdfast.schemas', pg_catalog.current_schemas(true)::pg_catalog.text, false),
   pg_catalog.set_config('search_path', '${SEARCH_PATH}', false),

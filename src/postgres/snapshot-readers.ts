@@ -4,7 +4,7 @@ import { type Client, closeSession, connect, type ConnectOptions, queryRow, quer
 
 /** Open sessions that all see the same snapshot. */
 export interface SnapshotReaders {
-  /** The open sessions, each in a read-only transaction on the shared snapshot. If the snapshot is new, the first session exported it. */
+  /** The open sessions, each in a read-only transaction on the shared snapshot. */
   clients: readonly [Client, ...Client[]]
   snapshot: string
   /** The server's time (ISO 8601, UTC) and WAL position, read right after the snapshot was exported or imported. */
@@ -15,9 +15,13 @@ export interface SnapshotReaders {
 const BEGIN = 'begin transaction isolation level repeatable read read only'
 
 /**
- * Runs `use` with `count` sessions (default 1) in read-only transactions on one snapshot, and closes the sessions afterwards. A new
- * snapshot is exported unless the option `snapshot` names an existing one. `lockWaitMs` defaults to 60 seconds. Aborting the signal cancels
- * running queries.
+ * Opens read-only sessions that share one PostgreSQL snapshot, passes them to `use`, and closes them afterwards.
+ *
+ * Options:
+ * - `count`: the number of sessions. Defaults to 1.
+ * - `snapshot`: the ID of an exported snapshot to use. Defaults to a new snapshot.
+ * - `lockWaitMs`: the lock timeout. Defaults to 60 seconds.
+ * - `signal`: cancels running queries when aborted.
  */
 export async function withReaders<T>(
   connection: string,

@@ -26,11 +26,10 @@ const ATTVER_PREFIX = Buffer.from('pg_attver=')
 const SET_COLUMN_OPTIONS = /^ALTER (?:FOREIGN )?TABLE ONLY .* ALTER COLUMN .* SET \((.*)\);$/gm
 
 /**
- * Removes the internal column option `pg_attver` from the statements in `sql`, in place. Pads with spaces, because a pg_dump archive stores
- * the length of each statement.
+ * Removes the internal column option `pg_attver` from dumped SQL, because servers that do not support the option reject it. PostgreSQL sets
+ * the option on new columns since the November 2026 minor releases, and older versions of pg_dump include it in dumps.
  *
- * Since the November 2026 minor releases, PostgreSQL sets this option on new columns. An older pg_dump includes the option in the dump, and
- * a server without support for the option rejects the statement.
+ * Modifies `sql` in place. Each statement is padded to its original length, because a pg_dump archive stores that length.
  */
 export function blankAttverOptions(sql: Buffer): void {
   if (!sql.includes(ATTVER_PREFIX)) return

@@ -152,9 +152,9 @@ export interface UserQuery extends ConnectOptions {
 /**
  * Runs a user-defined query in a read-only transaction and returns its rows as arrays. Server errors are thrown.
  *
- * The query uses the database's search path, so that unqualified table names work. An unprivileged role may have put a function or operator
- * on that path that overrides a built-in, and its code must not run as a superuser. If such an object exists, a superuser session runs the
- * query as a less privileged role. A standby does not allow that method, so there the query runs without the search path.
+ * The query uses the database's search path, so that unqualified table names work. That is unsafe for a superuser session if another role
+ * has overridden a built-in function or operator on the path. In that case, the query runs as a less privileged role on a primary, and
+ * without the search path on a standby.
  */
 export async function runUserSql(connection: string, { sql, ...options }: UserQuery): Promise<unknown[][]> {
   return withClient(connection, options, async (client) => {
@@ -193,8 +193,8 @@ const SEARCH_PATH_RISK_SQL = `select current_setting('is_superuser') = 'on' as s
   where n.nspname <> 'pg_catalog' and not r.rolsuper) as shadowing`
 
 /**
- * Runs a user-defined query without the database's search path, so that an untrusted function on that path cannot run as a superuser. Used
- * on a standby, which is read-only and so cannot create the temporary function that `runAsRole` needs.
+ * Runs a user-defined query without the database's search path, so that an untrusted function on that path cannot run as a superuser. This
+ * is the fallback for a standby. `runAsRole` does not work on a standby, because it has to create a temporary function.
  */
 async function runWithoutSearchPath(client: Client, sql: string, { name, owner }: ShadowingObject): Promise<unknown[][]> {
   await client.query('begin read only')

@@ -15,8 +15,8 @@ export function nodeCommand(program: string, args: readonly string[] = []): Comm
 }
 
 /**
- * Returns the directory of the compile cache, or undefined if NODE_COMPILE_CACHE is already set. Each user has a separate directory,
- * because write access to the cache allows running arbitrary code.
+ * Returns the directory for Node's compile cache, or undefined if NODE_COMPILE_CACHE already names a directory. Users must not share the
+ * directory, because anyone who can write to the cache can inject code.
  */
 function cacheFolder({ HOLDFAST_CACHE, HOME, NODE_COMPILE_CACHE }: NodeJS.ProcessEnv): string | undefined {
   const cache = HOLDFAST_CACHE || (HOME && join(HOME, '.cache/holdfast'))

@@ -12,8 +12,8 @@ export interface MapOrderedLimits<T> {
 }
 
 /**
- * Runs `work` on several items concurrently, and yields the results in input order. It waits for all started work before it ends, even if
- * the consumer stops early.
+ * Runs `work` on several items concurrently, and yields the results in input order. The generator does not finish until every started
+ * `work` call has settled, even if the consumer stops early.
  */
 export async function* mapOrdered<T, R>(
   items: AsyncIterable<T>,

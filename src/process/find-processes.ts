@@ -74,11 +74,11 @@ async function selectInside(root: string, directories: Map<number, string>): Pro
 }
 
 /**
- * Returns the PID of a process that may be a server running in the folder `root`, although its working directory cannot be read. `denied`
- * lists the PIDs whose working directory is unreadable.
+ * Searches the processes that cannot be inspected for a server that may be running in the folder `root`, and returns its PID.
  *
- * A process matches if it runs as the folder's owner, and either appears in `postmaster.pid` or names the folder on its command line. If
- * the owner is not in `readableUids` (the users whose processes can be inspected), every process of the owner matches.
+ * @param denied - PIDs of the processes whose working directory is unreadable.
+ * @param readableUids - Users whose processes the worker can normally inspect. If the folder's owner is not listed, any process of the
+ *   owner counts as a possible server.
  */
 async function findHiddenServer(root: string, denied: number[], readableUids: number[]): Promise<number | undefined> {
   const folder = await stat(root).catch(ifMissing(undefined))

@@ -103,8 +103,10 @@ function basicAuthHeader({ username, password }: URL): { authorization?: string 
 const pools = new Map<string, Agent>()
 
 /**
- * Returns the shared connection pool for a certificate authority. Idle connections close after a few seconds, and do not keep the process
- * alive. `bodyTimeout` is for libraries that send their own requests through the pool.
+ * Returns a shared HTTP connection pool. Idle connections close after a few seconds, and do not keep the process alive.
+ *
+ * @param ca - The CA certificate to trust, or undefined for the default certificates.
+ * @param bodyTimeout - The longest pause in a response body, in milliseconds. 0 means no limit.
  */
 export function getConnectionPool(ca: string | undefined, bodyTimeout = 0): Agent {
   const key = `${bodyTimeout} ${ca}`

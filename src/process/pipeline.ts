@@ -168,9 +168,10 @@ async function stopAndDiagnose(chain: SupervisedChain, error: unknown): Promise<
 }
 
 /**
- * Returns the error of the program that caused a pipeline to fail, ignoring programs that failed only with a broken pipe. Prefers the first
- * failed program in pipeline order that wrote to stderr. The order of exits is unreliable, because a program may close its output before it
- * exits, which makes the next program fail first.
+ * Returns the error of the program that most likely caused a pipeline to fail. Prefers the leftmost failed program that wrote to stderr and
+ * did not fail with a broken pipe.
+ *
+ * Exit order is only a fallback: a failing program may close its output early, so that the next program exits first.
  */
 function findRootCause(stages: Stage[]): HoldfastError {
   const byExit = listFailedStages(stages).sort((a, b) => a.ended.at - b.ended.at)

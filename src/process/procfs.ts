@@ -1,8 +1,8 @@
 /**
- * Reads the status and resource usage of processes from /proc. `readProc` distinguishes "permission denied" from "no such process".
+ * Reads the status and resource usage of processes from /proc.
  *
- * Root needs CAP_SYS_PTRACE to read `cwd`, `fd`, `fdinfo` and `environ` of another user's process, and containers drop that capability by
- * default. The owner of the process does not need it, so root repeats a denied read as the owner.
+ * In a container, root usually lacks CAP_SYS_PTRACE, and so cannot read `cwd`, `fd`, `fdinfo` or `environ` of another user's process. If
+ * such a read is denied, root repeats the read as the user who owns the process.
  *
  * @see https://man7.org/linux/man-pages/man2/ptrace.2.html, "Ptrace access mode checking"
  */
@@ -53,10 +53,11 @@ export async function readOwner(pid: number): Promise<{ uid: number; gid: number
 }
 
 /**
- * Reads the /proc entries of other users' processes, by running a program once as each owner. Does nothing unless the worker is root.
+ * Reads the /proc entries of other users' processes. Runs `program` once for each user who owns any of `pids`, as that user. Does nothing
+ * unless the worker is root.
  *
- * @param buildArgs - Builds the arguments for the processes of one owner. The program must end each output record with a NUL byte.
- * @returns The output records, and the users that the program ran as. A process that is still unreadable has no record.
+ * @param buildArgs - Builds the program's arguments from one user's PIDs. The program must end each output record with a NUL byte.
+ * @returns The output records, and the IDs of the users that the program ran as. An unreadable process has no record.
  */
 export async function readAsOwners(
   pids: readonly number[],
@@ -100,11 +101,11 @@ interface Usage {
 }
 
 /**
- * The kind of a program that is monitored for stalls. The kind determines which activity counts as progress.
+ * The kind of a program that is monitored for stalls. Each kind has its own definition of progress:
  *
- * - `tool`: any written byte.
- * - `server`: CPU or I/O above a threshold, because an idle server also writes a little.
- * - `helper` (a Node program of Holdfast): I/O above a threshold. CPU is ignored, because a helper polls while it waits.
+ * - `tool`: the program writes any data.
+ * - `server`: CPU use or I/O exceeds the level of an idle server.
+ * - `helper` (a Node program of Holdfast): I/O exceeds a threshold. CPU use is ignored, because a waiting helper uses CPU to poll.
  */
 export type ProgramKind = 'tool' | 'server' | 'helper'
 

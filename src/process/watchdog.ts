@@ -76,10 +76,7 @@ export class Watchdog {
     return this.#abandoned.signal
   }
 
-  /**
-   * True if the activity attempt has reported no progress for longer than `timeoutMs`. Time during which the timeout was suspended also
-   * counts, so this can be true although the watchdog has not aborted the attempt.
-   */
+  /** True if the last progress report is older than `timeoutMs`, even if the timeout is currently suspended. */
   get isOverdue(): boolean {
     return this.#silentMs > this.timeoutMs
   }
@@ -177,8 +174,9 @@ function raceTimeout<T>(ms: number, work: Promise<T>): Promise<T | undefined> {
 export const currentWatchdog = (): Watchdog | undefined => storage.getStore()?.watchdog
 
 /**
- * Returns the watchdog to report progress to. Returns undefined inside `asPolling`, because polling does not count as progress. To report
- * progress from an event callback, call this function beforehand: the callback may run in another async context.
+ * Returns the watchdog that receives progress reports, or undefined inside `asPolling` (polling does not count as progress).
+ *
+ * The result depends on the async context. For use in an event callback, get the watchdog before registering the callback.
  */
 export function progressWatchdog(): Watchdog | undefined {
   const store = storage.getStore()

@@ -39,11 +39,10 @@ export async function tryRepositories<Repository, T>(
 }
 
 /**
- * Calls `read` on a WAL archive. If the data is damaged or has an invalid signature, repeats the call on each of the archive's repositories
- * until a call returns a value.
+ * Calls `read` on a WAL archive. After an integrity or signature error, uses each replica of the archive until `read` returns a value.
  *
- * @returns The value (`found`). If a replica supplied the value, `fallback` has that replica and the message of the original error.
- * @throws The original error if no repository returns a value.
+ * @returns The value in `found`. If a replica supplied the value, `fallback` has the replica and the message of the first error.
+ * @throws The first error if no replica supplies a value.
  */
 export async function readWalWithFallback<T>(
   archive: FetchableWalArchive,

@@ -30,9 +30,9 @@ const MAX_REFRESH_WAIT_MS = 2_000
 /**
  * Creates a cache for the result of the function `load`.
  *
- * @param everyMs - The minimum pause between refreshes.
- * @param isComplete - Returns false for a partial result, for example while a server starts. The next refresh then follows after the
- *   minimum pause.
+ * @param everyMs - The minimum pause between refreshes. The pause grows if `load` is slow.
+ * @param isComplete - Returns false for a partial result, for example while a server starts. A partial result is refreshed after `everyMs`,
+ *   however slow `load` was.
  */
 export function createRefreshingCache<T>(
   load: () => Promise<T>,

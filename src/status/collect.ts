@@ -18,7 +18,7 @@ import { createKeyedCache } from './cache.ts'
 export interface CollectorOptions {
   config: Config
   services: CatalogProvider & WalDrivers
-  /** Returns a connected Temporal client, or throws TEMPORAL_UNREACHABLE. Without this function, only the repositories are read. */
+  /** Connects to Temporal, or throws TEMPORAL_UNREACHABLE. If this option is omitted, the overview uses only repository data. */
   client?(): Promise<Client>
 }
 

@@ -8,8 +8,8 @@ import type { SourceStatus } from './recovery-objectives.ts'
 /**
  * Returns the workflow ID of a failed backup that should still be reported, if any.
  *
- * A failure is normally no longer reported once a later backup has completed. The failure of a scheduled backup is still reported if all
- * later backups are incremental, differential or pre-restore backups, until the same schedule runs again. Cancelled runs are ignored.
+ * A later completed backup normally clears a failure. However, an incremental, differential or pre-restore backup does not clear the
+ * failure of another schedule's backup. Cancelled runs are ignored.
  */
 export function findUnresolvedBackupFailure(runs: readonly RunListing[], points: readonly PointSummary[]): string | undefined {
   const getEndTime = ({ endedAt = '' }: RunListing) => Date.parse(endedAt)
@@ -63,8 +63,8 @@ export function failedRuns({ runs, sources, keys, at }: FailedRunsInput): RunLis
 }
 
 /**
- * Matches the timestamp that Temporal appends to the workflow ID of a scheduled run. In the ID of a backup's child workflow, a fixed suffix
- * follows the timestamp.
+ * Matches the timestamp that Temporal appends to the workflow ID of a scheduled run. Also matches in the IDs of a scheduled backup's child
+ * workflows, where a suffix such as `/verification` follows the timestamp.
  */
 const SCHEDULED_TIME_SUFFIX = /(?<=[^/])-\d{4}-\d\d-\d\dT[\d:.]+Z(?=$|(\/[^/]+)?\/(verification|retention|replicas\/[^/]+)$)/
 /** Returns true if a run was started manually. Returns false for scheduled runs and for the child workflows of scheduled backups. */

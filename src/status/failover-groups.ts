@@ -31,7 +31,7 @@ export interface GroupOverview {
     failing: { name: string; detail: string }[]
   }
   lastSwitch?: LastSwitch
-  /** The latest run of the failover readiness check, if that run failed. `checked` then comes from an earlier run and may be outdated. */
+  /** The latest readiness check, set only if its workflow run failed. In that case, `checked` holds an older result. */
   failedCheck?: RunListing
   /** The suggested CLI command: a planned failover if the group is ready, and otherwise a readiness check. */
   command: string
@@ -45,8 +45,10 @@ export const isCompletedReadinessCheck = ({ type, outcome }: RunListing): boolea
 export const isEndedSwitch = ({ type, endedAt }: RunListing): boolean => SWITCH_WORKFLOWS.includes(type) && endedAt !== undefined
 
 /**
- * Builds the overview of a group from `runs`, sorted newest first. `plan` is the result of the newest readiness check, and `report` the
- * result of the newest failover or failback.
+ * Builds the overview of a failover group.
+ *
+ * @param runs - Workflow runs, newest first.
+ * @param results - `plan` is the result of the newest readiness check. `report` is the result of the newest failover or failback.
  */
 export function buildGroupOverview(
   group: string,
@@ -77,8 +79,8 @@ export function isGroupReady(group: GroupOverview): boolean | undefined {
 }
 
 /**
- * Returns the current primary and standby sites of a group. They are taken from the last readiness check, or from a later failover or
- * failback. `isChecked` is true if the readiness check was used.
+ * Returns the current primary and standby sites of a failover group, according to the most recent readiness check, failover or failback.
+ * `isChecked` is true if the result comes from a readiness check.
  */
 export function getCurrentSites({ checked, lastSwitch }: GroupOverview): { primary?: string; standby?: string; isChecked: boolean } {
   const { from, to, endedAt = '' } = lastSwitch ?? {}

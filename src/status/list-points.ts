@@ -42,8 +42,10 @@ export interface PointListing {
 export type ListingCaches = Map<string, ListingCache>
 
 /**
- * Lists the recovery points of one source or of all sources. A replicated recovery point is listed once. An unreadable repository is
- * reported in `problems` if it takes part in replication, and otherwise causes an error. Also throws if no repository is readable.
+ * Lists the recovery points of one source or of all sources. A replicated recovery point is listed once.
+ *
+ * Throws if a repository is unreadable. If that repository takes part in replication and another repository is readable, the failure is
+ * reported in `problems` instead.
  */
 export async function listRecoveryPoints(
   { catalog }: CatalogProvider,

@@ -32,8 +32,8 @@ export interface SourceFacts extends SourceStatus {
   /** True if all repositories of the source are unreachable. The other fields are then meaningless. */
   isUnknown?: true
   /**
-   * The name of the source's primary repository, if that repository is reachable but lacks the newest recovery point, which then exists
-   * only in a replica.
+   * Set if the newest recovery point exists only in a replica. The value is the name of the primary repository, which is reachable but
+   * lacks that recovery point.
    */
   notInPrimary?: string
   /** Number of items that the newest backup could not read, if any. */

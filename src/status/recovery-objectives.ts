@@ -83,8 +83,10 @@ export function computeObjectiveStatus({ objectives, verified, restoreSeconds, w
 }
 
 /**
- * Estimates how many seconds of writes would be lost if the source failed now. The lag of the WAL archive is taken from its last
- * inspection, because listing the archive on every call is too expensive.
+ * Estimates how many seconds of writes would be lost if the source failed now.
+ *
+ * @param verified - The newest verified recovery point.
+ * @param wal - The recoverable time ranges of the WAL archive, as of its last inspection. The archive is not read again.
  */
 function estimateLossSeconds(verified: PointSummary, wal: ObservedWindows | undefined, now: number): number {
   const sincePoint = (now - Date.parse(verified.createdAt)) / 1000
@@ -107,8 +109,8 @@ export const missesRto = ({ restoreSeconds = 0, rtoSeconds = Number.POSITIVE_INF
   restoreSeconds > rtoSeconds
 
 /**
- * Returns a message if the source misses its recovery point objective or recovery time objective. The message omits the measured value,
- * which keeps growing, because every change of the text triggers a notification.
+ * Returns a message if the source misses its recovery point objective or recovery time objective. The message contains no measured value,
+ * because each change of the text would trigger another notification.
  */
 export function describeMissedObjective(status: ObjectiveStatus): string | undefined {
   if (missesRpo(status)) return `Potential data loss exceeds the objective of ${formatDuration(status.rpoSeconds ?? 0)}`

@@ -21,10 +21,7 @@ export interface ScheduleStatus {
 
 /** The delay after which a scheduled run counts as missed. Jitter, a busy worker or a server restart can cause shorter delays. */
 const GRACE_MS = 3_600_000
-/**
- * How long a scheduled backup may be overdue before it is reported as skipped. This time only needs to cover the schedule's random start
- * delay (jitter).
- */
+/** How long a scheduled backup may be overdue before it is reported as skipped. Must cover the schedule's random start delay (jitter). */
 const BACKUP_GRACE_MS = 60_000
 const BACKUP_WORKFLOWS: readonly DesiredSchedule['workflowType'][] = ['backup', 'backupSet']
 
@@ -79,8 +76,8 @@ function wasMissed({ info }: ScheduleDescription, due: number | undefined): bool
 }
 
 /**
- * Returns true if `due` (epoch milliseconds) is outside the hours in which the source allows backups. The run that started then waits for
- * the next backup window. Temporal skips the schedule's later runs in the meantime, which is expected and not a fault.
+ * Returns true if the backup scheduled for `due` (epoch milliseconds) has to wait, because the source allows no backups at that time. While
+ * a run waits, Temporal skips the schedule's later runs. Those skipped runs are not a fault.
  */
 function waitsForWindow({ sources }: Config, { workflowType, input }: DesiredSchedule, due: number | undefined): boolean {
   const windows = sources[input['source'] ?? '']?.windows

@@ -13,7 +13,10 @@ import { findTable, type TableInfo } from './table-info.ts'
 export type TableRestorePlan = { table: TableInfo; target: string } & (
   | { way: 'recreate' }
   | { way: 'merge'; existing: TableInfo; key: string[] }
-  /** The rows are written to a new table. `reason` explains why they cannot be merged, and is absent if the user asked for a new table. */
+  /**
+   * Writes the restored rows to a new table. If the user did not ask for a new table, `reason` explains why the rows cannot be merged into
+   * the live table.
+   */
   | { way: 'new table'; reason?: string }
 )
 type MergePlan = Extract<TableRestorePlan, { way: 'merge' }>

@@ -11,8 +11,10 @@ const UNVALIDATED_CHECKS_SQL = `select conrelid::regclass::text as table, quote_
     and conrelid = any($1::regclass[]) order by 1, 2`
 
 /**
- * Validates the NOT VALID check constraints of a recreated table, without blocking readers or writers. A constraint that reads other tables
- * may be NOT VALID only because the rows of those tables were not restored.
+ * Validates the NOT VALID check constraints of a recreated table, without blocking readers or writers.
+ *
+ * A constraint that queries other tables may have been marked NOT VALID because those tables were empty in the temporary restore. Such a
+ * constraint can pass validation in the live database.
  *
  * @returns A warning for each failure, with the statement to retry.
  */
@@ -33,8 +35,8 @@ export async function validateCheckConstraints(live: Client, { tree }: TableInfo
 }
 
 /**
- * Returns statements that add a partition's inherited NOT VALID check constraints. pg_dump omits these constraints, but ATTACH PARTITION
- * requires them, with the same validity as in the live parent table.
+ * Returns statements that add to a restored partition the NOT VALID check constraints that it inherits from its parent table. pg_dump omits
+ * these constraints, but ATTACH PARTITION requires them. The definitions are read from the live parent table, so that they match.
  */
 export async function buildInheritedCheckSql({ restored, live }: TableRestoreSessions, { name }: TableInfo): Promise<string[]> {
   const { rows } = await restored.query<{ parent: string; check: string }>(

@@ -1,5 +1,6 @@
 /**
- * Builds the statements that create a table and its privileges in the live database, ordered to block applications as little as possible.
+ * Builds the statements that create a table in the live database and grant its privileges. The statements are ordered to minimize the time
+ * for which their locks block applications.
  */
 import { join } from 'node:path'
 import { buffer } from 'node:stream/consumers'

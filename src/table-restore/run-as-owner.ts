@@ -1,8 +1,8 @@
 /**
- * Runs statements with the privileges of a table's owner. All functions need an open transaction.
+ * Runs statements with the privileges of a table's owner. Every function in this module needs an open transaction.
  *
- * Triggers, defaults, check constraints and generated columns execute code that the owner controls. They run inside a SECURITY DEFINER
- * function, because after SET ROLE that code could switch back to the session's role.
+ * Writing to a table can execute the owner's code, for example in a trigger or a default. SET ROLE is not enough protection, because that
+ * code could switch back to the session's role. The statements therefore run in a SECURITY DEFINER function, which forbids role changes.
  */
 import { type Client, queryColumn } from '../postgres/client.ts'
 import { NO_EVENT_TRIGGERS, USER_SEARCH_PATH } from '../postgres/session-settings.ts'
@@ -13,15 +13,13 @@ import { generateTempName } from './sessions.ts'
 interface RunAsOwnerOptions {
   /** If true, enables triggers for these statements in a session that has them disabled. */
   enableTriggers?: boolean
-  /**
-   * If true, runs the statements as a temporary role with BYPASSRLS. The alternative, disabling row-level security, would lock the table.
-   */
+  /** If true, bypasses row-level security by running the statements as a temporary role with BYPASSRLS. */
   bypassPolicies?: boolean
 }
 
 /**
- * SQL that switches the session to the settings that applications use. `pg_catalog` comes first on the search path, so that built-in names
- * cannot be shadowed.
+ * SQL that applies an application's time zone, row security and search path, before statements run as a table's owner.
+ * `pg_catalog` comes first on the search path, so that built-in names cannot be shadowed.
  */
 const ENTER_OWNER_SQL = `reset timezone; set row_security = on; select set_config('search_path', concat_ws(',', 'pg_catalog',
   (select string_agg(quote_ident(path.schema), ',' order by path.at) from ${USER_SEARCH_PATH}), 'pg_temp'), false)`
@@ -43,6 +41,7 @@ export async function runAsOwner(
   const role = options.bypassPolicies ? name : quoteIdentifier(owner)
   const steps = statements.map((sql) => `execute ${live.escapeLiteral(sql)};`).join(' ')
   const body = `declare count int8; begin ${steps} get diagnostics count = row_count; return count; end`
+  // Disabling row-level security instead would lock the table.
   if (options.bypassPolicies) await live.query(`create role ${role} bypassrls in role ${quoteIdentifier(owner)}`)
   await live.query(`create function pg_temp.${name}() returns int8 language plpgsql security definer as ${live.escapeLiteral(body)};
     alter function pg_temp.${name}() owner to ${role}; ${options.enableTriggers ? 'reset session_replication_role;' : ''} ${ENTER_OWNER_SQL}`)
@@ -53,12 +52,13 @@ export async function runAsOwner(
 }
 
 /**
- * Fires the deferred triggers as the table's owner. At commit time, the triggers would run as the session's role instead. Repeats until no
- * rows change, because a trigger can queue more deferred triggers.
+ * Fires pending deferred triggers as the table's owner. Call this function before the commit, which would otherwise fire the triggers with
+ * the privileges of the session's role.
  */
 export async function fireDeferredTriggers(live: Client, owner: string, options: RunAsOwnerOptions): Promise<void> {
   const countWrites = async () =>
     String(await queryColumn(live, 'select sum(n_tup_ins + n_tup_upd + n_tup_del) from pg_stat_xact_user_tables'))
+  // A trigger can queue more deferred triggers, so repeat until no rows change.
   for (let before = '', now = await countWrites(); now !== before; before = now, now = await countWrites())
     await runAsOwner(live, owner, ['set constraints all immediate'], options)
 }

@@ -53,11 +53,11 @@ async function findRestartedSequences(sessions: TableRestoreSessions, { table }:
 }
 
 /**
- * Checks that backed-up rows can be merged into a live table whose key sequence was reset after the backup. New live rows may then have the
- * keys of old rows, so references to an old row would point to an unrelated new row.
+ * Checks that a live table has not reused the keys of the rows to be restored. Keys can be reused if the table's sequence was reset after
+ * the backup. Merging the backup into such a table would confuse old rows with unrelated new rows.
  *
- * @param changed - SQL that selects the rows whose key exists in both the backup and the live table, with different values.
- * @throws SOURCE_UNFIT if a sequence was reset and such rows exist.
+ * @param changed - SQL that selects the rows that have the same key but different values in the backup and the live table.
+ * @throws SOURCE_UNFIT if a sequence was reset and `changed` returns rows.
  */
 export async function requireNoReusedKeys(sessions: TableRestoreSessions, plan: TableRestorePlan, changed: string): Promise<void> {
   const [sequence] = await findRestartedSequences(sessions, plan)

@@ -11,8 +11,9 @@ export interface TableRestoreSessions {
 }
 
 /**
- * Settings that make the restored and the live session format values identically. `client_connection_check_interval` ends a query and
- * releases its locks soon after the worker dies. JIT is off, because it would compile code for each of thousands of partitions.
+ * Settings for the sessions on the restored and the live database. Most of them make both sessions format values identically. In addition:
+ * - `client_connection_check_interval` makes the server release a query's locks soon after the worker dies.
+ * - `jit = off` avoids compiling code for each of thousands of partitions.
  */
 const SESSION_SETTINGS_SQL = `set timezone = 'UTC'; set intervalstyle = postgres; set extra_float_digits = 3; set bytea_output = hex; set xmloption = content;
   set lc_monetary = 'C'; set client_encoding = 'UTF8'; set jit = off;

@@ -48,8 +48,10 @@ export async function selectRowsToCopy(sessions: TableRestoreSessions, plan: Tab
 const getWritableColumns = ({ columns }: TableInfo): TableColumn[] => columns.filter(({ isGenerated }) => !isGenerated)
 
 /**
- * Copies rows as text into a temporary table of the live database. Converting the text to column types runs domain constraints, which are
- * untrusted code. The conversion is therefore left to the final INSERT, which runs as the table's owner.
+ * Copies rows as text into a temporary table of the live database. Returns the row count and an INSERT statement that converts the text to
+ * the column types and writes the rows to the target table.
+ *
+ * Run the INSERT as the table's owner, because the conversion evaluates domain constraints, which may contain untrusted code.
  */
 export async function stageRows({ restored, live }: TableRestoreSessions, { from, to, isMerged }: RowsToCopy): Promise<StagedRows> {
   const { name, columns, bareOwner } = to

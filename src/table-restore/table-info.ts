@@ -35,8 +35,8 @@ export interface TableInfo {
   /** The tables that this table's foreign keys refer to. */
   references: string[]
   /**
-   * Objects that DROP … CASCADE also removes: views, publication memberships, and foreign keys, policies, defaults or functions that use
-   * the table.
+   * The dependent objects that dropping the table with CASCADE would also remove, such as views, foreign keys, policies and publication
+   * memberships.
    */
   dependents: string[]
 }
@@ -77,9 +77,10 @@ export async function findTable(client: Client, typed: string): Promise<TableInf
 }
 
 /**
- * Query for the unique keys that can match restored rows with live rows. Partial keys, expression keys and keys with nullable columns are
- * excluded because they allow duplicates. No key qualifies if the table has a deferrable key, which ON CONFLICT rejects. The same applies
- * if the table has inheritance children other than partitions, because keys do not cover those children.
+ * Query for the unique keys of a table that INSERT … ON CONFLICT can use to match restored rows with live rows.
+ *
+ * Excludes partial keys, expression keys, and keys that allow duplicate NULLs. Returns no keys if the table has a deferrable key, which ON
+ * CONFLICT rejects, or non-partition child tables, whose rows the keys do not cover.
  */
 const MERGE_KEYS_SQL = `select array_agg(quote_ident(a.attname) order by a.attname::text) as columns
   from pg_index i join pg_attribute a on a.attrelid = c.oid and a.attnum = any ((i.indkey::int2[])[0:i.indnkeyatts - 1])
@@ -91,7 +92,8 @@ const MERGE_KEYS_SQL = `select array_agg(quote_ident(a.attname) order by a.attna
   order by i.indisprimary desc, i.indexrelid`
 
 /**
- * Query for the other objects that depend on a table, its views, their row types or its sequences. The returned names are not localized.
+ * Query for the objects, other than views and foreign keys, that dropping a table with CASCADE would remove. Includes indirect dependents,
+ * such as a function that uses the row type of a view on the table. The returned names are not localized.
  */
 const OTHER_DEPENDENTS_SQL = `with dropped (classid, objid) as (
     select 'pg_class'::regclass, oid from views

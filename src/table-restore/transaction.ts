@@ -35,8 +35,8 @@ type WriteTablesOptions = TransactionOptions & { isSuperuser: boolean }
 export const INTO_HINT = 'To get all rows in a new table, add --into NAME'
 
 /**
- * Creates and fills all target tables in one transaction of the live database. The transaction never waits for the restored instance,
- * because all rows were read beforehand.
+ * Creates and fills all target tables in one transaction of the live database. The rows must already have been read from the backup, so
+ * that the transaction does not hold locks while waiting for them.
  */
 export async function writeTables(live: Client, all: readonly PreparedTable[], options: WriteTablesOptions): Promise<CopiedTables> {
   await live.query('begin')

@@ -126,8 +126,9 @@ export function ignoreMissingSchedule(error: unknown): undefined {
 type ScheduleChanges = Record<'create' | 'update' | 'delete' | 'unchanged', string[]>
 
 /**
- * The memo key that stores the hash of a schedule's definition. Changes are detected by hash, because the server returns schedules in a
- * normalized form. The hash is in the workflow's memo, because an update cannot change the schedule's own memo.
+ * The memo key for the hash of a schedule's definition. Holdfast compares hashes to detect changes, because Temporal returns definitions in
+ * a normalized form that differs from the input. A schedule's own memo cannot be updated, so the hash is stored in the memo of the workflow
+ * that the schedule starts.
  */
 const HASH_MEMO_KEY = 'holdfastSchedule'
 

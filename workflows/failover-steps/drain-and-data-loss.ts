@@ -4,15 +4,16 @@ import { siteWorker } from '../lib/activity-options.ts'
 import { tolerate } from '../lib/failure.ts'
 import type { SwitchJob } from './step-runner.ts'
 
-/** Maximum wait for the standby to replay the WAL that it has received, by failover mode. Reached only if replay lags. */
+/** The timeout for the standby to replay the WAL that it has already received, for each failover mode. */
 const STREAMED_REPLAY_TIMEOUT_MS = { planned: 60_000, unplanned: 5_000 }
 
 /**
- * Waits until the standby has replayed the old primary's last WAL record (its shutdown checkpoint), received by streaming replication.
- * Changes nothing, so the failover can still be rolled back.
+ * Waits until the standby has replayed all WAL of the old primary through streaming replication. Changes nothing, so the failover can still
+ * be rolled back.
  *
- * @returns A summary, or undefined if the old primary did not shut down cleanly or the wait fails in an unplanned failover. If the wait
- *   fails in a planned switchover, the run pauses for an operator's decision.
+ * If the wait fails, a planned switchover pauses for an operator's decision, and an unplanned failover continues.
+ *
+ * @returns A summary. Undefined if the old primary did not shut down cleanly, or if the run continues after a failed wait.
  */
 export async function awaitStreamedWal({ run, steps, plan, mode }: SwitchJob, fence: FenceSummary): Promise<DrainSummary | undefined> {
   const { clean, lsn, timeline } = fence
@@ -33,8 +34,10 @@ export async function awaitStreamedWal({ run, steps, plan, mode }: SwitchJob, fe
 }
 
 /**
- * Archives the remaining WAL of the old primary, and waits for the standby to replay it. Call this function only once the failover can no
- * longer be rolled back. It archives a partly filled segment, so the old primary must never write to that segment again.
+ * Archives the remaining WAL of the old primary, and waits for the standby to replay that WAL.
+ *
+ * Call this function only once the failover can no longer be rolled back. A rollback would restart the old primary, which would then append
+ * to a WAL segment that is already archived.
  */
 export async function drainWal(job: SwitchJob, fence: FenceSummary): Promise<DrainSummary> {
   const { steps, plan, acceptLoss } = job
@@ -70,8 +73,8 @@ export async function archiveRemainingWal(job: SwitchJob, drain: DrainSummary): 
 }
 
 /**
- * Closes the gap in the WAL archive after a failover in which the old primary could not archive its last segments. The new primary received
- * that WAL by streaming while it was the standby, and archives it now. Does nothing if that WAL was already archived and replayed.
+ * Makes the new primary archive the WAL that it received from the old primary by streaming. This closes the gap in the archive if the old
+ * primary could not archive its last segments. Does nothing if `drain` reports that no WAL is missing.
  */
 export async function archiveInheritedWal({ steps, plan: { group, to, toHost } }: SwitchJob, drain: DrainSummary): Promise<DrainSummary> {
   if (drain.reachable) return drain

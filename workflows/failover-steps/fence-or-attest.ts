@@ -89,8 +89,8 @@ function fenceOnHost({ plan: { group, from, fromHost, epoch }, mode }: SwitchJob
 }
 
 /**
- * Fences the old primary with the configured command, and then probes the site. The probe is needed because the command and its
- * verification command may both target the wrong host.
+ * Runs the user's fence command, which must stop the old primary, and then probes the old primary from the standby's host. The probe
+ * detects a misconfigured command that stopped the wrong host and reported success.
  */
 async function fenceByCommand({ group, from, to, toHost }: FailoverPlan): Promise<FenceSummary> {
   const fence = await control.fenceByCommand({ group, site: from }, from)

@@ -38,8 +38,8 @@ export function createOperatorControl(run: Run) {
     throwIfAborted()
   }
   /**
-   * Waits until operators decide how to continue after a failed step. Input from an earlier wait is discarded, so operators must confirm
-   * again that the old primary is down if their previous confirmation was rejected.
+   * Waits until operators decide how to continue after a failed step. Each call requires new input, and ignores the decisions and
+   * confirmations that operators sent during an earlier call.
    */
   const waitAtStep = async (name: string, problem: string, actions: string[]) => {
     const step: NonNullable<OperatorState['waitingStep']> = { name, actions }
@@ -146,8 +146,10 @@ type UpdateInput<Name extends keyof typeof UPDATES> = z.infer<(typeof UPDATES)[N
 type Refuse = (problem: string, code?: ErrorCode) => Error
 
 /**
- * Registers the handler of an operator action, and logs each call. `handle` returns the message for the operator. The validator checks only
- * the shape of the input, so that other refusals, such as a refused self-approval, appear in the workflow history.
+ * Registers the Temporal update handler of an operator action, and logs each call. `handle` returns the message for the operator.
+ *
+ * The update validator checks only the shape of the input, because Temporal does not record updates that a validator rejects. Any other
+ * refusal, such as for a self-approval, belongs in `handle`, so that the refusal appears in the workflow history.
  */
 function handleUpdate<Name extends keyof typeof UPDATES>(
   run: Run,

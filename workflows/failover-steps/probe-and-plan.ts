@@ -14,14 +14,11 @@ const PROBE_OPTIONS = {
   retry: { initialInterval: '500ms', maximumAttempts: 2 },
 } as const
 /**
- * How often the sites are probed if a required site does not respond. Probes are repeated because the cause is more often a temporarily
- * stalled worker than a lost host.
+ * The maximum number of attempts to probe the sites while a required site does not respond. A brief stall of the site's worker should not
+ * be mistaken for a lost host.
  */
 const MAX_PROBE_ROUNDS = 3
-/**
- * Maximum time between showing a failover plan and its approval. After a slower approval, the plan is rebuilt to check that it is still
- * current. If the failover group's approval timeout is shorter, that timeout is the limit.
- */
+/** The age after which a failover plan may be outdated. If approval takes longer, the plan is recomputed and checked for changes. */
 const MAX_PLAN_AGE_MS = 60_000
 
 const UNREACHABLE_SITE: SiteFacts = {
@@ -100,6 +97,6 @@ export async function awaitApprovedPlan(run: Run, operator: OperatorControl, req
   }
 }
 
-/** Serializes a failover plan for comparison. Omits values that change constantly, such as the replication lag and the archive backlog. */
+/** Serializes a failover plan, so that two plans can be compared. Omits volatile values, such as the replication lag. */
 const serializeStableParts = ({ lag, text, hash, checks, ...rest }: FailoverPlan): string =>
   JSON.stringify({ ...rest, lagKnown: lag.known, checks: checks.map(({ name, ok }) => `${name} ${ok}`) })

@@ -14,8 +14,9 @@ const rebuildWorker = (host: string) => siteWorker(host, { startToCloseTimeout: 
 export const NO_LOST_WRITES: LostWrites = { known: true, transactions: 0, tables: [], exported: [], bytes: 0 }
 
 /**
- * Rebuilds the site `plan.to` as a standby of the primary `plan.from`. First exports any transactions that exist only on `plan.to`. If the
- * caller knows that there are none, `isDisposable` skips the export and allows the old data to be deleted.
+ * Rebuilds the site `plan.to` as a standby of the primary `plan.from`. First exports any transactions that exist only on `plan.to`.
+ *
+ * Set `isDisposable` if the data on `plan.to` is no longer needed. The export is then skipped, and the data may be deleted.
  */
 export async function rebuildSite(job: GroupJob, { isDisposable = false } = {}) {
   const { run, steps, plan } = job

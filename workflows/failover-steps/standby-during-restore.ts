@@ -16,9 +16,11 @@ import { probeAllSites, probeAndPlan } from './probe-and-plan.ts'
 type StandbyStage = 'serving' | 'fencing' | 'fenced' | 'committed'
 
 /**
- * Prepares to fence the standby (stop it and block its restart) while a restore overwrites the primary. Checks that this is safe, and
- * registers a rollback action that restarts the standby. Call this function before registering the restore's own rollback: rollback actions
- * run in reverse order, and the primary must be rolled back first.
+ * Prepares to fence the standby (stop it and block its restart) while a restore overwrites the primary. Registers a rollback action that
+ * restarts the standby.
+ *
+ * Call this function before registering the rollback of the restore. Rollback actions run in reverse order, so the primary is then rolled
+ * back before the standby restarts.
  *
  * @param host - The host of the site that is restored.
  * @returns The operations on the standby, in the order in which a restore calls them.
@@ -80,8 +82,10 @@ function warnAboutLostWrites(run: Run, { standby, lostWrites, keptDataDir }: Sta
 type GroupSites = Record<'group' | 'primary' | 'site', string>
 
 /**
- * Checks that the stopped standby may be restarted after a failed restore of its primary. Throws STANDBY_UNHEALTHY if the restore has
- * replaced the primary's data, so that the standby no longer matches it, or if that cannot be determined.
+ * Checks that a stopped standby can be restarted after a failed restore of its primary. A restart is safe only if the primary still has its
+ * original data.
+ *
+ * @throws STANDBY_UNHEALTHY if the primary's data was replaced, or if `check` fails.
  */
 async function requireNotDiverged(check: Promise<{ hasDiverged: boolean }>, { group, primary, site }: GroupSites): Promise<void> {
   const refuse = (reason: string, next: string) => workflowFailure('STANDBY_UNHEALTHY', `Cannot start ${site} again: ${reason}`, { next })

@@ -67,12 +67,13 @@ export const controlWith = (overrides: ActivityOptions) =>
 export const control = controlWith({})
 
 /**
- * Returns a proxy that runs data transfer activities on `host`, or on any data worker if `host` is undefined. `work` sets their priority
- * under the worker's concurrency limit. Workers accept every task immediately, so a schedule-to-start timeout means that the host has no
- * running worker.
+ * Returns a proxy that runs data transfer activities on `host`, or on any data worker if `host` is undefined.
+ *
+ * @param work - The kind of operation, which determines the priority of the activities when a worker is at its concurrency limit.
  */
 export const dataWorker = (host: string | undefined, work?: OperationKind, overrides: ActivityOptions = {}) =>
   createProxy<DataActivities>({
+    // Workers accept every task immediately, so a schedule-to-start timeout means that the host has no running worker.
     ...(host ? { taskQueue: hostQueue(host), scheduleToStartTimeout: '90s' } : { taskQueue: DATA_QUEUE }),
     // One day of work, plus one day of waiting for a free slot on the worker.
     startToCloseTimeout: '48h',
@@ -105,9 +106,10 @@ export const siteWorker = (host: string, overrides: ActivityOptions = {}) =>
   })
 
 /**
- * Returns a proxy that runs rollback activities with unlimited retries on `host`, or on any data worker if `host` is undefined. If no
- * worker on `host` starts an activity within 15 seconds, the activity fails. Waiting longer would keep this workflow's locks held, which
- * could block a failover.
+ * Returns a proxy that runs rollback activities with unlimited retries on `host`, or on any data worker if `host` is undefined.
+ *
+ * An activity fails without a retry if no worker on `host` starts it within 15 seconds. The workflow holds its locks while it waits, so a
+ * longer wait could block a failover.
  */
 export const rollbackWorker = (host: string | undefined, overrides: ActivityOptions = {}) =>
   createProxy<DataActivities>({

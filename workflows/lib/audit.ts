@@ -8,10 +8,7 @@ import { rootFailure, explainMissingWorker, getFailureOutcome } from './failure.
 import { type Run, unlessEmpty } from './run-state.ts'
 import type { RunCompletion } from '../../src/contract/updates-and-signals.ts'
 
-/**
- * Recovery workflows. If the repository is unreachable, they do not retry the activity that writes their audit record. A recovery must not
- * wait for that write, and the storage client has already retried it.
- */
+/** The workflows that do not retry writing their audit record if the repository is unreachable. Retries would delay the recovery. */
 const RECOVERY_WORKFLOWS: readonly WorkflowType[] = ['restore', 'verifyRestore', 'pointInTimeRecovery', 'copyBack', 'recoverSite']
 
 /** Identifies a run in its audit record. */

@@ -35,9 +35,9 @@ class RetrievalNeededError extends Error {
 const RETRIEVAL_TIMEOUT_MS = 96 * 3600 * 1000
 
 /**
- * Checks that a recovery point can be read without a retrieval from an archive storage class. If a retrieval is needed and `canRetrieve` is
- * true, throws an internal error that makes `withLocksAndRetrieval` start the retrieval.
+ * Checks that a recovery point is readable now, without first being retrieved from cold storage such as Glacier.
  *
+ * @throws RetrievalNeededError if a retrieval is needed and `canRetrieve` is true. `withLocksAndRetrieval` handles this error.
  * @throws POINT_ARCHIVED if a retrieval is needed and `canRetrieve` is false.
  */
 export async function requireReadable(
@@ -56,8 +56,10 @@ export async function requireReadable(
 }
 
 /**
- * Runs `body` while holding the locks. If `body` finds that its recovery point is in cold storage such as Glacier (see `requireReadable`),
- * releases the locks and waits until the data is retrieved. Then takes the locks again and reruns `body` with that recovery point's ID.
+ * Runs `body` while holding the locks, and retries `body` if it needs a recovery point from cold storage such as Glacier. `body` reports
+ * that need by calling `requireReadable`.
+ *
+ * The locks are released while the recovery point is retrieved. The retry receives the ID of the retrieved recovery point.
  */
 export async function withLocksAndRetrieval<T>(run: Run, lock: LockOptions, body: (retrievedId?: string) => Promise<T>): Promise<T> {
   let archived: ArchivedPoint | undefined
@@ -112,14 +114,15 @@ function describeRetrieval(point: ArchivedPoint, status: RetrievalStatus | undef
 }
 
 /**
- * Requests the retrieval of one archived recovery point, and returns its progress. Returns undefined if the store is unreachable, so that
- * an outage does not end a long wait. A deleted recovery point counts as retrieved, and the next step reports it as missing.
+ * Requests the retrieval of one recovery point from cold storage, and returns the progress. Returns undefined if the store is unreachable,
+ * so that the caller can poll again.
  */
 async function pollRetrieval({ source, id, repository }: ArchivedPoint): Promise<RetrievalStatus | undefined> {
   try {
     return await retrievePoint({ source, id, repository, request: true }, `retrieve ${id}`)
   } catch (error) {
     const { code } = rootFailure(error)
+    // Stop waiting for a deleted recovery point. The next step reports that it is missing.
     if (code === 'NOT_FOUND') return { archived: 0, remaining: 0, tier: '', pollSeconds: 0 }
     if (isCancellation(error) || code !== 'STORE_UNREACHABLE') throw error
     return undefined

@@ -82,8 +82,8 @@ export function explainMissingWorker(error: unknown, subject: string, host?: str
 const ABORT_CODES = ['ABORTED', 'CONFIRM_MISMATCH']
 
 /**
- * Workflow types for which a busy lock is not a failure, if a schedule or a parent workflow started the run. The run ends as `skipped`,
- * because the next automatic run does the same work.
+ * Workflow types whose automatic runs end as `skipped` instead of `failed` if a lock is busy. Skipping is safe because the next run does
+ * the same work. A run is automatic if a schedule or a parent workflow started it.
  */
 const POSTPONABLE_WORKFLOWS = ['retention', 'replicate']
 

@@ -17,16 +17,16 @@ export interface PointLocation {
 
 interface RepositoryFault {
   problem: string
-  /** True if the recovery point is in an archive storage class. Replicas are then tried, because a replica may be readable immediately. */
+  /** True if the recovery point could not be read because it is in an archive storage class, such as Glacier. */
   isArchived?: boolean
 }
 
 /**
- * Runs `action` on a recovery point, and falls back to each replica in turn if the repository causes a failure. Adds a warning for each
- * repository that failed. If every repository fails, returns the result or throws the error from the first repository.
+ * Runs `action` against the repository of a recovery point. If that repository is faulty, warns and uses each replica in turn. If no
+ * replica works, the outcome of the first attempt is returned or thrown.
  *
- * @param findProblem - Returns a description if a result shows a fault of the repository.
- * @throws POINT_ARCHIVED if all fail and a replica is in an archive storage class.
+ * @param findProblem - Inspects a result of `action`, and describes the repository fault that the result shows, if any.
+ * @throws POINT_ARCHIVED if no attempt works and one of the replicas is in an archive storage class.
  */
 export async function withReplicaFallback<T>(
   run: Run,
@@ -60,8 +60,8 @@ export async function withReplicaFallback<T>(
 }
 
 /**
- * Waits for an operation on one repository, and returns the repository fault that made the operation fail. Returns undefined on success.
- * Rethrows errors that would also occur with a replica.
+ * Awaits an operation, and returns a description of its failure if the repository was at fault. Returns undefined on success. Rethrows
+ * other errors, because trying a replica would not fix them.
  */
 async function findRepositoryFault<T>(
   attempt: Promise<T>,

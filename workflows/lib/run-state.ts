@@ -96,10 +96,7 @@ export class Run {
     setCurrentDetails(renderDetails(this.view))
   }
 
-  /**
-   * Adds warnings to the run. Ignores undefined values and duplicates. Duplicates occur when steps are repeated after a retrieval from an
-   * archive storage class.
-   */
+  /** Adds warnings to the run. Ignores undefined values and duplicates. */
   warn(...warnings: (string | undefined)[]): void {
     for (const warning of warnings) if (warning !== undefined && !this.warnings.includes(warning)) this.warnings.push(warning)
   }

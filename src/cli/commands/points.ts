@@ -127,7 +127,7 @@ async function showStats(context: CommandContext, { source }: OptionValues): Pro
 }
 
 /**
- * Lists the recovery points of one source or of all sources, together with untrusted records.
+ * Lists the recovery points of one source or of all sources. Records that cannot be read or validated are reported in `problems`.
  *
  * @throws NOT_FOUND if the source is neither configured nor present in a repository.
  */

@@ -21,8 +21,8 @@ export interface RecoveryPrerequisite {
 /** Matches configuration keys whose value is the path of a file that a worker reads. */
 const FILE_KEYS = /(File|Config)$/
 /**
- * Configuration keys whose files `doctor --bare` does not list as required. The age identity is listed separately as a key, and access
- * tokens can be recreated.
+ * Configuration keys to omit from the list of files needed for disaster recovery. The age identity file is reported in its own entry, and
+ * the access tokens file can be recreated.
  */
 const EXCLUDED_FILE_KEYS = ['encryption.identityFile', 'access.tokensFile']
 const SECRET_REFERENCE = /\$\{(env|file):([^}]+)\}/g
@@ -79,8 +79,8 @@ const COMMAND_KEYS = new Set([
 ])
 
 /**
- * Searches a configuration value recursively for user-defined commands, and returns the program of each command with its configuration key
- * as `purpose`. Skips program names with a `{placeholder}`, and the verification checks under `checks`.
+ * Returns the programs that the commands in a configuration value run, searching the value recursively. `path` is the value's key path.
+ * Skips verification checks, and program names that contain a `{placeholder}`.
  */
 function findUserPrograms(value: unknown, path: string[]): RequiredProgram[] {
   const [key = '', parentKey] = path.toReversed()

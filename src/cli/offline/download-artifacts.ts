@@ -87,8 +87,8 @@ function listExtractCommands({ artifacts }: Manifest, into: string): string[] {
 }
 
 /**
- * Returns the manual restore instruction for the `command` driver. The instruction has a placeholder for the restore program, because that
- * program is defined in holdfast.yaml, which is not available offline.
+ * Returns the manual restore instruction for a backup of the `command` driver. The user must fill in `<program>`, because an offline
+ * restore cannot read the program's name from holdfast.yaml.
  */
 const listCommandDriverSteps = (_: Manifest, into: string): string[] => [
   `# Pass the data to the restore command of the source: HOLDFAST_TARGET=scratch HOLDFAST_DIR=<a folder> <program> < ${quoteShellArg(join(into, 'data'))}`,

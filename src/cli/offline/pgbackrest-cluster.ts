@@ -114,8 +114,8 @@ const DEFAULT_CONFIG_FILES = {
  * Creates the PostgreSQL configuration files that a restored data directory lacks. Debian keeps these files outside the data directory, so
  * a backup may not contain them.
  *
- * @returns The settings, such as `max_connections`, that recovery requires to be at least as large as on the source server. Empty if the
- *   backup includes postgresql.conf.
+ * @returns The settings to start the server with. WAL replay fails if settings such as `max_connections` are lower than on the source
+ *   server. Empty if the backup includes postgresql.conf.
  */
 export async function completeConfiguration(dataDir: string): Promise<Record<string, string>> {
   const hasOwnConfig = await pathExists(join(dataDir, 'postgresql.conf'))

@@ -87,10 +87,12 @@ export function parseRepository(url: string): RepositoryConfig {
 }
 
 /**
- * Parses the `--public-key id=base64` arguments. Rejects a key without an ID, whose base64 padding would be mistaken for the separator. The
- * error message omits the value, which could be a private key.
+ * Parses the `--public-key id=base64` arguments.
+ *
+ * @throws INPUT_INVALID if an ID is missing. The message omits the argument, in case the user passed a private key by mistake.
  */
 function parsePublicKeys(pairs: string[]): Record<string, string> {
+  // In a key without an ID, the base64 padding must not be mistaken for the separator.
   if (!pairs.every((pair) => /^[^=]+=[^=]/.test(pair)))
     throw errors.inputInvalid('a --public-key has no id: write id=base64', {
       object: '--public-key',

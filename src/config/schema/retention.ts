@@ -72,8 +72,8 @@ const optionalPeriodCount = (period: string) =>
   z.number().int().positive().optional().describe(`number of ${period} for which the newest recovery point is kept`)
 
 /**
- * The retention rules that a schedule can have. If any is set, they replace the general rules for the kind of backup that the schedule
- * creates.
+ * The retention rules that a backup schedule can have. A schedule creates one kind of backup. If the schedule sets any of these rules, the
+ * source's general retention rules no longer apply to that kind.
  */
 export const scheduleRules = {
   retention: duration

@@ -145,8 +145,10 @@ async function applyRestore(job: InPlaceJob, bucket: BucketClient) {
 }
 
 /**
- * Yields one row per object key to restore or delete, with the backed-up object (`entry`) and the live object (`listed`), either of which
- * may be absent. Skips live objects that the backup's filters excluded, so that the restore never deletes them.
+ * Joins the backup's index with a listing of the live bucket, by object key. Each row has the backed-up object (`entry`), the live object
+ * (`listed`), or both.
+ *
+ * Omits live objects that were excluded from the backup, so that the restore does not delete them.
  */
 function joinIndexWithListing({ config, dir, manifest, options }: InPlaceJob, bucket: BucketClient) {
   const isSelected = createRestoreFilter(config, options.parts)

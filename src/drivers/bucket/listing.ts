@@ -140,8 +140,8 @@ function getKeyPrefixes(key: string, prefix: string, separator: RegExp): string[
 const PROBE_CONCURRENCY = 8
 
 /**
- * Returns `objects` plus the objects that SeaweedFS wrongly left out of that listing. `names` are the keys that may be affected. Each of
- * them that is absent from `objects` is requested individually to find out whether it exists.
+ * Completes a SeaweedFS listing, which can omit existing objects. Looks up each key of `names` that is missing from `objects`, and returns
+ * `objects` plus the objects found.
  */
 async function addUnlistedObjects(
   bucket: BucketClient,

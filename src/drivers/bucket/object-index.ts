@@ -72,9 +72,11 @@ export function parseIndex<T extends BucketObjectInfo = ObjectIndexEntry>(stream
 }
 
 /**
- * Opens the object index of the previous backup, against which an incremental backup detects changes. Returns no entries, which causes a
- * full backup, if no previous backup exists or if it used the other `method` (`pack` stores objects in the repository, `copy` in a second
- * bucket). Does the same, with a warning, if this worker lacks the key to decrypt the index.
+ * Opens the object index of the previous backup, so that an incremental backup can detect changes.
+ *
+ * @param method - Where the new backup stores objects: in the repository (`pack`) or in a second bucket (`copy`).
+ * @returns The index in `entries`. If `entries` is absent, a full backup is needed: no previous backup exists, the previous backup used the
+ *   other method, or this worker lacks the decryption key.
  */
 export async function readBaseIndex<T extends ObjectIndexEntry>(
   { base, baseSource }: BackupRequest,

@@ -8,18 +8,17 @@ import { openPartWriter, type PartWriter } from '../kit/part-writer.ts'
 import { formatIndexLine, type PackedEntry, parseIndex } from './object-index.ts'
 import { hashChunks, type OpenObject } from './read-object.ts'
 
-/**
- * A record of one uploaded pack (a file of concatenated bucket objects), so that a retry of the backup can skip these objects. `entries`
- * refers to the list of the pack's objects in key order, and `previous` to the checkpoint of the preceding pack.
- */
+/** A record of one uploaded pack (a file of concatenated bucket objects). A retry of the backup skips the objects in recorded packs. */
 interface Checkpoint {
   pack: Artifact
+  /** The list of the pack's objects, in key order. */
   entries: Artifact
+  /** The checkpoint of the preceding pack. */
   previous?: Artifact
 }
 
 /**
- * Creates a writer that concatenates bucket objects into packs, which are files of about `packBytes` each. If the request has a `saveCheckpoint`
+ * Creates a writer that concatenates bucket objects into packs (files of about `packBytes` each). If the request has a `saveCheckpoint`
  * callback, the writer stores a checkpoint after each pack and passes it to that callback, so that a retry can resume.
  *
  * @param resumedPacks - The number of packs that earlier attempts uploaded. New packs are numbered after them.

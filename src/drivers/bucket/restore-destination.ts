@@ -31,8 +31,8 @@ export function resolveDestination(config: BucketSourceConfig, { into, mode, par
 }
 
 /**
- * Identifies the bucket that a restore will overwrite, as a string of host, bucket name, prefix and owner that the operator must confirm. A
- * restore in mode `empty` overwrites nothing, so the string then identifies the source bucket instead of the destination.
+ * Returns the bucket fingerprint (host, name, prefix and owner) that the operator must confirm before a restore. The fingerprint describes
+ * the bucket to overwrite. Mode `empty` overwrites nothing, and uses the fingerprint of the source bucket.
  */
 export function identifyDestination(job: BucketJob, options: DriverRestoreOptions): Promise<LiveTarget> {
   const destination = resolveDestination(job.config, options)
@@ -66,11 +66,11 @@ export function requireValidKeyLength({ keyPrefix }: BucketDestination, key: str
 const REPOSITORY_KEY = /(^|\/)holdfast\/v1\//
 
 /**
- * Checks that the destination bucket is safe to restore into. Call it only before the first attempt, because a retry would find the objects
- * that an earlier attempt restored.
+ * Checks that the destination bucket is safe to restore into. Do not call this on a retry: the objects restored so far would fail the
+ * check.
  *
- * @throws SOURCE_UNFIT in mode `empty`, if the destination already has objects in the key range to restore.
- * @throws INPUT_INVALID in other modes, if the bucket named by `into` holds backups: a Holdfast repository or the source's `copyTo` bucket.
+ * @throws SOURCE_UNFIT if the mode is `empty` and the destination already has objects in the key range to restore.
+ * @throws INPUT_INVALID if the restore would overwrite backups: `into` names a Holdfast repository or the source's `copyTo` bucket.
  */
 export async function checkDestination(job: BucketRestoreJob): Promise<void> {
   const { config, options } = job

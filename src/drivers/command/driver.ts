@@ -6,8 +6,8 @@ import { cleanup, inPlace, restore } from './restore.ts'
 import { verifyStore } from './verify.ts'
 
 /**
- * Creates the driver for a source that is backed up and restored by user-defined commands. It can restore over the live data only if the
- * source defines a `fingerprint` command, whose output identifies the data store that will be overwritten.
+ * Creates the driver for a source that is backed up and restored by user-defined commands. Restoring over live data requires a
+ * `fingerprint` command, which identifies the data store to be overwritten.
  */
 export const driver = ({ commands }: CommandSourceConfig): Driver<CommandSourceConfig> => ({
   preflight,

@@ -63,8 +63,8 @@ export async function cleanup(job: ScratchJob<CommandSourceConfig>): Promise<voi
  */
 export const inPlace: InPlace<CommandSourceConfig, undefined> = {
   /**
-   * Runs the source's `fingerprint` command, which prints an identifier of the live data store. The operator confirms this identifier
-   * before the store is overwritten. It must not depend on the stored data, so that it is unchanged after a restore.
+   * Runs the source's `fingerprint` command, which prints an identifier of the live data store. The operator confirms the identifier before
+   * the store is overwritten. The command must print the same identifier before and after a restore.
    */
   async identify(job) {
     const { stdout } = await runCommand(job, job.config.commands.fingerprint ?? [], { target: 'source' })

@@ -34,9 +34,10 @@ export interface TreeChange {
 export type TreeComparison = Awaited<ReturnType<typeof createComparison>>
 
 /**
- * Collects the inputs for comparing a backup with the live directory `root`: the paths to restore, the current include and exclude rules
- * (`selection`), and the rules at the time of the backup (`recorded`). The old rules prevent a restore from deleting live files that are
- * absent from the backup only because they were excluded.
+ * Collects the inputs for comparing a backup with the live directory `root`.
+ *
+ * The result has both the current include and exclude rules (`selection`) and the rules at backup time (`recorded`). A restore needs
+ * `recorded` so that it does not delete live files that the backup excluded.
  */
 export async function createComparison(
   job: TreeReadJob,

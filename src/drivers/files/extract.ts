@@ -112,10 +112,9 @@ const COMPARED_FIELDS = ['path', 'type', 'mode', 'uid', 'gid', 'size', 'mtime', 
 
 /** The archive members that a restore extracts: the requested paths, their parent directories and their hard link targets. */
 export interface RequestedPaths {
-  /**
-   * Returns true if the restore request matches the path. In contrast, `isExtracted` also accepts parent directories and hard link targets.
-   */
+  /** Returns true if the user selected the path for the restore. */
   isRequested(path: BytePath): boolean
+  /** Returns true if the path is selected, or is a parent directory or hard link target of a selected path. */
   isExtracted(path: BytePath): boolean
   /** True if the whole recovery point was requested. */
   isWhole: boolean
@@ -155,9 +154,10 @@ export async function resolveRequestedPaths(
 }
 
 /**
- * Yields the index entries of the files that a restore of selected paths creates. A tar archive stores hard-linked files as one regular
- * file plus links to it. If that file was not selected, the first selected link is yielded as the regular file, and later links point to
- * it.
+ * Yields the index entries of the files that a restore of selected paths creates.
+ *
+ * A tar archive stores a group of hard-linked paths as one regular file and links to that file. If the selection includes only links, the
+ * first selected link becomes the regular file in the result, and the other links point to the new regular file.
  */
 export async function* filterRequestedEntries(
   entries: AsyncIterable<TreeEntry>,

@@ -66,8 +66,8 @@ async function restoreInto(job: RestoreJob<FilesSourceConfig>, into: string): Pr
 }
 
 /**
- * The steps that restore a backup over the live directory. The files are first extracted to a staging directory on the same file system,
- * and then moved into place. `stage` passes `commit` a random token that identifies the staging directory.
+ * The steps that restore a backup over the live directory. `stage` extracts the files to a staging directory on the same file system, and
+ * returns a token that identifies the staging directory. `commit` takes the token and moves the files into place.
  */
 export const inPlace: InPlace<FilesSourceConfig, string> = {
   restoreOptions: ['parts', 'mode'],

@@ -1,6 +1,6 @@
 /**
- * Prepares a restore into a directory: identifies the destination, stages the tree, and keeps the journal and markers that
- * retries need.
+ * Prepares a restore into a directory by extracting the files to a staging directory. Also records the restore's progress on disk, so that
+ * a retry can resume.
  */
 import { randomUUID } from 'node:crypto'
 import { type BigIntStats, constants } from 'node:fs'
@@ -106,15 +106,18 @@ export async function writeRunMarker(keptDir: string, run: string): Promise<void
 }
 
 /**
- * Detects whether an earlier attempt has already moved the restored files into place. If so, returns the `pre_restore_` directory that
- * holds the replaced files. That directory either has the inode of the original destination, which is part of `confirm`, or contains a
- * marker file with the ID `run`.
+ * Returns the `pre_restore_` directory with the replaced files if an earlier attempt has already moved the restored files into place.
+ * Otherwise returns undefined.
+ *
+ * @param run - The ID of this restore run.
+ * @param confirm - The destination's fingerprint from before the restore, which includes its inode.
  */
 export async function findCompletedSwap(destination: TreeDestination, run: string, confirm: string): Promise<string | undefined> {
   for (const name of await readdir(destination.workDir)) {
     const folder = join(destination.workDir, name)
     if (!folder.startsWith(getWorkPath(destination, 'pre_restore_'))) continue
     const found = await stat(folder, { bigint: true }).catch(ifMissing(undefined))
+    // If the whole destination was renamed, this directory has its inode. Otherwise a marker file names the run.
     if (found && isConfirmed(found, confirm)) return folder
     if ((await readFile(join(folder, RUN_MARKER_FILE), 'utf8').catch(ifMissing(undefined))) === run) return folder
   }

@@ -32,7 +32,7 @@ import {
 } from './staging.ts'
 import type { TreeEntry } from './tree-index.ts'
 
-/** A job that restores files over the live directory, with the operator's confirmation. `basename(dir)` serves as the ID of the restore. */
+/** A job that restores files over the live directory, with the operator's confirmation. */
 type SwapJob = RestoreJob<FilesSourceConfig> & { confirm: string }
 
 /** The directories that are involved in moving a staged tree into its destination. */

@@ -9,8 +9,8 @@ import { formatInPlaceCommand } from '../../core/shell.ts'
 import type { LiveTarget, RestoreDiff } from '../driver.ts'
 
 /**
- * Builds the CONFIRM_MISMATCH error for a restore that would overwrite live data, if the operator's confirmation is missing or wrong. The
- * error shows a command line with the correct confirmation. The workflow appends the operator's other options to that command line.
+ * Builds the CONFIRM_MISMATCH error for a restore in place whose confirmation is missing or wrong. The error suggests a minimal command
+ * line with the correct `--confirm` value. The restore workflow later adds the other options of the operator's request.
  */
 export function confirmMismatch(
   { source, id, createdAt }: Manifest,

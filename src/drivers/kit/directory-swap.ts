@@ -1,8 +1,8 @@
 /**
- * Replaces a live directory with a staged one in two renames, and keeps the old directory.
+ * Replaces a live directory with a staged directory in two renames, and keeps the old directory.
  *
- * The live path is missing between the two renames. A journal file next to that path lets a retry resume after a crash, and lets a rollback
- * move the old directory back and start its service. An empty directory counts as missing, because a rename replaces it without loss.
+ * A crash between the renames leaves no directory at the live path. A journal file therefore records the swap, so that a retry can finish
+ * it or a rollback can undo it. An empty live directory is overwritten and not kept.
  */
 import { lstat, mkdir, readdir } from 'node:fs/promises'
 import { basename, dirname, join } from 'node:path'
@@ -20,13 +20,10 @@ export interface SwapTarget {
   path: string
   /** Idempotent commands that stop and start the service that uses the directory. If absent, the service must already be stopped. */
   service?: { stop: readonly string[]; start: readonly string[]; cwd?: string }
-  /** The path prefix of this restore's staging directories. They must have the same parent directory as the live directory. */
+  /** The path prefix of this restore's staging directories. The prefix must place them in the same parent as the live directory. */
   stagingPrefix: string
   removeStagingDir(dir: string): Promise<void>
-  /**
-   * The start of the path under which the old directory is kept. The full path is `<keptPrefix><keptSuffix>`, followed by a number if that
-   * path already exists.
-   */
+  /** The old directory is renamed to `<keptPrefix><keptSuffix>`. A number is appended if that path already exists. */
   keptPrefix: string
   keptSuffix: string
   /** Lists the processes that use a directory of this engine. */
@@ -36,16 +33,19 @@ export interface SwapTarget {
   /** How long the processes may take to exit after the stop command has returned. */
   stopTimeoutMs: number
   /**
-   * Returns the path of the server's PID file if the server is running but its processes are not visible, for example because it runs in
-   * another container. Called before the stop command. The restore then waits until the server has deleted that file.
+   * Returns the path of the server's PID file if the server's processes are not visible to the worker, for example because they run in
+   * another container. The restore calls this method before the stop command, and considers the server stopped once the file is gone.
    */
   findHiddenPidFile?(): Promise<string | undefined>
   /**
-   * Returns true if the restored directory may already have accepted writes, so that a rollback must keep it. If this method is absent, a
-   * rollback always keeps a restored directory that is already in place.
+   * Returns true if the service may already have written to the restored directory. A rollback then leaves that directory in place, so that
+   * the writes are not lost. If this method is absent, a rollback assumes that there were writes.
    */
   mayHaveWrites?(): Promise<boolean>
-  /** If true, a failed swap is undone at once. Otherwise the service stays stopped until a retry succeeds or the restore is rolled back. */
+  /**
+   * If true, `swapDirectory` undoes a failed swap before it throws. Otherwise a failure leaves the service stopped until the caller retries
+   * the swap or rolls it back.
+   */
   undoesFailedSwap?: boolean
 }
 
@@ -53,25 +53,23 @@ export interface SwapTarget {
 export interface StagedDirectory {
   path: string
   inode: string
-  /**
-   * The inode of the live directory before it is replaced by the staged directory. A rename keeps the inode, so a retry that runs after the
-   * replacement has finished can still find the old directory.
-   */
+  /** The inode of the old live directory. A retry uses the inode to find that directory after an earlier attempt has renamed it. */
   replacedInode?: string
 }
 
 /**
- * Opens the journal file that exists while the live directory `path` is being swapped. The journal records the new path of the old
- * directory (`kept`), so that all attempts use the same path.
+ * Opens the journal file for a swap of the live directory `path`. The journal records the staged directory and the path to which the old
+ * directory is moved (`kept`), so that a retry or rollback can find both.
  */
 export const openSwapJournal = (path: string) => openJournal<{ staged: StagedDirectory; kept: string }>(`${path}.restore-under-way`)
 
 /**
- * Creates a staging directory next to the live directory, calls `fill` to restore the data into it, and flushes it to disk. The changes of
- * earlier attempts are undone first. After a failure, the staging directory is removed.
+ * Creates a staging directory next to the live directory, and calls `fill` to restore the data into it. First undoes the changes of earlier
+ * attempts. The restored data is flushed to disk on success, and removed on failure.
  *
- * @param fill - Returns `path`, the directory that will replace the live directory: either `dir` or a subdirectory. Any other fields that
- *   it returns are included in the result.
+ * @param fill - Receives the path of the staging directory. Returns an object whose `path` is the directory to swap in: the staging
+ *   directory or a subdirectory.
+ * @returns The result of `fill`, plus the inodes of the staged and live directories.
  */
 export async function stageDirectory<T extends { path: string }>(
   target: SwapTarget,
@@ -155,8 +153,10 @@ async function beginSwap(target: SwapTarget, staged: StagedDirectory, job: Pick<
 }
 
 /**
- * Renames the live directory to `kept`, and the staged directory to the live path. If a process has opened the old directory since the
- * stop, moves that directory back and throws SOURCE_LOCKED, because the process would keep serving old data.
+ * Renames the live directory to `kept`, then renames the staged directory to the live path.
+ *
+ * @throws SOURCE_LOCKED if a process still uses the old directory, because that process would keep serving old data. The first rename is
+ *   undone.
  */
 async function renameIntoPlace({ path, findUsers }: SwapTarget, staged: StagedDirectory, kept: string): Promise<void> {
   if (await hasContents(path)) await renameDurably(path, kept)

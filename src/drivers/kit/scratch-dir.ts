@@ -35,10 +35,9 @@ export async function ensureMarkedDir(dir: string): Promise<void> {
 }
 
 /**
- * Removes a temporary directory that Holdfast created, and the symlink to it in /tmp that keeps Unix socket paths short. Succeeds if the
- * directory is missing.
+ * Removes a scratch directory and its symlink in /tmp (see `shortPath`). Succeeds if the directory is missing.
  *
- * @throws SOURCE_UNFIT if the path is a file, or a non-empty directory without Holdfast's marker file, and so may be user data.
+ * @throws SOURCE_UNFIT if the path may hold user data: it is a file, or a non-empty directory without Holdfast's marker file.
  */
 export async function removeMarkedDir(dir: string): Promise<void> {
   await requireMarkedDir(dir)
@@ -96,9 +95,10 @@ export function keepDirAlive(folder: string, everyMs = HOUR_MS): () => void {
 const MAX_SOCKET_DIR_BYTES = 107 - '/socket/.s.PGSQL.5432'.length
 
 /**
- * Returns a path to `dir` that is short enough for a Unix socket, whose path is limited to 107 bytes. The result is `dir` itself, or else a
- * symlink in /tmp. It does not depend on TMPDIR, so all processes compute the same path. The socket file is still in `dir`, whose mode
- * controls access.
+ * Returns a path to `dir` that is short enough to hold a Unix socket (socket paths are limited to 107 bytes). Returns `dir` itself if it
+ * fits, or else the path of a symlink to `dir` in /tmp.
+ *
+ * TMPDIR is ignored, so that all processes compute the same path.
  */
 export function shortPath(dir: string): string {
   if (Buffer.byteLength(dir) <= MAX_SOCKET_DIR_BYTES) return dir

@@ -22,7 +22,7 @@ export interface ServerJob {
 export interface ScratchServer {
   /** The engine's name, for messages. */
   engine: string
-  /** Starts the server with `job.dir` as its working directory, usually with `startDetached`. It must log to `serverLogPath`. */
+  /** Starts the server, usually with `startDetached`. The server must run in `job.dir` and log to `serverLogPath`. */
   start(): Promise<unknown>
   /** Returns true if the server is ready, false if it is still loading, and undefined if it does not respond. */
   probe(): Promise<boolean | undefined>

@@ -90,8 +90,10 @@ export interface TarVisitor {
   /** Receives a file's data in chunks, without the holes of a sparse file. */
   content?(bytes: Buffer): void
   /**
-   * Called after an archive member was read. `digest` is the BLAKE3 hash of its content, for regular files only. If `begin` returned `hold`
-   * for this member, return true to write the member to the output; otherwise it is dropped.
+   * Called after an archive member was read.
+   *
+   * @param digest - The BLAKE3 hash of the member's content. Undefined unless the member is a regular file.
+   * @returns True to write a buffered member to the output. Ignored unless `begin` requested buffering by returning `hold`.
    */
   end(member: TarMember, digest: string | undefined): boolean | undefined | Promise<boolean | undefined>
 }

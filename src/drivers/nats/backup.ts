@@ -89,9 +89,9 @@ async function backUpOrOmitStream(job: NatsBackupJob, js: JetStream, name: strin
 /**
  * Returns true if the JetStream consumer sets `num_replicas` above 1.
  *
- * A single-node server, such as the server for test restores, rejects a stream snapshot that contains such a consumer. The backup then
- * takes the snapshot without consumers, and the restore recreates them from `consumers.json`. That file has all the consumer state that a
- * cluster's snapshot would have.
+ * A single-node server, such as the server for test restores, rejects a stream snapshot that contains such a consumer. The stream's
+ * snapshot is therefore taken without consumers. The backup also saves the consumers in `consumers.json`, from which a restore recreates
+ * them.
  */
 const hasOwnReplicaCount = ({ config }: ConsumerInfo): boolean => Number(config['num_replicas'] ?? 0) > 1
 

@@ -104,8 +104,8 @@ interface AccountInfo {
 }
 
 /**
- * Checks that the restored streams fit within the account's storage limits. Accounts with tiered limits are skipped: the server checks
- * those limits when it receives the restore request, before any stream is deleted.
+ * Throws SPACE_SHORT if the restored streams would exceed the NATS account's storage limits. Skips accounts with tiered limits (separate
+ * limits per replica count), which the server itself checks before any live stream is deleted.
  */
 async function requireAccountQuota(js: JetStream, streams: readonly StreamArtifacts[], replaced: readonly StreamInfo[]): Promise<void> {
   const { storage, memory, limits, tiers } = await js.request<AccountInfo>('INFO')

@@ -27,21 +27,21 @@ interface StreamObservation {
   before: StreamState
   /** The state of the stream at the end of its backup. Includes the sequence numbers of deleted messages. */
   after: StreamState
-  /** True if the snapshot contains no messages published after it began. Older servers do not guarantee this. */
+  /** True if the server guarantees that the snapshot excludes messages published during the backup. False for older servers. */
   isExact: boolean
   content?: { messages: number; digest: string }
   subjects?: { count: number; digest: string }
 }
 
 /**
- * Returns the sequence number of a stream's first message, or 1 if the server reports 0. A stream that never had a message reports 0, but
- * reports 1 after a restore.
+ * Returns the sequence number of a stream's first message. For a stream that never had a message, the server reports 0 before a restore and
+ * 1 afterwards. This function returns 1 in both cases.
  */
 export const getFirstSequence = ({ first_seq }: StreamState): number => Math.max(1, first_seq)
 
 /**
- * Estimates how many of the messages in a snapshot were deleted from the live stream during the backup. The result is an upper bound,
- * because it also counts deleted messages that were published after the snapshot began.
+ * Returns the number of messages that were removed from a stream between two states. The count includes messages that were both published
+ * and removed in that period.
  */
 export const countRemovedMessages = (before: StreamState, after: StreamState): number =>
   Math.max(0, before.messages + after.last_seq - before.last_seq - after.messages)
@@ -77,8 +77,8 @@ export function buildStreamFacts({ config, before, after, isExact, content, subj
 }
 
 /**
- * Builds the inventory entry of a consumer from its states before and after the snapshot. The delivered and acknowledged positions are
- * stream sequence numbers, because consumer sequence numbers restart if the consumer is recreated.
+ * Builds the inventory entry of a consumer from its states before and after the snapshot. Positions are recorded as sequence numbers of the
+ * stream. The consumer's own sequence numbers are unsuitable, because they restart if the consumer is recreated.
  */
 export function buildConsumerFacts(before: ConsumerInfo, after: ConsumerInfo, snapshot: StreamState, isClustered: boolean): Facts {
   const clamp = ({ stream_seq }: ConsumerInfo['delivered']) => Math.min(stream_seq, snapshot.last_seq)
@@ -131,10 +131,10 @@ const IN_FLIGHT_BYTES = 4 * 1024 * 1024
 const SLICES = 256
 
 /**
- * Computes an order-independent digest of the messages from `state.first_seq` to `state.last_seq`, and returns the sequences that it
- * covers. Uses the message API, which needs no consumer and therefore does not modify the stream.
+ * Computes an order-independent digest of the messages from `state.first_seq` to `state.last_seq`. Also returns the sequence numbers of the
+ * included messages. Does not create a consumer or otherwise modify the stream.
  *
- * @param only - Limits the digest to these sequences.
+ * @param only - Limits the digest to these sequence numbers.
  */
 export async function digestStreamContent(context: DriverContext, js: JetStream, name: string, state: StreamState, only?: SequenceRange[]) {
   const ranges = createRanges()

@@ -148,13 +148,13 @@ function getStartPosition({ retention }: StreamConfig, { ack_floor: { stream_seq
 export const RESTORE_MARKER_KEY = 'holdfast-restore'
 
 /**
- * Returns a stream configuration under which a restored stream cannot gain or lose messages before it is verified. Its subjects are
- * replaced with a private subject, and its sources and message expiry are disabled. A later stream update restores these settings. `mirror`
- * is kept, because NATS does not allow an update to add it back.
+ * Returns a copy of `config` that prevents a restored stream from gaining or losing messages before verification. The copy has a private
+ * subject, no sources and no message expiry. The caller must update the stream to the original configuration afterwards.
  */
 export function isolateStreamConfig(config: StreamConfig, marker: string): StreamConfig {
   const toDisable = ['allow_msg_ttl', 'allow_msg_schedules'].filter((field) => config[field] === true)
   return {
+    // Keep `mirror`, because NATS does not allow a stream update to add it back.
     ...omitFields(config, ['sources', 'republish', 'subject_delete_marker_ttl']),
     ...Object.fromEntries(toDisable.map((field) => [field, false])),
     max_age: 0,

@@ -2,9 +2,9 @@
  * Prevents lost or duplicated messages in followers during a restore in place. A follower is a stream that copies messages from another
  * stream (its origin) through the `mirror` or `sources` setting.
  *
- * A restored origin has a new creation time, so a follower that uses `sources` would fetch all messages again. Setting `opt_start_seq`
- * beforehand prevents this. A mirror does not notice the restore, and would silently skip new messages until the origin reaches the
- * mirror's last sequence number.
+ * Restoring an origin affects the two kinds of followers differently:
+ * - A `sources` follower would copy all messages again. To prevent this, its `opt_start_seq` is set before the restore.
+ * - A mirror that is ahead of the restored origin would skip new messages that reuse old sequence numbers. Such a restore is refused.
  */
 import { errors } from '../../core/errors.ts'
 import type { Manifest } from '../../core/records.ts'
@@ -23,14 +23,14 @@ export const createLastSequenceLookup =
     names.includes(stream) ? Number(inventory[`stream ${stream}`]?.['lastSeq']) : undefined
 
 /**
- * Returns the last sequence number that a mirrored or sourced stream will have after the restore. Returns undefined if that stream is in
- * another account or domain, or is not restored.
+ * Returns the last sequence number that the stream named in `source` will have after the restore. Returns undefined if the stream is not
+ * restored, or belongs to another NATS account or domain.
  */
 const getOriginEnd = (source: StreamSource, restored: LastSequenceLookup) => (source.external ? undefined : restored(source.name))
 
 /**
- * Checks that no stream that copies from a restored stream would miss or duplicate messages after the restore.
- * @throws SOURCE_UNFIT otherwise.
+ * Throws SOURCE_UNFIT if the restore would make a follower miss or duplicate messages. A follower is a NATS stream that copies messages
+ * from one of the restored streams.
  */
 export async function requireSafeFollowers(js: JetStream, config: NatsSourceConfig, restored: LastSequenceLookup): Promise<void> {
   for (const { config: follower, state } of await listStreams(js)) {
@@ -87,11 +87,11 @@ export async function repositionFollowers(js: JetStream, origin: string, restore
 }
 
 /**
- * Returns a copy of a NATS stream's `sources` setting (the streams that it copies messages from) for use after a restore. Sets
- * `opt_start_seq` on each restored source, so that copying resumes after the last copied message.
+ * Returns a NATS stream's `sources` setting, adjusted so that copying resumes at the right message after a restore. The setting lists the
+ * origins: the streams from which this stream copies messages. Also returns notes for the operator.
  *
- * Pass `isRestored` if the copying stream itself is restored. All its sources are then updated, because any of them may have been recreated
- * since the backup.
+ * By default, sets `opt_start_seq` only for the restored origins. Pass `isRestored` if the copying stream itself is restored, to set
+ * `opt_start_seq` for all origins.
  */
 export function withResumeSequences(
   config: StreamConfig,

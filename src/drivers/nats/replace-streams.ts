@@ -46,8 +46,8 @@ interface RestoreJournal {
 }
 
 /**
- * Returns the text that a restore writes to a stream's metadata, so that a retry can tell whether the stream is `begun` or `done`. The text
- * includes the backup's ID and a hash of the `--confirm` value, so that a retry can distinguish it from the text of other restores.
+ * Returns the marker that a restore stores in a stream's metadata, so that a retry knows whether the stream is `begun` or `done`. The
+ * backup ID and a hash of the `--confirm` value tie the marker to this restore.
  */
 const formatMarker = ({ manifest, confirm }: CommitJob, state: 'begun' | 'done'): string =>
   `${manifest.source}/${manifest.id} ${digestJson(confirm).slice(0, 16)} ${state}`
@@ -138,14 +138,14 @@ async function replaceStream(job: CommitJob, js: JetStream, stream: StoredStream
 }
 
 /**
- * Deletes a live stream so that it can be replaced. The API deletes by name, and an application may have recreated the stream since the
- * operator confirmed the restore. This function therefore checks the stream's creation time immediately before deleting it.
+ * Deletes a live stream so that the restore can replace it. Also deletes a partly restored stream that an earlier attempt left.
  *
- * @throws STORE_CONFLICT if the stream was recreated, other than by an earlier attempt of this restore.
+ * @throws STORE_CONFLICT if an application has recreated the stream since the operator confirmed the restore.
  */
 async function deleteReplaced(job: CommitJob, js: JetStream, name: string, { replaced }: RestoreJournal): Promise<void> {
   const live = await findStream(js, name)
   if (!live) return
+  // The API deletes by name, so compare the creation time immediately before deleting.
   if (!hasMarker(job, live, 'begun') && live.created !== replaced[name])
     throw errors.storeConflict(`Cannot replace ${name}: the stream was recreated after the restore was confirmed`, {
       object: name,

@@ -1,8 +1,8 @@
 /**
  * Reads a JetStream snapshot as a byte stream with backpressure.
  *
- * The server waits for chunks to be acknowledged, which keeps memory use constant. It aborts the snapshot if it cannot send for five
- * seconds. While the reader is stalled, one extra chunk is therefore acknowledged and buffered every two seconds, up to 64 MiB.
+ * The server sends more chunks only as earlier chunks are acknowledged, and aborts the snapshot after five seconds without progress. To
+ * prevent that abort while the reader is stalled, this module acknowledges and buffers one chunk every two seconds, up to 64 MiB.
  */
 import { Readable } from 'node:stream'
 import { createInbox, type Msg } from 'nats'
@@ -100,13 +100,13 @@ async function* readChunks(js: JetStream, stream: string, created: string, queue
 }
 
 /**
- * Checks that a snapshot chunk is complete and has the expected number `index`. The server puts the length and number of each chunk in its
- * NATS reply subject. The final partial chunk has no reply subject and cannot be checked.
+ * Checks that a snapshot chunk is complete and has the expected number `index`.
  *
- * @returns The increment for `index`: 1, or 0 for the final partial chunk.
+ * @returns The amount to add to `index`: 1, or 0 for the final partial chunk, which is unnumbered and is not checked.
  */
 function requireNextChunk(stream: string, { reply, data }: Msg, index: number): number {
   if (!reply) return 0
+  // The reply subject ends with the length and number of the chunk.
   const [length, number] = reply.split('.').slice(-2).map(Number)
   if (length === data.length && number === index) return 1
   throw interruptedError(stream, `chunk ${number} of ${length} bytes arrived with ${data.length} bytes, expected chunk ${index}`)

@@ -23,8 +23,8 @@ function listOrigins({ mirror, sources }: StreamConfig): string[] {
 }
 
 /**
- * Sorts streams so that each stream comes before the streams that mirror or source it. Backups use the reverse order, so that a mirror is
- * never ahead of the stream that it copies.
+ * Sorts streams so that an origin stream comes before the streams that copy its messages (through `mirror` or `sources`). Backups use the
+ * reverse order, so that the backup of a copy has no messages newer than the backup of its origin.
  */
 export function sortOriginsFirst(configs: readonly StreamConfig[]): StreamConfig[] {
   const pending = new Map(configs.map((config) => [config.name, config]))

@@ -100,8 +100,8 @@ export async function compareStream(
 }
 
 /**
- * Compares a restored stream's message count, sequence numbers, size and subjects with the inventory. A mirror may already be fetching new
- * messages, so its count and last sequence number have no upper bound.
+ * Compares a restored stream's message count, sequence numbers, size and subjects with the values recorded at backup time. A mirror stream
+ * may have grown since the restore, so it only needs to include the recorded range of messages.
  */
 async function checkStreamState(js: JetStream, name: string, facts: Facts, state: StreamState, isMirror: boolean) {
   const upperBound = (fact: string) => (isMirror ? Number.POSITIVE_INFINITY : (facts[`${fact}UpTo`] ?? facts[fact]))

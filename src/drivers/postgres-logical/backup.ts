@@ -92,8 +92,10 @@ export async function backUpDatabase(job: BackupJob<LogicalSourceConfig>, extend
 }
 
 /**
- * Exports one snapshot and runs every pg_dump of the backup on that snapshot. The exporting session reads only catalogs and locks no
- * tables. Otherwise it could deadlock: the session would wait for a TRUNCATE that is waiting for pg_dump.
+ * Exports one snapshot and runs every pg_dump of the backup on that snapshot.
+ *
+ * The exporting session must read only catalogs. Locking a table could deadlock: the session would queue behind a TRUNCATE, the TRUNCATE
+ * would wait for pg_dump, and pg_dump stays paused until the session has finished its checks.
  */
 async function backUpSnapshot(
   backup: BackupJob<LogicalSourceConfig> & Pick<DumpJob, 'binDir' | 'applicationName' | 'folder'>,
@@ -171,8 +173,10 @@ function recordMissingParts(omissions: OmissionCollector, config: LogicalSourceC
 }
 
 /**
- * Starts one pg_dump process for each configured part of the backup, such as `database` or `schema`. All start at once to lock their tables
- * early: a later dump could wait behind a TRUNCATE, and would then see an empty table despite the shared snapshot.
+ * Starts one pg_dump process for each configured part of the backup, such as `database` or `schema`.
+ *
+ * All processes start at once, so that they lock their tables early. If a table were truncated before a process locked it, that process
+ * would see an empty table despite the shared snapshot.
  */
 function startDumps(job: DumpJob): RunningDump[] {
   return [...new Set(listParts(job.config))]
@@ -242,9 +246,10 @@ const TABLE_NAME_SQL = `case when c.oid is not null then pg_catalog.format('%I.%
 const CATALOG_JOINS = 'left join pg_catalog.pg_class c on c.oid = o.oid left join pg_catalog.pg_namespace n on n.oid = c.relnamespace'
 
 /**
- * Throws `TableRewrittenError` if one pg_dump process of the backup has locked all its tables while another still waits for a lock. The
- * dumps do not block each other, so a statement such as TRUNCATE must be queued between them. That statement would wait until the first
- * dump ends, and would block the application's queries on the table for that long.
+ * Throws `TableRewrittenError` if one pg_dump process of the backup has locked all its tables while another still waits for a lock.
+ *
+ * Dumps do not block each other, so the second dump must be queued behind a statement such as TRUNCATE, which is waiting for the first
+ * dump. If the backup continued, the application's queries on that table would be blocked until the first dump ends.
  */
 async function requireNoLockQueue(client: Client, applicationName: string, locked: readonly Promise<void>[]): Promise<void> {
   if (locked.length < 2) return

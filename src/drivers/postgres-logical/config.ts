@@ -16,8 +16,9 @@ const lens = z.strictObject({
 })
 
 /**
- * Schema of the `events` section, which describes an event-sourced database. It names the event log table, the outbox table and the table
- * of watermarks (the last event that each projector processed). `lenses` are the database schemas that projectors build from the log.
+ * The configuration schema of the `events` section, which names the tables of an event-sourced database. A projector is a consumer that
+ * derives data from the event log. `watermarks` is the table with each projector's last processed event, and `lenses` lists the PostgreSQL
+ * schemas that hold the derived data.
  */
 const eventsSchema = z.strictObject({
   table: table.default('event_core.event_log'),

@@ -22,11 +22,8 @@ interface DatabaseSwapOptions extends Pick<DriverContext, 'onProgress'> {
 const MAX_RENAME_ATTEMPTS = 10
 
 /**
- * Swaps the staging database in for the live database. Both are renamed in one transaction, so that the live name always exists. Afterwards
- * the old database refuses connections.
- *
- * A rename locks out new sessions and waits a few seconds for existing ones, which are terminated during that wait. Connections are not
- * disabled beforehand, because a crash could leave them disabled.
+ * Replaces the live database with the staging database. Both databases are renamed in one transaction, so that the live name always exists.
+ * Existing sessions are terminated, and the old database refuses connections after the swap.
  */
 export async function swapDatabaseNames(swap: DatabaseSwapOptions): Promise<void> {
   const { server, live, staging } = swap
@@ -54,6 +51,8 @@ async function trySwap({ server, live, staging, oid, oldName, onProgress }: Data
     await client.query('set lock_timeout = 10000')
     await client.query('begin')
     onProgress({ phase: `rename ${live}` })
+    // The rename blocks new sessions and waits a few seconds for existing sessions, which `terminateSessions` ends meanwhile.
+    // Connections are not disabled beforehand, because a crash could leave them disabled.
     await client.query(`alter database ${quoteIdentifier(live)} rename to ${quoteIdentifier(oldName)}`)
     onProgress({ phase: `rename ${staging}` })
     await client.query(`alter database ${quoteIdentifier(staging)} rename to ${quoteIdentifier(live)}`)
@@ -209,9 +208,9 @@ export async function dropSlots(server: string, oldName: string, live: string): 
 }
 
 /**
- * Returns a note for the operator about each logical replication subscription that is missing or disabled in the restored database `live`,
- * compared with the replaced database `oldName`. pg_dump restores subscriptions as disabled, so that the copy does not consume changes from
- * the original's replication slot.
+ * Compares the logical replication subscriptions of the restored database `live` and the replaced database `oldName`. Returns a
+ * note for the operator about each subscription that is now missing or disabled. Subscriptions restored from a pg_dump archive are always
+ * disabled.
  */
 export async function describeStoppedSubscriptions(server: string, oldName: string, live: string): Promise<string[]> {
   const rows = await queryRows<{ name: string; isLost: boolean }>(

@@ -29,18 +29,15 @@ export async function waitForToc(file: string, signal: AbortSignal): Promise<num
 }
 
 /**
- * Tells the child process that reads pg_dump's output whether to pass the dump on for storage or to stop. The child process waits for this
- * decision, which is written to `<file>.answer`. Only the first call takes effect.
+ * Tells the child process that reads pg_dump's output whether the dump should be stored. The child process waits until this function writes
+ * the decision to `<file>.answer`. Only the first call takes effect.
  */
 export async function sendAnswer(file: string, shouldStore: boolean): Promise<void> {
   await writeFile(`${file}.partial-answer`, shouldStore ? 'store' : 'stop')
   await link(`${file}.partial-answer`, `${file}.answer`).catch(ignoreErrno('EEXIST'))
 }
 
-/**
- * Time limit for pg_dump to write its table of contents. The limit is generous, because reading the definitions can take very long and
- * pg_dump has its own lock timeout.
- */
+/** The time limit for pg_dump to write its table of contents. The limit is long because pg_dump must first read the whole schema. */
 export const TOC_TIMEOUT_MS = 24 * 3_600_000
 
 export const readDumpStats = async (file: string): Promise<DumpStats> => JSON.parse(await readFile(file, 'utf8')) as DumpStats

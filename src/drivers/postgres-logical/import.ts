@@ -173,8 +173,10 @@ interface InspectedDump {
 }
 
 /**
- * Detects the format of a dump file and validates the file. Returns the string `'known'` instead if the file's digest is in the set of
- * already imported dumps. Throws `NotImportableError`, or the error of gzip or pg_restore.
+ * Detects the format of a dump file and validates the file. Returns `'known'` if the file was already imported.
+ *
+ * @param known - The digests of the imported dumps.
+ * @throws `NotImportableError` if the file is not a usable dump. Errors of gzip and pg_restore are passed on.
  */
 async function inspectDumpFile(job: ImportJob, file: string, known: ReadonlySet<string>): Promise<InspectedDump | 'known'> {
   const beginning = await buffer(createReadStream(file, { end: 511 }))

@@ -60,7 +60,10 @@ export const databaseInPlace = {
   },
 } satisfies InPlace<LogicalSourceConfig, string>
 
-/** Identifies the live database for the user's confirmation. The unique fingerprint is `<system identifier>/<database>/<oid>`. */
+/**
+ * Describes the live database, so that the user can confirm its replacement. The `fingerprint` of the result identifies the database
+ * uniquely, in the form `<system identifier>/<database>/<oid>`.
+ */
 const identifyDatabase = async (connection: string): Promise<LiveTarget> => ({
   fingerprint: await queryValue(
     connection,

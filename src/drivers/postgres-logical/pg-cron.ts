@@ -18,8 +18,8 @@ export const isCronEntry = ({ kind, schema, name }: TocEntry): boolean =>
 const CRON_OBJECT = /^(?:job|job_run_details|jobid_seq|runid_seq)(?: |$)/
 
 /**
- * Returns the warning that a restore in place did not restore pg_cron. The restore first loads a database with a temporary name, and
- * pg_cron can be created only in the database that `cron.database_name` names.
+ * Returns a warning that a restore in place omitted the pg_cron extension. The extension can be created only in the database named by
+ * `cron.database_name`, but the restore loads the backup into a database with a temporary name.
  */
 export const cronOmittedWarning = ({ source, id }: Manifest): string =>
   `pg_cron was not restored, so none of its jobs run. To restore them, run "create extension pg_cron" in the database, repeat your grants on the schema cron, then: holdfast restore ${source} ${id} --table cron.job`

@@ -52,8 +52,10 @@ export async function preflightDatabase({ config, connection, signal, onProgress
 }
 
 /**
- * Warns if pg_dump has an older minor release than the server and would dump the internal column option `pg_attver`. Servers record that
- * option since November 2026, and older servers reject it. Holdfast removes the option during a restore, but a manual restore does not.
+ * Warns if pg_dump is an older minor release than the server, and its dumps may therefore fail to restore manually.
+ *
+ * Since the November 2026 releases, servers record an internal column option, `pg_attver`. An older pg_dump writes this option to the dump,
+ * and an older server rejects the option on restore. Holdfast's own restores remove the option.
  */
 async function checkMinorRelease(client: Client, dump: string, { version }: DatabaseInfo): Promise<SourcePreflightCheck | undefined> {
   if (parseMajorVersion(dump) !== parseMajorVersion(version) || parseMinorVersion(dump) >= parseMinorVersion(version)) return undefined

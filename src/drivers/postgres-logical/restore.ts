@@ -85,8 +85,8 @@ export async function restoreDatabase(job: RestoreJob<LogicalSourceConfig>): Pro
 }
 
 /**
- * Sets the recorded search path on the restored database, because retried statements need that path. A script or a dump of selected tables
- * does not contain database settings.
+ * Sets the `search_path` of the restored database to the value recorded at backup time. SQL scripts and dumps of selected tables do not
+ * contain this setting. Statements that fail during the load are retried, and may need the setting to resolve unqualified names.
  */
 async function restoreSearchPath({ connection, manifest }: LoadJob): Promise<void> {
   const { name, searchPath } = readRecordedSource(manifest).database

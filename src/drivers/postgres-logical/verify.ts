@@ -25,8 +25,10 @@ interface ContentCheck extends Pick<VerifyJob<LogicalSourceConfig>, 'config' | '
 }
 
 /**
- * Runs all checks on a restored instance, restarting it if necessary. The depth `restore` compares row counts; `full` also compares digests
- * and definitions, and runs pg_amcheck. If the server is unavailable or has the wrong encoding, returns only that failed check.
+ * Verifies a restored database, after restarting its server if necessary. At depth `restore`, compares row counts with the manifest. At
+ * depth `full`, also compares digests and definitions, and runs pg_amcheck.
+ *
+ * @returns The result of each check. If the initial check of the server's availability and encoding fails, the other checks are skipped.
  */
 export async function verifyDatabase(job: VerifyJob<LogicalSourceConfig>): Promise<VerificationCheck[]> {
   const binDir = await findRestoreBinDir(job)
@@ -40,8 +42,8 @@ export async function verifyDatabase(job: VerifyJob<LogicalSourceConfig>): Promi
 }
 
 /**
- * Returns a `catch` handler that reports a query error as a failed verification check, because corrupt data can make a query fail. A
- * `HoldfastError`, such as a lost connection, usually has another cause and is rethrown, unless `isDamaged` returns true.
+ * Returns a `catch` handler that converts a query error to a failed verification check, because corrupt data can make a query fail. The
+ * handler rethrows a `HoldfastError`, such as a lost connection, unless `isDamaged` confirms that the database is corrupt.
  */
 const reportAsUnreadable =
   (signal: AbortSignal, isDamaged = async () => false) =>
@@ -50,13 +52,11 @@ const reportAsUnreadable =
     return [{ name: 'content', ok: false, expected: 'readable', actual: messageOf(error) }]
   }
 
-/**
- * Compares the restored database with the backup's manifest, and concurrently checks it for corruption with pg_amcheck. pg_amcheck installs
- * the amcheck extension. The comparison uses an earlier snapshot, so that it does not report the extension as a difference.
- */
+/** Compares the restored database with the backup's manifest, while pg_amcheck checks the database for corruption. */
 async function compareWithAmcheck(check: ContentCheck): Promise<readonly [VerificationCheck[], VerificationCheck]> {
   const failed = new AbortController()
   const signal = AbortSignal.any([check.signal, failed.signal])
+  // Take the snapshot before pg_amcheck installs the amcheck extension, or the comparison would report the extension as a difference.
   return withReaders(check.connection, { signal }, ({ snapshot }) => {
     const amcheck = runAmcheck({ ...check, signal })
     const compare = () => checkContent({ ...check, signal, snapshot }).catch(reportAsUnreadable(signal, async () => !(await amcheck).ok))

@@ -51,9 +51,9 @@ async function readPendingWalBytes(client: Client, wal: string | undefined): Pro
 }
 
 /**
- * Returns one preflight check per archiving setting. Each failed check says how to correct the setting.
+ * Returns one preflight check per WAL archiving setting. Each failed check says how to correct the setting.
  *
- * @param expected - The `archive_command` to recommend, and the archiving program, which must appear in the actual command.
+ * @param expected - `program` must appear in the server's `archive_command`. `command` is the value to recommend if that check fails.
  */
 export function checkArchiveHealth(
   health: ArchiveHealth,
@@ -108,7 +108,7 @@ export const ARCHIVE_TIMEOUT_MS = 120_000
 export const ARCHIVER_HINT = 'check the PostgreSQL log for the output of archive_command; run holdfast doctor'
 /**
  * Number of `archive_command` failures after which Holdfast stops waiting for a segment. After three failures, PostgreSQL's archiver waits
- * a minute before it tries again.
+ * a minute before it retries.
  */
 const MAX_ARCHIVE_FAILURES = 3
 

@@ -1,9 +1,8 @@
 /**
- * Writes the restore point that follows a physical backup. A verification replays WAL up to it.
+ * Writes a restore point (a named position in the WAL) after a physical backup. A verification replays WAL up to that position.
  *
- * With `barrier: true` the table contents are recorded as well. With concurrent writes, no snapshot matches a WAL position exactly.
- * Holdfast therefore locks all tables for a few milliseconds while it exports a snapshot and writes the restore point, so that both show
- * the same data.
+ * If the source sets `barrier: true`, the table contents at the restore point are recorded too, for comparison with the restored data.
+ * Writes to all tables are blocked briefly while a snapshot is exported and the restore point is written, so that both show the same data.
  */
 import { setTimeout as delay } from 'node:timers/promises'
 import { messageOf } from '../../core/errors.ts'
@@ -43,15 +42,15 @@ const RETRYABLE_SQLSTATES = ['55P03', '57014', '40P01', '42P01']
 const DUMP_CANNOT_LOCK = /LOCK TABLE|IN ACCESS SHARE MODE/
 
 /**
- * Writes a restore point (a named marker in the WAL) after a finished backup, and waits until that WAL is archived.
+ * Writes a restore point (a named position in the WAL) after a finished backup, and waits until that WAL is archived.
  *
- * If the source sets `barrier: true`, also blocks writes briefly and records the table contents at the marker, for later verification. If
- * the tables cannot be locked, writes only the marker and returns a warning.
+ * If the source sets `barrier: true`, also blocks writes briefly to record the table contents at the restore point, for later verification.
+ * If the tables cannot be locked, the contents are omitted with a warning.
  *
- * @param isRetry - True if an earlier attempt may have written the marker. A new name is then used, because replay stops at the first
- *   marker with a given name.
- * @returns The marker's WAL `position`, the recorded `content` and `warnings`. All transactions that completed before the backup ended have
- *   IDs below `position.nextXid`.
+ * @param isRetry - True if an earlier attempt may have written a restore point. The retry then uses a new name, because replay stops at the
+ *   first restore point with a given name.
+ * @returns The WAL `position` of the restore point, the recorded `content` and `warnings`. `position.nextXid` is greater than the ID of
+ *   every transaction that completed before the backup ended.
  */
 export async function markBackupEnd(job: PhysicalBackupJob, archive: WalArchive, isRetry: boolean) {
   const { connection, config, request } = job

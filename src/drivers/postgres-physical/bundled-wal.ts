@@ -32,9 +32,9 @@ export function listSegmentsToRestorePoint(after: string, lsn: string, segmentBy
 }
 
 /**
- * Returns true if a backup can be restored completely without the continuous WAL archive, which may be pruned. That requires all WAL up to
- * the restore point that was created for the backup. Each segment must either be stored with the backup, or be part of the range that
- * pgBackRest keeps for it.
+ * Returns true if a backup can be restored without the continuous WAL archive, which may be pruned. A restore replays WAL up to the restore
+ * point that marks the end of the backup. pgBackRest keeps the WAL written during the backup, so this function checks that the remaining
+ * segments are stored with the recovery point.
  */
 export function hasBundledWal(manifest: Manifest): boolean {
   const { restorePoint, lsn } = manifest.consistency

@@ -12,8 +12,9 @@ import type { PhysicalSourceConfig } from './config.ts'
 export interface PhysicalEngine<C = PhysicalSourceConfig> {
   capabilities: Pick<Driver<C>, 'sharesObjects' | 'externalRepository' | 'importer'>
   pointInTime: PointInTime<C>
-  /** The programs that the engine needs on PATH. `serverPrograms` are in the `binDir` of PostgreSQL. */
+  /** The programs that the engine needs on PATH. */
   programs: RequiredProgram[]
+  /** The programs that the engine needs in PostgreSQL's `binDir`. */
   serverPrograms: string[]
   /** Returns the `archive_command` to recommend, and the name of the program that it must run. */
   describeArchiver(config: C): { command: string; program: string }
@@ -61,8 +62,8 @@ export interface WalArchive {
   /** Lists the archived WAL of the cluster with the given system identifier. Defaults to the current cluster. */
   archive(systemId?: string): Promise<WalArchiveListing>
   /**
-   * Delivers WAL to the `restore_command` of a recovering server while `use` runs. The signal passed to `use` also aborts if the archive
-   * becomes unreadable. This method is omitted if `restore_command` can read the archive directly.
+   * Calls `use`, and meanwhile serves archived WAL to the `restore_command` of a recovering server. If the archive becomes unreadable,
+   * aborts the signal passed to `use`. An engine omits this method if its `restore_command` reads the archive directly.
    */
   serveWal?<T>(workDir: string, signal: AbortSignal, use: (signal: AbortSignal) => Promise<T>): Promise<T>
 }

@@ -38,8 +38,8 @@ import { verify } from './verify.ts'
 type InPlaceJob = RestoreJob<PhysicalSourceConfig>
 
 /**
- * A restored data directory that is ready to replace the live one, with its recovery target. The parent directory holds the files that the
- * remaining recovery needs.
+ * A restored data directory that is ready to replace the live data directory. `target` is the point at which WAL replay stops. The files
+ * needed to finish the replay are in the parent of the restored directory.
  */
 export type StagedCluster = StagedDirectory & { target: InPlaceRecoveryTarget }
 

@@ -15,8 +15,7 @@ import { GUARD } from './wal-guard.mjs'
  * Extends a PostgreSQL `restore_command` to run wal-guard.mjs on each fetched WAL file. The script clears tablespace paths, so that replay
  * cannot write outside the data directory.
  *
- * If the script fails, the command exits with 255, which stops the server. PostgreSQL would treat an ordinary failure as the end of the
- * archive. With `mayLackNode`, the command skips the script where Node.js is not installed, such as in a database container.
+ * Set `mayLackNode` if the command may run without Node.js, such as in a database container. The script is skipped there.
  */
 export type RestoreCommandGuard = (restoreCommand: string, options?: { mayLackNode: boolean }) => string
 
@@ -35,6 +34,7 @@ export async function installGuard({ dataDir, workDir }: InstanceDirs, osUser?: 
   const existingSegments = (await readdir(folder)).filter((name) => /^[0-9A-F]{24}$/.test(name)).map((name) => join(folder, name))
   await run({ program: node, args: [program, ...existingSegments], env: { NODE_OPTIONS: '' }, user, cwd: '/' })
   const [interpreter, script] = [node, program].map(quoteCommandWord)
+  // Exit code 255 stops the server. PostgreSQL would treat an ordinary failure of the script as the end of the archive.
   return (restoreCommand, { mayLackNode } = { mayLackNode: false }) =>
     `(${restoreCommand}) && { ${mayLackNode ? `[ ! -x ${interpreter} ] || ` : ''}NODE_OPTIONS= ${interpreter} ${script} "%p" || exit 255; }`
 }

@@ -89,11 +89,12 @@ async function readLiveControlData({ dataDir, binDir, osUser }: LiveCluster): Pr
 }
 
 /**
- * Returns the fingerprint `<host>:<dataDir>:<system identifier>`, which identifies a running or stopped cluster. If a killed restore has
- * already moved the data directory away, reads the moved directory, so that the user's confirmation remains valid.
+ * Returns a fingerprint that identifies a running or stopped cluster: `<host>:<dataDir>:<system identifier>`. The user confirms this
+ * fingerprint before a restore overwrites the cluster.
  */
 export async function readClusterFingerprint(cluster: LiveCluster): Promise<string> {
   let systemId = await readSystemId(cluster)
+  // An interrupted restore may have moved the data directory. Read the moved directory, so that the fingerprint stays the same.
   const swap = systemId === undefined && (await openSwapJournal(cluster.dataDir).read())
   if (swap) systemId = await readSystemId({ ...cluster, dataDir: swap.kept })
   return `${cluster.host}:${cluster.dataDir}:${systemId ?? 'absent'}`

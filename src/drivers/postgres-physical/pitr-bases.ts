@@ -58,10 +58,11 @@ export function getRestorePointFields({ consistency }: Manifest): Pick<PitrBase,
 }
 
 /**
- * Selects the base backup and timeline for a recovery target. Uses the newest entry of `systems` that can reach the target.
+ * Selects the base backup and timeline for a recovery target. A major upgrade of PostgreSQL starts a separate history of backups and WAL,
+ * under a new system identifier. Uses the newest history that can reach the target.
  *
- * @param systems - The backups and WAL of each system identifier, newest first. A major upgrade gives the cluster a new identifier.
- * @throws The planner's error for the newest system if no system can reach the target.
+ * @param systems - One history per system identifier, newest first.
+ * @throws The error from `choosePitrBase` for the newest history, if no history can reach the target.
  */
 export function selectBaseAcrossSystems(
   systems: readonly { archive: WalArchiveListing; bases: PitrBase[] }[],

@@ -39,8 +39,8 @@ function targetSettings(stop: RecoveryStop): Record<string, string> {
 }
 
 /**
- * Replaces postgresql.auto.conf with the given settings, which then apply no matter how the instance is started. This discards the entries
- * of ALTER SYSTEM and pgBackRest. The source's postgresql.conf is not read either, because `startInstance` uses its own file.
+ * Replaces postgresql.auto.conf with the given settings, which then apply no matter how the instance is started. Discards the settings that
+ * ALTER SYSTEM and pgBackRest wrote to the file.
  */
 export async function writeAutoConf(dataDir: string, settings: Record<string, string>, osUser?: string): Promise<void> {
   const file = join(dataDir, 'postgresql.auto.conf')

@@ -39,8 +39,8 @@ export function findCreations(wal) {
   if (page < 1024 || page > 65536) throw new Error('it is not a WAL segment')
 
   /**
-   * Returns the offset in the WAL segment after skipping `bytes` bytes of record data, starting at `from`. Page headers in between do not
-   * count. If a page is not marked as continuing the record, returns the start of that page's data instead.
+   * Returns the offset in the WAL segment that is `bytes` bytes after `from`, not counting page headers. Stops early, just after a page
+   * header, if that header says that the page does not continue the current WAL record.
    * @param {number} from @param {number} bytes
    */
   function advance(from, bytes) {
@@ -58,9 +58,9 @@ export function findCreations(wal) {
   }
 
   /**
-   * Returns the offsets of the path and the checksum of a CREATE TABLESPACE record in the WAL, or undefined if the path is empty. `kind` is
-   * the offset of the header field that holds the record's type. `length` is the record's size in bytes without the header.
-   * @param {number} kind @param {number} length
+   * Locates the path and the checksum of a CREATE TABLESPACE record in the WAL segment. Returns undefined if the path is empty.
+   * @param {number} kind - The offset of the record's type field in the segment.
+   * @param {number} length - The record's size in bytes, without its header.
    */
   function creationAt(kind, length) {
     const data = advance(kind, 8)

@@ -91,8 +91,10 @@ export const deleteCollection = (server: QdrantServer, collection_name: string) 
   server.request(`the removal of ${collection_name}`, 'deleteCollection', { collection_name }, SLOW)
 
 /**
- * Deletes a collection and its snapshots. Set `hasUpload` if a snapshot may have been uploaded: a failed upload can leave a snapshot file
- * without a collection, and that file is then deleted too.
+ * Deletes a collection and its snapshots.
+ *
+ * @param hasUpload - Set this if a snapshot upload was attempted. A failed upload can leave a snapshot file without creating the
+ *   collection. With this flag, that file is deleted too.
  */
 export async function removeTemporaryCollection(server: QdrantServer, name: string, hasUpload = false): Promise<void> {
   const exists = await hasCollection(server, name)

@@ -49,9 +49,10 @@ export const inPlace: InPlace<QdrantSourceConfig, CollectionPlan[]> = {
   stage: stageCollections,
 
   /**
-   * Replaces the live collections with the temporary collections into which the backup was restored. Aliases are switched to the restored
-   * collections in one atomic request. A collection without an alias is instead overwritten by loading the backup again under the live
-   * name. Its temporary collection is then deleted, so that a retry skips it.
+   * Replaces the live collections with the restored data, which is staged in temporary collections.
+   *
+   * If clients use an alias, the alias is switched to the temporary collection. All aliases are switched in one atomic request. If clients
+   * use the collection's own name, the live collection is overwritten from the backup and the temporary collection is deleted.
    */
   async commit(job, plan) {
     const target = await identify(job)

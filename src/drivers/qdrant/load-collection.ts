@@ -16,10 +16,7 @@ export type QdrantRestoreJob = RestoreJob<QdrantSourceConfig>
 
 export const isExportRestore = ({ options }: Pick<QdrantRestoreJob, 'options'>): boolean => options.mode === 'upsert'
 
-/**
- * Returns a tag that identifies this restore in the names of temporary collections and files. The tag is unique, because it includes a hash
- * of the restore's own directory.
- */
+/** Returns a tag that is unique to this restore, for use in the names of temporary collections and files. */
 export const getRunTag = ({ manifest, dir }: QdrantRestoreJob): string => `${manifest.id}_${blake3(dir).toString('hex').slice(0, 12)}`
 
 /**
@@ -119,8 +116,8 @@ async function createCollection(server: QdrantServer, collection_name: string, r
 }
 
 /**
- * Reads the sample of a collection's points (Qdrant records) that the backup stored for verification, as JSON lines. The sample matches the
- * snapshot, so the result is empty if the job restores the separately exported points instead.
+ * Reads the sample of a collection's points (Qdrant records) that the backup stored for verification, as JSON lines. Returns an empty
+ * string if the backup has no sample, or if the job restores from a point export instead of a snapshot.
  */
 export async function readStoredSample(job: QdrantRestoreJob, collection: string): Promise<string> {
   const [artifact] = findArtifacts(job.manifest, collection, 'sample')

@@ -83,8 +83,10 @@ async function loadCollection(job: QdrantRestoreJob, server: QdrantServer, colle
 }
 
 /**
- * Throws SOURCE_UNFIT if the snapshots come from a cluster and `scratch.url` is not set. A test restore of such snapshots needs a
- * standalone server, which merges the shards of all nodes. A cluster node would keep only the shards assigned to it.
+ * Checks that a test restore of a Qdrant cluster has a standalone server to restore to. A standalone server merges the shards from the
+ * snapshots of all nodes, whereas a cluster node would keep only its own shards.
+ *
+ * @throws SOURCE_UNFIT if the snapshots come from a cluster and `scratch.url` is not set.
  */
 function requireStandaloneScratch({ config, manifest }: QdrantRestoreJob, collections: readonly string[]): void {
   const isCluster = (config.nodes?.length ?? 1) > 1 || collections.some((name) => findArtifacts(manifest, name, 'snapshot').length > 1)

@@ -31,8 +31,8 @@ import {
 import { digestCollection, digestJson, takeSample } from './sample-points.ts'
 
 /**
- * Creates a snapshot of each selected collection on each Qdrant node. The snapshots are recorded in a temporary collection, whose name is
- * returned in `notes` so that the upload activity can find them.
+ * Creates a snapshot of each selected collection on each Qdrant node. Stores the list of snapshots in a temporary Qdrant collection, for
+ * the upload activity to read. The result's `notes` field is the name of that temporary collection.
  */
 export async function createSnapshots(job: QdrantJob, { id, attempt }: BackupRequest): Promise<SnapshotHandle> {
   const nodes = await openNodes(job)
@@ -140,10 +140,11 @@ async function removeAbandonedSnapshots({ source }: QdrantJob, nodes: QdrantNode
 }
 
 /**
- * Deletes the Qdrant snapshots of a backup. `notes` names the temporary collection in which the backup recorded its snapshot requests. That
- * collection is deleted too, unless a snapshot may still be in progress and needs a later cleanup.
+ * Deletes the Qdrant snapshots that a backup created.
  *
- * @returns The names of the collections whose snapshots may still be in progress.
+ * @param notes - The name of the temporary collection that lists the backup's snapshots. The list is deleted too, once no snapshot is in
+ *   progress.
+ * @returns The names of the source collections whose snapshots may still be in progress.
  * @throws SOURCE_UNFIT if it is unclear which snapshots belong to the backup, or if a node is no longer configured.
  */
 async function removeNotedSnapshots(nodes: QdrantNodes, notes: string): Promise<string[]> {
@@ -179,9 +180,11 @@ async function removeNotedSnapshots(nodes: QdrantNodes, notes: string): Promise<
 const SNAPSHOT_APPEAR_MS = 20_000
 
 /**
- * Polls a collection's snapshots after creation requests got no response, because the server may still complete those requests. Returns the
- * snapshot names that are not in `known`, which may include snapshots that other clients created. `unanswered` lists the requests, oldest
- * first.
+ * Waits for the snapshots of creation requests that got no response, because the server may still complete those requests.
+ *
+ * @param known - The snapshot names to ignore.
+ * @param unanswered - The requests without a response, oldest first.
+ * @returns The names of the collection's other snapshots. Some may have been created by other clients.
  */
 async function waitForUnrecordedSnapshots(node: QdrantServer, collection: string, known: string[], unanswered: SnapshotNote[]) {
   for (;;) {

@@ -29,33 +29,31 @@ import { ALIASES, findArtifacts, selectCollectionsToRestore } from './manifest.t
 import { compareCollection } from './verify.ts'
 
 /**
- * The plan for restoring one Qdrant collection to the live server. The staging step, which loads and verifies a copy, creates the plan. The
- * commit step, which replaces the live data, follows it.
+ * The plan for restoring one Qdrant collection to the live server. `stageCollections` creates the plan, and the commit step uses the plan
+ * to replace the live data.
  */
 export interface CollectionPlan {
   /** The collection's name in the recovery point. */
   collection: string
-  /** Name under which a copy is restored and verified first. Undefined for cluster snapshots, which fit only their original shards. */
+  /**
+   * The name of the copy that is restored and verified before live data changes. Undefined for snapshots of a cluster, which can be
+   * restored only into the original collection.
+   */
   staging?: string
   /**
-   * Name of the collection after the restore. If it equals `staging`, the verified staging copy becomes the live collection. Otherwise it
-   * is the original name, and the commit step, which replaces the live data, loads the backup under that name.
+   * The name of the collection after the restore. If this name equals `staging`, the verified copy is kept as the live collection.
+   * Otherwise the backup is loaded under this name, replacing the live data.
    */
   final: string
-  /** The aliases to point at the restored collection. `kept` lists their current collections, which the restore leaves on the server. */
+  /** The aliases to point at the restored collection. */
   aliases: string[]
+  /** The collections that the aliases pointed to before the restore. These collections stay on the server. */
   kept: string[]
 }
 
-/**
- * Returns the name prefix of the temporary collections in which this restore verifies the data. If the user names the new collection with
- * `--into`, its name lacks the prefix. It then gets the prefix as an alias, so that a rollback can still recognize it.
- */
+/** Returns the name prefix of the temporary collections in which this restore verifies the data. */
 export const stagingPrefix = (job: QdrantRestoreJob): string => `${INTERNAL_PREFIX}staging_${getRunTag(job)}`
-/**
- * Returns `_restored_<tag>`, where the tag identifies this run. It is part of the name of a restored collection that is created next to the
- * live collection, and that clients reach once their aliases are switched to it.
- */
+/** Returns `_restored_<run tag>`. This text marks the name of a collection that this run restores alongside the live collection. */
 const restoredInfix = (job: QdrantRestoreJob): string => `_restored_${getRunTag(job)}`
 
 export async function stageCollections(job: QdrantRestoreJob): Promise<StageResult<CollectionPlan[]>> {

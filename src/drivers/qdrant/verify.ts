@@ -29,8 +29,10 @@ export async function verify(job: VerifyJob<QdrantSourceConfig>): Promise<Verifi
 }
 
 /**
- * Returns the point count and digests that the backup recorded for a collection. A backup can hold both a snapshot and a later export of
- * the points, and their contents may differ. `isExport` selects the values of the export.
+ * Returns the point count and digests that a backup recorded for a Qdrant collection.
+ *
+ * @param isExport - Selects the values of the collection's JSON export instead of its snapshot. The export is taken after the
+ *   snapshot, so the values can differ.
  */
 export function getExpectedFacts({ inventory = {} }: Manifest, collection: string, isExport: boolean): Inventory[string] {
   const facts = inventory[collectionInventoryKey(collection)] ?? {}
@@ -65,7 +67,7 @@ function runUserCheck(server: QdrantServer, { collections }: ScratchRecord, chec
 }
 
 interface RestoredCollection {
-  /** The collection's name in the recovery point. `name` is its restored name. */
+  /** The collection's original name, as recorded in the backup. The restored collection is called `name`. */
   collection: string
   name: string
   isExport: boolean

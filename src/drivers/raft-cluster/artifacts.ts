@@ -107,7 +107,7 @@ export function diffListings(expected: readonly ListedNodeFile[], found: readonl
   return [...differences, ...[...remaining.keys()].map((name) => `${name} is not in the backup`)].slice(0, MAX_DIFFERENCES)
 }
 
-/** Directory of the restored data within a scratch directory. The data is never modified after the restore. */
+/** Returns the path of the restored data inside the scratch directory `dir`. Callers must not modify the data after the restore. */
 export const restoredDataDir = (dir: string): string => join(dir, 'data')
 /** Returns the directory for a writable copy of the restored data. A temporary node or a WAL replay works on this copy. */
 export const scratchNodeDir = (dir: string): string => join(dir, 'node')

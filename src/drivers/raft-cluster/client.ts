@@ -147,8 +147,8 @@ export async function runOnNode(node: RaftNode, ...lines: string[]): Promise<str
 }
 
 /**
- * Runs a slow script on a node, such as a copy of all its data, and returns the standard output. Extends the activity's stall timeout while
- * the script runs, because progress on another machine cannot be observed.
+ * Runs a slow script on a node, and returns the standard output. A remote script reports no progress, so the activity's stall timeout is
+ * extended while the script runs.
  */
 export const runLongOnNode = (node: RaftNode, ...lines: string[]): Promise<string> => allowSilence(runOnNode(node, ...lines), LOCAL_IO_MS)
 

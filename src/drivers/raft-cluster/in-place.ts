@@ -91,8 +91,10 @@ export const inPlace: InPlace<RaftClusterConfig, StagedData> = {
 const awaitsProvisioning = async (node: RaftNode) => node.config.provision !== undefined && (await getShellError(node)) !== undefined
 
 /**
- * Checks that directories can be renamed between `dataDir` and its parent. Across file systems or mounts, `mv` copies and deletes, and a
- * rollback after an interruption would replace the live data with a partial copy.
+ * Throws SOURCE_UNFIT unless the node's data directory and its parent are on the same mount.
+ *
+ * A restore in place moves data between the two with `mv`, which is atomic only within a mount. An interrupted move across mounts would
+ * leave a partial copy, and the rollback would replace the live data with that copy.
  */
 async function requireSameFileSystem(node: RaftNode): Promise<void> {
   const { name, dataDir } = node
@@ -147,8 +149,8 @@ async function replayWalOnNode(job: RaftRestoreJob, node: RaftNode, dataDir: str
 }
 
 /**
- * Returns a script that sets the owner of the restored files to the configured `owner`. Without that setting, the script copies the owner
- * of the live data directory, provided that it runs as root.
+ * Returns a shell script that changes the owner of the restored files in `dir`. The new owner is the node's `owner` setting, or by default
+ * the owner of the live data directory. The default applies only if the script runs as root.
  */
 function setOwnerScript({ config: { owner }, dataDir }: RaftNode, dir: string): string {
   if (owner !== undefined) return sh`chown -R ${owner} -- ${dir}`

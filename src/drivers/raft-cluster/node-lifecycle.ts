@@ -97,8 +97,8 @@ export async function startCluster(job: RaftRestoreJob, first: RaftNode): Promis
 }
 
 /**
- * Runs the `provision` hook for missing machines and restores missing configuration directories with the current addresses. Existing
- * configuration is not changed.
+ * Prepares the nodes for a restore. Runs the `provision` command, if configured, for each node that is unreachable or has no data
+ * directory. If a node has no configuration directory, restores that directory from the backup and updates the node addresses in it.
  */
 export async function provisionNodes(job: RaftRestoreJob): Promise<void> {
   const { provision } = job.config

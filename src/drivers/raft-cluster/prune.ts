@@ -41,8 +41,8 @@ async function listOldSnapshots(node: RaftNode, folder: string, keepSeconds: num
 }
 
 /**
- * Selects the archived Raft log (WAL) segments to delete. A restore replays the log from the end of a backup, so segments that precede the
- * oldest backup of this archive are no longer needed. The result also reports gaps in the log after that backup.
+ * Selects the archived Raft log (WAL) segments to delete. A restore replays only the log written after a backup, so segments older than the
+ * oldest backup are not needed. Also reports gaps in the log that is still needed.
  */
 export function planWalPruning({ config: { wal } }: Cluster, { archive, files, points, before }: WalPruneRequest): WalPrunePlan {
   const [oldest] = points

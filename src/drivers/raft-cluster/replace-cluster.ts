@@ -1,9 +1,8 @@
 /**
  * Commits or rolls back a restore in place of a Raft cluster.
  *
- * The commit stops all nodes, moves their data away and starts the first node on the staged data. The other nodes start empty and replicate
- * from it. A journal on the first node allows a retry to resume and a rollback to undo the commit. The nodes are remote, so `sync -f` makes
- * the renames durable.
+ * The commit stops all nodes, moves their old data away, and starts the first node with the restored data. The other nodes start empty and
+ * replicate from the first node. A journal file on the first node lets a retry resume the commit, or a rollback undo it.
  */
 import { dirname, join } from 'node:path'
 import { errors, messageOf } from '../../core/errors.ts'
@@ -32,13 +31,13 @@ const oldDataDir = ({ dataDir }: RaftNode, stamp: string): string => `${dataDir}
 /** Name of the marker file which shows that all of a node's old data has been moved to its `.pre_restore_*` directory. */
 const MOVED_MARKER = '.moved'
 /**
- * Name of the file that records that a restore has found all nodes except the first empty. A retry then skips that check, because the nodes
- * may since have replicated the restored data. The file is in the directory that keeps the first node's old data.
+ * Name of a marker file that makes a retry skip the check for empty nodes. A restore loads the data on the first node and checks once that
+ * the other nodes are empty. A repeated check could fail, because those nodes then replicate the restored data.
  */
 const CLEARED_MARKER = '.cleared'
 /**
- * Name of the file that records that a restore has finished replacing the cluster's data. It is written to the directory that keeps the
- * first node's old data, and contains the path from which the restored data was moved.
+ * Name of the marker file that a restore writes after replacing the cluster's data. The file is stored with the first node's old data. Its
+ * content is the path of the restore's staging directory, by which a retry recognizes its own marker.
  */
 const DONE_MARKER = '.replaced-by'
 

@@ -41,8 +41,10 @@ export async function restore(job: RaftRestoreJob): Promise<RestoreOutput> {
 }
 
 /**
- * Unpacks the backed-up configuration files of each node to `<job.dir>/config/<node>`. Exception: if the cluster keeps its configuration
- * inside the data directory, the files of the first backed-up node go into the restored data directory, where admin commands may need them.
+ * Unpacks the backed-up configuration files of each node to `<job.dir>/config/<node>`.
+ *
+ * Some clusters keep their configuration inside the data directory, and their admin commands may need it there. For such a cluster, the
+ * first backed-up node's files are unpacked into the restored data directory instead.
  */
 async function unpackConfigs(job: RaftRestoreJob): Promise<void> {
   const parts = job.manifest.artifacts.filter(({ role }) => role === 'config').map(({ part }) => part)

@@ -254,10 +254,7 @@ export async function listRecoveryWindows(source: RaftSource): Promise<RecoveryW
   return { windows, gaps }
 }
 
-/**
- * Returns the path of the file that records which WAL archive a node used before it was restored. A restored cluster must not write to that
- * archive, because it reuses entry numbers and therefore segment names.
- */
+/** Returns the path of a node's restore marker. This file contains the name of the WAL archive that the node used before the restore. */
 const restoreMarkerPath = ({ dataDir }: RaftNode): string => `${dataDir}.restored-from-archive`
 
 /**
@@ -300,8 +297,8 @@ export async function requireNewArchive(cluster: Cluster, manifest: Manifest): P
 }
 
 /**
- * Writes the name of the cluster's old WAL archive to a marker file on every restored node. Later backups read this file to detect that the
- * cluster still uses the old archive, whose WAL no longer matches its data. Call this function before the first node restarts.
+ * Writes a marker file on every restored node, with the name of the WAL archive that the cluster used before the restore. The marker lets
+ * later backups detect a cluster that still writes to that archive. Call this function before the first node restarts.
  */
 export async function markRestored(job: RaftRestoreJob): Promise<void> {
   const old = getRecordedArchive(job.manifest)
@@ -318,11 +315,13 @@ const END_OF_TIME = '9999-12-31T23:59:59Z'
 export const localWalDir = (dir: string): string => join(dir, 'wal')
 
 /**
- * Downloads the segments after the recovery point, and replays them offline on a restored data directory.
+ * Downloads the WAL segments that follow the recovery point, and replays them offline on a restored data directory.
  *
- * @param target - The directories on the machine that replays. `run` runs a command there and returns its standard output.
- * @throws TARGET_OUT_OF_RANGE if a gap may precede the target, and TARGET_NOT_REACHED if the archive ends before it.
- * @throws INTEGRITY if the replay fails, because a retry cannot fix truncated or damaged WAL.
+ * @param to - The time at which the replay stops, or the end of the WAL.
+ * @param target - The directories on the machine that performs the replay. `run` runs a command there and returns its standard output.
+ * @throws TARGET_OUT_OF_RANGE if the archive has a gap that may precede the stop time.
+ * @throws TARGET_NOT_REACHED if the archive ends before the stop time.
+ * @throws INTEGRITY if the replay command fails, which indicates truncated or damaged WAL.
  */
 export async function replayWal(
   job: RaftRestoreJob,

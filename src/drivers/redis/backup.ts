@@ -31,8 +31,9 @@ const tempPath = ({ config, source }: RedisJob, purpose: string, suffix: string)
   join(config.scratchDir ?? tmpdir(), `holdfast-${purpose}-${source}-${suffix}`)
 
 /**
- * The first step of a Redis backup, before the upload. `create` records the server's write counters, to detect writes during the backup. If
- * the source is configured with `fetch: folder`, it also saves an RDB file, which every upload attempt reuses. `remove` deletes that file.
+ * Prepares a Redis backup for upload. `create` records the server's write counters, which are later used to detect concurrent writes.
+ *
+ * With the setting `fetch: folder`, `create` also saves an RDB file for all upload attempts to share, and `remove` deletes the file.
  */
 export const snapshots: Snapshots<RedisSourceConfig> = {
   async create(job, { id }): Promise<SnapshotHandle> {

@@ -85,10 +85,7 @@ export async function withClient<T>(options: RedisOptions, address: string, use:
   }
 }
 
-/**
- * Registers a Redis connection with the watchdog that detects stalled work. Every reply counts as progress. Replies to polls count too,
- * because polling continues only while Redis reports that it is saving or loading.
- */
+/** Registers a Redis connection with the watchdog that detects stalled work. Any data received from Redis counts as progress. */
 function watchClient(client: RedisClient, address: string): (() => void) | undefined {
   const watchdog = currentWatchdog()
   let bytesRead = 0
@@ -97,6 +94,7 @@ function watchClient(client: RedisClient, address: string): (() => void) | undef
     isWorking() {
       const before = bytesRead
       bytesRead = client.stream.bytesRead
+      // Replies to polls count too, because polling continues only while Redis reports that it is saving or loading.
       return bytesRead > before
     },
     stop: () => void client.stream?.destroy(),
@@ -244,9 +242,9 @@ export async function programEngine(program: string, signal?: AbortSignal): Prom
 }
 
 /**
- * Reads the version of the RDB check program, as `{ 'redis-check-rdb': version }`. Returns an empty object if the program treats
- * `--version` as a file name, as `valkey-check-rdb` does since version 9.
- * @throws VERSION_UNFIT if the output contains no version.
+ * Returns the version of the program that checks RDB files, as `{ 'redis-check-rdb': version }`. Returns an empty object if the program
+ * does not support `--version`, like `valkey-check-rdb` 9 and later.
+ * @throws VERSION_UNFIT if the program accepts `--version` but prints no version.
  */
 export async function checkProgramVersion(program: string, signal?: AbortSignal): Promise<Record<string, string>> {
   const { stdout } = await run({ program, args: ['--version'] }, { signal, accept: [0, 1] })

@@ -14,9 +14,10 @@ import { checkServer, commitServer, rollBackServer, stageServer } from './replac
 import type { RedisRestoreJob } from './restore.ts'
 
 /**
- * The steps that restore a backup into a live Redis server. For a whole server, `stage` loads the backup into a temporary server and
- * returns that server's replication ID. `commit` receives the ID and replaces the live data. If only selected graphs or users are restored,
- * `stage` returns null.
+ * The steps that restore a backup into a live Redis server: `stage` prepares the data, and `commit` replaces the live data.
+ *
+ * To restore a whole server, `stage` loads the backup into a temporary server, whose replication ID is passed to `commit`. When only
+ * selected graphs or users are restored, null is passed instead.
  */
 export const inPlace: InPlace<RedisSourceConfig, string | null> = {
   restoreOptions: ['parts', 'into', 'mode'],

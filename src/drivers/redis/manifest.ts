@@ -10,7 +10,7 @@ export interface SelectedGraph {
   graph: GraphName
   /** Name and database of the restored graph. */
   into: GraphName
-  /** The temporary name and database under which the graph is imported into the live server. The graph is then renamed to `into`. */
+  /** A temporary name for the graph on the live server. The graph is imported under this name and then renamed to `into`. */
   staging: GraphName
 }
 

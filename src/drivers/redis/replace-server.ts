@@ -127,9 +127,10 @@ async function requireVersions({ config, manifest }: CheckJob, client: RedisClie
 }
 
 /**
- * Prepares a restore in place: loads the backup into a temporary Redis server, verifies the data, and makes that server a master. The live
- * server later replicates from it. The result's `staged` field is the temporary server's replication ID. The next step uses the ID to
- * detect whether a timed-out attempt has replaced that server in the meantime.
+ * Prepares a restore in place: loads the backup into a temporary Redis server and verifies the data. The live server later replicates from
+ * the temporary server.
+ *
+ * @returns In `staged`, the temporary server's replication ID. The ID changes if another attempt recreates the temporary server.
  */
 export async function stageServer(job: RedisRestoreJob): Promise<StageResult<string>> {
   const { manifest, dir } = job
@@ -150,7 +151,10 @@ export async function stageServer(job: RedisRestoreJob): Promise<StageResult<str
   }
 }
 
-/** Chooses the scratch server's port and credentials. Reuses the live server's `masterauth` and `masteruser` if they are configured. */
+/**
+ * Chooses the port and credentials with which the live Redis server will replicate from the temporary server that holds the backup. Uses
+ * the live server's replication credentials (`masteruser`, `masterauth`) if configured, and otherwise generates a password.
+ */
 async function chooseLink(live: RedisClient, address: string): Promise<ReplicationLink> {
   const [port = 0] = await findFreePorts(1, address).catch((cause: unknown) => {
     const next = 'set "address" to an address of this worker that the server can reach'
@@ -231,7 +235,11 @@ async function stopReplication(live: RedisClient, newMaster = ['NO', 'ONE']): Pr
   if (await hasRestorePassword(live)) await live.config('SET', 'masterauth', '')
 }
 
-/** Waits until the live server has replicated all data. `earlierSyncs` is the number of full syncs before this attempt. */
+/**
+ * Waits until the live Redis server has replicated all data from the temporary server that holds the backup.
+ *
+ * @param earlierSyncs - The temporary server's `sync_full` counter before this attempt. Used to limit the full syncs per attempt.
+ */
 async function awaitSynced({ dir, signal, onProgress }: RedisRestoreJob, live: RedisClient, earlierSyncs: number): Promise<void> {
   const isSynced = async () => {
     onProgress({ phase: 'replicate' })

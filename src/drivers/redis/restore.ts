@@ -75,9 +75,11 @@ const socketPath = (dir: string): string => join(shortPath(dir), 'redis.sock')
 const configPath = (dir: string): string => join(dir, 'redis.conf')
 
 /**
- * Starts a scratch server on a Unix socket, without persistence, and waits until it has loaded the RDB file in `job.dir`, if there is one.
- * Unless `isWritable` is set, it runs as a replica: replicas keep expired keys, so the same RDB always yields the same keys.
- * @throws PROCESS_FAILED with the end of the server log if the RDB does not load.
+ * Starts a temporary Redis server on a Unix socket, without persistence, and waits until the server has loaded any RDB file in `job.dir`.
+ *
+ * Unless `isWritable` is set, the server runs as a replica. A replica keeps expired keys, so the loaded data does not change over time.
+ *
+ * @throws PROCESS_FAILED if the RDB file does not load. The error includes the end of the server log.
  */
 export async function startScratch(job: RedisServerJob, options: ScratchOptions): Promise<void> {
   await writeFile(configPath(job.dir), buildServerConfig(job, options).join('\n'), { mode: 0o600 })
@@ -136,13 +138,11 @@ function buildServerConfig({ config, dir }: RedisServerJob, { databases, listen,
     'repl-diskless-sync yes',
     'repl-diskless-sync-delay 0',
     'repl-backlog-ttl 0',
+    // Without `CMD_INFO no`, each FalkorDB query would write a telemetry key and so change the restored data.
     ...config.modules.map((path) => `loadmodule ${JSON.stringify(path)}${isFalkor(path) ? ' CMD_INFO no' : ''}`),
     '',
   ]
 }
 
-/**
- * Returns true if a Redis module path points to FalkorDB. The caller loads FalkorDB with the option `CMD_INFO no`. Otherwise each
- * graph query would write a telemetry key, and so change the restored data.
- */
+/** Returns true if a Redis module path points to FalkorDB. */
 const isFalkor = (path: string): boolean => /falkordb[^/]*\.so$/.test(path)

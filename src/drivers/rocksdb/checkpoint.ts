@@ -97,9 +97,10 @@ async function checkpointWithCommand(job: RocksdbJob, command: readonly string[]
 }
 
 /**
- * Reads the name and size of the live store's MANIFEST file, and counts its unflushed writes. A checkpoint taken afterwards is compared
- * with these counts, which are valid only while the MANIFEST is unchanged. Returns undefined if `ldb` cannot read the store, for example
- * because of a custom comparator or a concurrent compaction.
+ * Counts the live store's unflushed writes, so that the next checkpoint can be checked for missing writes. Also returns the name and size
+ * of RocksDB's MANIFEST file, because the counts are outdated once that file changes.
+ *
+ * Returns undefined if `openCheck` is not `ldb`, or if `ldb` cannot read the store.
  */
 async function readBaseline(job: RocksdbJob) {
   const { path, openCheck } = job.config
@@ -113,17 +114,16 @@ async function readBaseline(job: RocksdbJob) {
 }
 
 /**
- * Maximum number of checkpoints to take while trying to compare their unflushed writes with the live store. A flush during an
- * attempt makes the comparison impossible. After the last attempt, the checkpoint is used without that check, and the backup has a warning.
+ * Maximum number of attempts to check a checkpoint for missing writes. Each attempt takes a new checkpoint, and is inconclusive if the live
+ * store flushes meanwhile. If all attempts are inconclusive, the backup uses the last checkpoint and reports a warning.
  */
 const COMPARISON_ATTEMPTS = 3
 
 /**
- * Creates a checkpoint with `ldb`, and retries until the MANIFEST is the same before and after.
+ * Creates a checkpoint of a running RocksDB store with the `ldb` tool.
  *
- * `ldb` reads the MANIFEST and then links the files that it lists, while the store keeps running. A flush in between deletes a WAL file
- * whose data is now in an SST file that `ldb` does not know about. The checkpoint would then lack data and still open without an error.
- * RocksDB records every flush and compaction in the MANIFEST before it deletes files, so an unchanged MANIFEST rules this out.
+ * If the store flushes or compacts while `ldb` runs, the checkpoint may silently lack data. RocksDB records both operations in its MANIFEST
+ * file, so the checkpoint is retried until that file stays unchanged for a whole attempt.
  */
 async function checkpointWithLdb(job: RocksdbJob, into: string): Promise<Pick<Checkpoint, 'isUncompared'>> {
   const { path, openCheck, checkpointTimeoutMs: timeoutMs = 60_000 } = job.config
@@ -171,10 +171,10 @@ async function readManifestState(path: string): Promise<string | undefined> {
 }
 
 /**
- * Counts the writes (puts, deletes and merges) that exist only in the WAL, by column family. Throws INTEGRITY if `ldb` cannot open `db`.
+ * Counts the unflushed writes of the RocksDB store at `db`, by column family. These are the puts, deletes and merges that are in the WAL
+ * but not yet in an SST file. Opens the store read-only, so the store may be in use.
  *
- * The counts show whether a checkpoint is complete. While RocksDB's MANIFEST is unchanged, a checkpoint has the same SST files as the live
- * store, so only these writes can be missing. `ldb` opens `db` read-only and replays the WAL in memory, which is safe during writes.
+ * @throws INTEGRITY if `ldb` cannot open the store.
  */
 async function countUnflushed(job: RocksdbJob, db: string): Promise<Map<string, number>> {
   const counts = new Map<string, number>()

@@ -44,8 +44,8 @@ export async function readNumericProperty(job: RocksdbJob, db: string, columnFam
 }
 
 /**
- * Reads all keys of a column family with `ldb scan`, which reads every block and blob file. No other `ldb` command fails on a corrupt
- * block. Returns the number of keys, and a `problem` if the exit code or stderr reports corruption.
+ * Checks a column family for corruption by reading all its keys with `ldb scan`, the only `ldb` command that fails on a corrupt block.
+ * Returns the number of keys, and a `problem` if the scan fails or reports corruption.
  */
 export async function scanAllKeys(job: RocksdbJob, db: string, columnFamily: string): Promise<{ keys: number; problem?: string }> {
   // Print keys in hexadecimal, because lines are counted and a key may contain newlines.

@@ -83,8 +83,8 @@ async function listLockingPids(inode: number): Promise<Set<number>> {
 }
 
 /**
- * Returns true if the process has RocksDB's lock file open, according to `/proc/<pid>/fd`. If that directory is unreadable, returns whether
- * `pid` is in `lockingPids`. That set comes from `/proc/locks` and is less reliable, because it is matched by inode number alone.
+ * Returns true if the process has RocksDB's lock file open. If the process's file descriptors are unreadable, falls back to `lockingPids`,
+ * the lock holders according to `/proc/locks`. The fallback compares only inode numbers, so it can report a false match.
  */
 async function isLockHolder(pid: number, lockPath: string, lockingPids: Set<number>): Promise<boolean> {
   const handles = await readProc(readdir(`/proc/${pid}/fd`))

@@ -13,9 +13,9 @@ export type SqliteJob = Job<SqliteConfig>
 export const immutableUri = (path: string): string => `${pathToFileURL(path).href}?mode=ro&immutable=1`
 
 /**
- * Runs SQL statements and dot-commands on one connection, and returns their output. It never creates the database.
+ * Runs SQL statements and dot-commands on an existing database over one connection, and returns their output.
  *
- * @param options - `isLive` opens the file read-write and with locks, because a read-only connection leaves -wal and -shm files behind.
+ * @param options - `isLive` opens a live database read-write with locks, because read-only access would leave -wal and -shm files behind.
  * @throws SOURCE_LOCKED after `busyTimeout`, INTEGRITY if the file is corrupt or not a database, or an error of `run`.
  */
 export async function runSqlite(

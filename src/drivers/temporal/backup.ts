@@ -91,8 +91,6 @@ async function exportSettings({ sink }: TemporalBackupJob, session: NamespaceSes
 /**
  * Exports the histories of the namespace's workflow runs. Open runs are exported first, so that a run that closes during the export is
  * stored twice instead of missed. In the result, `vanished` counts the runs that were deleted before their history could be fetched.
- *
- * Every `CloseTime` filter is combined with a status filter, because on a Temporal server with SQLite it also matches open runs.
  */
 async function exportRuns(job: TemporalBackupJob, session: NamespaceSession) {
   const { config, request } = job
@@ -116,6 +114,7 @@ async function exportRuns(job: TemporalBackupJob, session: NamespaceSession) {
   }
   const store = async (group: RunGroup, query: string) =>
     stored.push(...(await storeBundles(job, group, fetchHistories(group, query), bundles)))
+  // The status filter is required: on a Temporal server with SQLite, a `CloseTime` filter alone also matches open runs.
   const closedSince = (time: string | undefined) => (time === undefined ? IS_CLOSED : `${IS_CLOSED} AND CloseTime >= "${time}"`)
 
   if (config.histories.open) await store('open', IS_OPEN)

@@ -168,14 +168,14 @@ export const SETTINGS_PARTS = {
 } as const
 
 /**
- * The group in which a backup stores a workflow run. `recent` is for runs that closed shortly before the backup. The next incremental
- * backup exports those runs again, because Temporal may not have listed all of them yet.
+ * The group in which a backup stores a workflow run. `recent` holds the runs that closed shortly before the backup. Temporal lists closed
+ * runs with a delay, so this group may be incomplete, and the next incremental backup exports that period again.
  */
 export type RunGroup = 'open' | 'closed' | 'recent'
 
 /**
- * The two categories under which the inventory counts workflow runs: open and closed. `state` is the key of the `histories` setting that
- * enables the category.
+ * The categories under which a backup's inventory counts workflow runs. A category is backed up if the source's setting `histories.<state>`
+ * is enabled.
  */
 export const RUN_CATEGORIES: { state: 'open' | 'closed'; name: string; groups: RunGroup[] }[] = [
   { state: 'open', name: 'open runs', groups: ['open'] },
@@ -198,8 +198,8 @@ interface BundleRecord {
 /** Describes which workflow histories a recovery point contains. Stored in the `consistency` field of the manifest. */
 export interface HistoryCoverage {
   /**
-   * The close time that separates the workflow runs of this backup. Runs that closed earlier are stored in the group `closed`, and later
-   * incremental backups do not export them again. Runs that closed later are stored in the group `recent`.
+   * The time up to which the export of closed workflow runs is complete. The next incremental backup exports only the runs that closed at
+   * or after this time.
    */
   through?: string
   bundles: BundleRecords

@@ -89,8 +89,8 @@ async function commit(job: CommitJob, session: NamespaceSession): Promise<InPlac
 }
 
 /**
- * Throws SOURCE_UNFIT if the target is the namespace that runs Holdfast, because the restore would modify its own namespace midway.
- * Compares namespace IDs, which are the same at every address and in every replicated cluster.
+ * Throws SOURCE_UNFIT if the restore would overwrite the Temporal namespace in which Holdfast itself runs. Compares namespace IDs, because
+ * one namespace can be reachable at several addresses.
  */
 async function rejectOwnNamespace({ orchestrator, signal }: TemporalJob, session: NamespaceSession): Promise<void> {
   const endpoint = { ...orchestrator, options: async () => connectionSettings(orchestrator.address) }

@@ -68,8 +68,8 @@ async function downloadBundles({ manifest, artifacts, dir, onProgress }: Tempora
 }
 
 /**
- * Reads the namespace settings, search attributes and schedules that `options.parts` selects from a recovery point. By default, everything
- * is restored and schedules are paused.
+ * Reads the namespace settings and search attributes from a recovery point, plus the schedules if `options.parts` selects them. The default
+ * parts are `schedules` (restored as paused) and `histories`.
  */
 export async function readSelectedContents({ manifest, artifacts, options }: Omit<TemporalRestoreJob, 'dir'>): Promise<NamespaceContents> {
   const { parts = ['schedules', 'histories'] } = options
@@ -91,8 +91,10 @@ export async function readSelectedContents({ manifest, artifacts, options }: Omi
 }
 
 /**
- * Returns a note that tells the operator that open runs are not restarted, and where their histories are. Returns no note if the
- * backup found no open runs. `folder` is the path of the open runs' histories, if the restore wrote them to disk.
+ * Returns a note for the operator: the restore does not restart workflow runs that were open at backup time. The result is empty if the
+ * backup found no open runs.
+ *
+ * @param folder - The directory with the histories of the open runs, if the restore wrote one.
  */
 export function describeOpenRuns(manifest: Manifest, folder?: string): string[] {
   if (!manifest.inventory?.['open runs']) return ['open runs are not restarted, and this recovery point does not have their histories']

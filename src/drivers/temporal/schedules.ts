@@ -77,11 +77,12 @@ export const isRestoredFrom = ({ schedule }: ScheduleRecord, manifest: Manifest)
   schedule.state?.notes?.startsWith(formatRestoreMarker(manifest)) === true
 
 /**
- * Recreates backed-up schedules in a namespace. Each schedule is created paused, with a note that records its original state.
+ * Recreates backed-up schedules in a namespace. By default, each schedule is created paused, with a note that records its original state.
  *
  * @param unpause - If true, schedules that were active at backup time are not paused.
  * @param replace - If true, existing schedules are overwritten.
- * @returns The IDs of the schedules that were skipped because they already existed, except those restored from this recovery point.
+ * @returns The IDs of existing schedules that were left unchanged. A schedule is not listed if an earlier restore of the same recovery
+ *   point created it.
  */
 export async function restoreSchedules(
   job: RestoreJob<unknown>,

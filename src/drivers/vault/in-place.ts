@@ -57,8 +57,10 @@ export const inPlace: InPlace<VaultSourceConfig, string> = {
 }
 
 /**
- * Opens the file that records which live Vault node was sent a snapshot of another cluster, and whether it accepted the snapshot. Test
- * restores record their server in a different file, because `cleanup` seals the server that their file names.
+ * Opens the journal file of a restore to the live Vault from another cluster's snapshot. The journal records the URL of the target node,
+ * and whether the node accepted the snapshot.
+ *
+ * Do not merge this file with the journal of test restores: `cleanup` seals the server named there.
  */
 export const openCommitJournal = (dir: string) => openJournal<{ url: string; accepted?: true }>(join(dir, 'commit.json'))
 
@@ -98,9 +100,10 @@ function describeUnsealKeys({ inventory = {} }: Manifest): string {
 }
 
 /**
- * Returns true if an earlier attempt of this activity already restored a snapshot from another cluster, which seals Vault. A restart also
- * seals Vault, so the earlier attempt must have recorded that the server accepted the snapshot. Throws if the server is sealed and the
- * earlier attempt got no response to its upload.
+ * Returns true if Vault is sealed because an earlier attempt of this activity restored a snapshot from another cluster.
+ *
+ * @throws VERIFY_FAILED if Vault is sealed, but the earlier attempt got no response to its upload. The cause could then be either the
+ *   restore or a server restart.
  */
 async function isSealedByEarlierAttempt(job: CommitJob): Promise<boolean> {
   const journal = await openCommitJournal(job.dir).read()
@@ -155,11 +158,12 @@ async function restoreSameCluster(job: CommitJob, vault: VaultClient): Promise<I
 }
 
 /**
- * Sends the snapshot and confirms that the server applied it. Vault responds before it restores, and any write advances the Raft index, so
- * neither is proof. Instead, this function first writes a marker secret to the cubbyhole (the token's private storage). No snapshot
- * contains the marker, so a successful restore removes it.
+ * Uploads a snapshot and confirms that Vault has restored it.
  *
- * @returns True once the marker is gone. False if the token has no cubbyhole (a batch token, or a token without the `default` policy).
+ * Vault responds to the upload before the restore is complete. To detect completion, this function first writes a marker secret to the
+ * cubbyhole (the token's private storage). The snapshot does not contain the marker, so the restore removes the marker.
+ *
+ * @returns True if the restore is confirmed. False if the snapshot was uploaded without confirmation, because the token has no cubbyhole.
  * @throws VERIFY_FAILED if the marker remains or cannot be read.
  */
 async function restoreWithMarker(vault: VaultClient, path: string, file: string): Promise<boolean> {

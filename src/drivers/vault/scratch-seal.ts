@@ -1,8 +1,7 @@
 /**
- * Seals and unseals the scratch Vault that verifies backups.
+ * Seals and unseals the scratch Vault server, into which backups are restored for verification.
  *
- * After a restore, the scratch server has the seal, tokens and cluster name of the source. It is unsealed with the source's keys only while
- * in use, and is sealed again even after a failure.
+ * A restored server holds the source's secrets. The server is therefore unsealed only while in use, and sealed again even after a failure.
  */
 import { join } from 'node:path'
 import { errors } from '../../core/errors.ts'
@@ -15,8 +14,8 @@ import type { ScratchServerConfig, VaultSourceConfig } from './config.ts'
 import { withRestoredToken } from './scratch-token.ts'
 
 /**
- * Opens the journal file that records which scratch server a restore uses. `damaged` is the error message if the server rejected the
- * snapshot as damaged.
+ * Opens the journal file of a restore. The journal holds the scratch server's `url` and, if that server rejected the snapshot as corrupt,
+ * the error message in `damaged`.
  */
 export const openScratchJournal = (dir: string) => openJournal<{ url: string; damaged?: string }>(join(dir, 'vault.json'))
 
@@ -39,8 +38,8 @@ export async function requireNotSourceNode(job: RestoreJob<VaultSourceConfig>, v
 const stripScheme = (address: string): string => address.replace(/^https?:\/\//, '')
 
 /**
- * Seals the Vault server that is used for test restores. Uses the token for the restored data, or else that server's token.
- * Idempotent.
+ * Seals the scratch Vault server, which is used for test restores. Idempotent. A restore replaces the server's tokens, so this function
+ * uses the token for the restored data first, and then the server's original token.
  *
  * @throws SOURCE_UNFIT if neither token is allowed to seal the server.
  */

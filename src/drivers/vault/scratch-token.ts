@@ -1,6 +1,6 @@
 /**
- * Checks that the configured Vault token will still be valid in a restored backup. Backups are verified on a second Vault server (the
- * scratch server), and the token is needed to seal that server afterwards.
+ * Checks that the configured Vault token can seal the scratch server, a second Vault server to which backups are restored for verification.
+ * After a restore, that server accepts only tokens that are contained in the backup.
  */
 import { hash } from 'node:crypto'
 import { errors, messageOf } from '../../core/errors.ts'
@@ -29,10 +29,11 @@ const restoredTokenReference = ({ config }: VaultJob): string => config.scratch?
 export const withRestoredToken = (job: VaultJob, { url, tls }: VaultEndpoint) => ({ url, tls, token: restoredTokenReference(job) })
 
 /**
- * Checks that the temporary Vault server used for a restore can be sealed again afterwards. Call this function before unsealing it.
+ * Checks that the configured Vault token will be valid on the temporary server that a backup is restored to. Call this function before
+ * unsealing that server.
  *
- * A restored server accepts only the tokens that existed at backup time. If the configured token is newer or has expired, sealing fails and
- * the restored secrets stay readable.
+ * Holdfast needs the token to seal the server again, so that the restored secrets do not stay readable. A restored server accepts only
+ * unexpired tokens that existed at backup time.
  *
  * @throws SOURCE_UNFIT if the token may not be valid after the restore.
  */

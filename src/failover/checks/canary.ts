@@ -59,9 +59,10 @@ async function ensureCanaryTable(client: Client): Promise<void> {
 }
 
 /**
- * A query that checks whether the test table `holdfast.canary` is safe to use. The result column `plain` is true if the table's owner is a
- * superuser or the current user, or if the table has no triggers, rules or expressions that could run the owner's code. The number 16384 is
- * the first OID of user-defined types.
+ * A query that checks whether the test table `holdfast.canary` is safe to write to. The result column `plain` is true in either case:
+ *
+ * - The owner is trusted (a superuser or the current user).
+ * - The table has no triggers, rules, expressions or user-defined types (OID 16384 or higher) that could run the owner's code.
  */
 const INSPECT_TABLE_SQL = `select o.rolname as owner, o.rolsuper or o.rolname = current_user or (
     c.relkind = 'r'
@@ -74,8 +75,7 @@ const INSPECT_TABLE_SQL = `select o.rolname as owner, o.rolsuper or o.rolname = 
 
 /**
  * Returns true if the table `holdfast.canary` exists.
- * @throws SOURCE_UNFIT if another role, such as the database owner, owns the table and has attached code that would run with this role's
- *   privileges.
+ * @throws SOURCE_UNFIT if writing to the table could run an untrusted owner's code, such as a trigger, with Holdfast's privileges.
  */
 async function hasSafeCanaryTable(client: Client): Promise<boolean> {
   const { rows } = await client.query<{ owner: string; plain: boolean }>(INSPECT_TABLE_SQL)

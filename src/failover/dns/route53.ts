@@ -1,7 +1,8 @@
 /**
- * DNS provider for Amazon Route 53. It submits one change batch, waits for INSYNC and reads the record back.
+ * DNS provider for Amazon Route 53. Submits one change batch, waits for the status INSYNC and reads the record back.
  *
- * Route 53 has no conditional UPSERT, so an existing set is compared just before it is changed. Route 53 checks CREATE and DELETE itself.
+ * Route 53 rejects a CREATE or DELETE that conflicts with a concurrent change, but applies an UPSERT unconditionally. The provider
+ * therefore checks that the record set still has the expected value just before it submits an UPSERT.
  */
 import { isIP } from 'node:net'
 import {

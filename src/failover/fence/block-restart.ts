@@ -164,13 +164,12 @@ async function verifyStopped(site: Site, probes: ConnectionProbes, segment: Shar
 }
 
 /**
- * Prevents PostgreSQL from starting by renaming its control file, and then kills any server that started since the stop.
- *
- * The process check cannot miss such a server. It finds processes by their working directory, and PostgreSQL changes into the data
- * directory before it reads the control file.
+ * Prevents PostgreSQL from starting by renaming its control file. Then kills any server that was started between the shutdown and the
+ * rename.
  */
 async function blockStartAndRecheck(site: Site, { epoch, mode }: FenceOptions, stopped: SiteStopResult): Promise<void> {
   await blockStart(site, epoch)
+  // This finds processes by working directory. It misses no server: PostgreSQL enters the data directory before reading the control file.
   const latePids = await listSitePids(site)
   if (latePids.length === 0) return
   stopped.killed.push(...(await killSiteProcesses(site, epoch)))

@@ -5,8 +5,9 @@ import { type Client, closeSession, connect as openSession, queryColumn } from '
 import { querySite, type Site, siteConnectionString } from '../site.ts'
 
 /**
- * Two connections that are opened before a PostgreSQL server is stopped. If either survives, the server has not fully stopped. `session` is
- * logged in. `socket` is a TCP connection that has not logged in yet, and detects whether the server could still complete a login.
+ * Two test connections that are opened before a PostgreSQL server is stopped. If either stays alive, the server has not fully stopped.
+ * - `session` is logged in, and detects a surviving backend process.
+ * - `socket` is connected but not logged in, and detects whether the server could still complete a pending login.
  */
 export interface ConnectionProbes {
   session: 'open' | 'none'
@@ -82,8 +83,8 @@ function respondsToStartup(socket: Socket): Promise<boolean> {
 }
 
 /**
- * Returns the result of a connection probe, or true after `timeoutMs`. A connection that neither answers nor closes counts as alive,
- * because its server may only be suspended.
+ * Awaits `answer`, which tells whether a connection is alive. Returns true if `timeoutMs` passes first, because a silent server may be
+ * suspended and could resume.
  */
 async function isAlive(answer: Promise<boolean>, timeoutMs: number): Promise<boolean> {
   return (await awaitWithTimeout(answer, timeoutMs)) ?? true
@@ -134,11 +135,11 @@ export async function probePort(site: Site, timeoutMs = 3_000): Promise<'refused
 }
 
 /**
- * Tests an operator's claim that the old primary is down, so that a failover does not leave two primaries. Can take about 35 s, because a
- * lost replication connection is detectable only by a long period without messages.
+ * Tests an operator's claim that the old primary is down, so that a failover does not leave two primaries. Connects to the old primary, and
+ * then watches the standby for new replication messages, which can take about 35 s.
  *
- * @param options - `brief` shortens that period to one second. Use it after a command has already isolated the old primary.
- * @returns A message if the old primary answers or the standby still receives its WAL, and otherwise an empty list.
+ * @param options - `brief` watches the standby for only one second. Use it after a command has already isolated the old primary.
+ * @returns A list with one message if the old primary answers or still sends WAL, and otherwise an empty list.
  */
 export async function findSignsOfLife(old: Site, standby: Site, { brief = false } = {}): Promise<string[]> {
   if (await isListening(old)) return [`its server answers at ${old.address}:${old.port}`]
@@ -162,10 +163,10 @@ const RECEIVER_POLL_MS = 500
 const BRIEF_WATCH_MS = 1_000
 
 /**
- * Waits for a new replication message from the primary, and returns true if the standby receives one.
+ * Returns true if the standby receives a new replication message from the primary within `maxWaitMs`. Returns false sooner if the primary
+ * has been silent for longer than the standby's keepalive interval (half of `wal_receiver_timeout`).
  *
- * The status `streaming` is not sufficient, because it persists for `wal_receiver_timeout` after the connection is lost. The standby pings
- * an idle primary after half of that timeout, so a longer period without messages means that the primary is unreachable.
+ * The WAL receiver's status cannot replace this test, because the status remains `streaming` for a while after the connection is lost.
  */
 async function isStillReceiving(standby: Site, maxWaitMs: number): Promise<boolean> {
   const readReceiver = async () => (await querySite<WalReceiverRow>(standby, WAL_RECEIVER_SQL))[0]

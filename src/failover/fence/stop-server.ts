@@ -34,7 +34,10 @@ export interface SiteStopOptions {
 }
 
 const LINGER_MS = 5_000
-/** Extra time for a final checkpoint or archive command that outlasts the stop timeout. Shorter than the activity timeout. */
+/**
+ * How much longer a planned stop waits after `pg_ctl stop` returns, because a final checkpoint or archive command may still be running.
+ * Must be shorter than the timeout of the calling activity.
+ */
 const SLOW_SHUTDOWN_TIMEOUT_MS = 180_000
 
 export async function stopSite(site: Site, options: SiteStopOptions): Promise<SiteStopResult> {
@@ -148,8 +151,8 @@ async function awaitServerExit(site: Site, timeoutMs: number): Promise<void> {
  * Speeds up a server shutdown by terminating PostgreSQL's WAL archiver as soon as the shutdown checkpoint is written. Runs in the
  * background until `end` is called.
  *
- * Otherwise the shutdown, and thus the downtime, would last until all pending WAL is archived. Holdfast archives that WAL later with the
- * site's `archive_command`, so this function does nothing if the site has no such command.
+ * A normal shutdown waits until all pending WAL is archived, which prolongs the downtime. Holdfast archives the pending WAL later instead,
+ * with the site's `archive_command`. If the site has no `archive_command`, the archiver is left running.
  */
 function stopArchiverEarly(site: Site, epoch: number): { end(): Promise<void> } {
   const stopped = new AbortController()

@@ -40,10 +40,10 @@ export interface LostWritesExportRequest {
 }
 
 /**
- * Counts the lost transactions and exports their rows as CSV. Reads from a copy of the old data directory, so the export can be repeated
- * until that copy is removed.
+ * Counts the transactions that were lost in a failover, and exports their rows as CSV. These transactions were committed on the old primary
+ * but never reached the new primary. The export can be repeated as long as the copy of the old data directory exists.
  *
- * @returns `unknown: true` if the old WAL cannot be read to its end or the old data cannot be recovered.
+ * @returns A report, with `unknown: true` if the old WAL cannot be read to its end or the old data cannot be recovered.
  */
 export async function exportLostWrites(request: LostWritesExportRequest): Promise<LostWritesReport> {
   const report = await countAndExport(request)

@@ -146,8 +146,8 @@ const changedRelationsSql = (catalog: string, column: string) =>
 const NOT_TEMP_SCHEMA = `nspname !~ '^pg_(toast_)?temp_'`
 
 /**
- * Queries that list the permanent objects that given transactions changed, by system catalog. Temporary tables also change these catalogs,
- * and the queries exclude them.
+ * One SQL query per system catalog. Each query lists the database objects that the transaction IDs in `$1` created or altered, except for
+ * temporary objects.
  */
 const PERMANENT_OBJECTS_SQL: Readonly<Record<string, string>> = {
   pg_class: changedRelationsSql('pg_class', 'oid'),
@@ -169,8 +169,8 @@ const PERMANENT_OBJECTS_SQL: Readonly<Record<string, string>> = {
 }
 
 /**
- * Lists the objects that the lost transactions created or altered, or the catalog name if the object is unknown. Ignores temporary tables.
- * Schema changes are only reported, not exported.
+ * Lists the database objects that were created or altered by transactions lost in a failover. Ignores temporary tables. For a system
+ * catalog that has no query in `PERMANENT_OBJECTS_SQL`, lists the catalog's name instead of its objects.
  */
 async function listSchemaChanges({ client, xids }: LossQuery, changed: [string, RowChangeCounts][]): Promise<string[]> {
   const found = new Set<string>()

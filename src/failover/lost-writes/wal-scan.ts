@@ -34,7 +34,7 @@ export interface WalScanResult {
   commits: WalCommit[]
   /** Row change counts of the transactions in `commits`, keyed by `<database oid>/<file node>`. */
   changesByTable: Map<string, RowChangeCounts>
-  /** LSN of the last WAL record, or the end of the last segment if that segment is full. Never lower than the requested start LSN. */
+  /** The LSN at which the readable WAL ends, or the request's `from` if that is later. */
   end: string
   /** True if the scanned WAL includes the start of every transaction in `commits`. If false, their row change counts may be too low. */
   complete: boolean
@@ -85,8 +85,8 @@ async function scanWal(request: WalScanRequest): Promise<WalScanResult | string>
 }
 
 /**
- * Collects all row changes of the transactions that the first WAL scan found. A transaction may have begun before the scanned range, so the
- * scan is repeated from earlier segments until it covers every transaction or no earlier segment exists.
+ * Collects all row changes of the committed transactions in `firstTally`. A transaction may have begun before the WAL range that was
+ * scanned, so this function rescans from earlier segments. `complete` is false if a needed segment is missing.
  */
 async function findAllChanges(scan: WalScan, firstTally: CommitTally): Promise<Pick<WalScanResult, 'changesByTable' | 'complete'>> {
   const { segmentBytes, segments } = scan
@@ -107,8 +107,8 @@ async function findAllChanges(scan: WalScan, firstTally: CommitTally): Promise<P
 }
 
 /**
- * Returns true if the scanned timeline began at or after the WAL position `position`. The scan then does not need earlier segments, because
- * no transaction continues across a timeline switch.
+ * Returns true if the scanned timeline has no WAL before `position`. A transaction cannot span two timelines, so a scan from `position`
+ * sees the start of every transaction.
  */
 async function isTimelineStart({ walDir, timeline, segmentBytes }: WalScan, position: bigint): Promise<boolean> {
   if (timeline === 1) return position <= BigInt(segmentBytes)
@@ -118,17 +118,14 @@ async function isTimelineStart({ walDir, timeline, segmentBytes }: WalScan, posi
 
 const CAPTURE_EXIT_SCRIPT = 'messages=$1; shift; "$@" 2>"$messages"; echo "exit $?"'
 
-/**
- * Runs pg_waldump from `start`, and returns the commits and row changes found, with the program's stderr. pg_waldump exits with 1 at the
- * normal end of the WAL, which would fail the pipeline. A shell wrapper therefore reports the exit code on stdout and writes stderr to a
- * file.
- */
+/** Runs pg_waldump from the LSN `start`. Returns the commits and row changes found as `tally`, and the program's stderr as `message`. */
 async function runWaldump(scan: WalScan, start: bigint): Promise<{ tally: CommitTally; message: string }> {
   const { folder, end } = scan.segments
   const messages = join(scan.workDir, 'messages')
   const program = join(scan.binDir, 'pg_waldump')
   // With an explicit end position, pg_waldump does not wait five seconds for the next segment to appear.
   const range = ['-p', folder, '-t', String(scan.timeline), '-s', formatLsn(start), '-e', formatLsn(end)]
+  // pg_waldump exits with 1 at the normal end of the WAL, which would fail the pipeline. The wrapper prints the exit code instead.
   const args = ['-c', CAPTURE_EXIT_SCRIPT, 'sh', messages, program, ...range, ...(await resourceManagerFilters(program))]
   const chain = startChain([{ program: 'sh', args, env: { TZ: 'UTC', LC_ALL: 'C' } }], { signal: scan.signal })
   const tally = createTally(scan.from)
@@ -235,7 +232,8 @@ function countRowChanges(description: string): RowChangeCounts | undefined {
 }
 
 /**
- * Returns the next transaction ID from a RUNNING_XACTS record. Transactions with this or a later ID had written nothing before the record.
+ * Parses a RUNNING_XACTS record, and returns the lowest transaction ID that was still unassigned when the record was written. Returns
+ * undefined for other records.
  */
 function parseNextXid(record: WalRecord): number | undefined {
   if (record.manager !== 'Standby') return undefined

@@ -24,7 +24,10 @@ import {
 import { readTimelineBranchPoint } from './promote.ts'
 
 export interface DrainResult {
-  /** False if the pg_wal of the old primary cannot be read, with the reason in `reason`. Only archived and streamed WAL is available then. */
+  /**
+   * False if the old primary's pg_wal directory cannot be read. `reason` then has the error. Any WAL that was neither archived nor streamed
+   * to the standby is unavailable in that case.
+   */
   reachable: boolean
   reason?: string
   /** Files that this call archived, oldest first. */
@@ -42,8 +45,9 @@ export interface DrainResult {
 /** Options of `drainArchive`. */
 export interface DrainOptions {
   /**
-   * True if the promoted standby has received all WAL of the old primary. The old primary's last, partly filled segment is then skipped,
-   * because the new timeline has the same records. Archiving both would make the target of a recovery to the latest state ambiguous.
+   * True if the promoted standby has received all WAL of the old primary. The old primary's last, partly filled segment is then not
+   * archived, because the standby archives the same records on its new timeline. With both copies in the archive, a recovery could not tell
+   * which timeline has the latest state.
    */
   arrived?: boolean
 }
@@ -123,17 +127,16 @@ async function findRemainingWal(site: Site, walDir: string, links: string) {
   return { names, timeline: control.timeline, lastRecord, partial: last && unarchived.includes(last) ? last : undefined }
 }
 
-/**
- * Returns the LSN of the last WAL record. pg_waldump normally names that record in its error message at the end of the WAL. If the WAL ends
- * with a full segment, pg_waldump prints no such message, and the LSN is read from the last line of output.
- */
+/** Returns the LSN of the last WAL record in `folder`, as reported by pg_waldump. */
 async function findLastRecordLsn(site: Site, folder: string, written: string[], control: SiteControlData): Promise<string> {
   const waldump = [join(site.binDir, 'pg_waldump'), '-p', folder, '-t', String(control.timeline)]
   const dump = (script: string, words: string[]) =>
     run({ program: 'sh', args: ['-c', script, 'sh', ...waldump, ...words], env: { LC_ALL: 'C' } }, { signal: site.signal })
   const quiet = await dump('"$@" 2>&1 || true', ['-q', '-s', control.redoLsn])
+  // pg_waldump normally names the last record in the error that it prints at the end of the WAL.
   const stopped = parseStopLsn(quiet.stdout)
   if (stopped) return stopped
+  // pg_waldump prints no error if the WAL ends with a full segment. Read the LSN of the last printed record instead.
   const lines = await dump('"$@" 2>/dev/null | tail -n 1', [written.at(-1) ?? ''])
   const last = /lsn: ([0-9A-F]+\/[0-9A-F]+)/.exec(lines.stdout)?.[1]
   if (!last) throw new Error(`Cannot find the end of the WAL: ${quiet.stdout.trim()}`)
@@ -192,8 +195,8 @@ async function readReplayPosition(standby: Site): Promise<ReplayEnd> {
 }
 
 /**
- * `archiveInheritedWal` searches backwards for WAL segments that the archive lacks, and stops once it has seen this many archived segments.
- * One is not enough, because pgBackRest archives segments in parallel, so a crash can leave gaps.
+ * The number of already archived WAL segments at which the backward search for unarchived segments stops. Stopping at the first archived
+ * segment could miss older gaps, because pgBackRest archives segments in parallel.
  */
 const ARCHIVED_SEGMENTS_TO_FIND = 4
 

@@ -1,8 +1,8 @@
 /**
  * Promotes a standby to primary.
  *
- * Each site stores an epoch, a counter that newer failover runs increase. One command locks the epoch, checks it and requests the
- * promotion, so a delayed attempt of an older run cannot promote the site after a newer run has taken over.
+ * Each failover run has an increasing number, its epoch, and each site stores the highest epoch it has seen. The epoch check and the
+ * promotion request happen under one lock, so an older run cannot promote the site after a newer run has taken over.
  */
 import { readdir, readFile, rm } from 'node:fs/promises'
 import { join } from 'node:path'
@@ -49,8 +49,8 @@ export async function listPromotionIntents(site: Site): Promise<string[]> {
 }
 
 /**
- * Removes the intent files (records of attempted promotions) of epochs lower than `before`. Call this function once the outcome of those
- * promotions is known. The file of the current epoch is kept for retries.
+ * Removes the files that record promotion attempts, for all epochs (failover sequence numbers) lower than `before`. Call this function only
+ * once the outcome of those attempts is known.
  */
 export async function removePromotionIntents(site: Site, before: number): Promise<void> {
   for (const name of await listPromotionIntents(site))
@@ -190,11 +190,9 @@ async function readIntent(site: Site, epoch: number): Promise<PromotionIntent | 
   return text ? (JSON.parse(text) as PromotionIntent) : undefined
 }
 
-/**
- * Reads a timeline's parent and branch position from its history file. The history file is used because the timeline that a standby reports
- * can lag behind its replay.
- */
+/** Returns the parent of `timeline` and the WAL position at which `timeline` branched off. Reads both from the timeline's history file. */
 export async function readTimelineBranchPoint(site: Site, timeline: number): Promise<{ timeline: number; lsn: string }> {
+  // The server is not queried, because the timeline that a standby reports can lag behind its replay.
   const path = join(site.dataDir, 'pg_wal', historyFileName(timeline))
   const fork = parseHistory(await readFile(path, 'utf8')).at(-1)
   if (!fork) throw standbyUnhealthyError(site, `has no history of timeline ${timeline}`, `check ${path}`)

@@ -48,8 +48,10 @@ export async function findDivergence(old: Site, primary: Site): Promise<Divergen
 }
 
 /**
- * Finds the WAL position at which a site diverged from the primary, which is needed to rewind the site. Returns undefined if the site must
- * be cloned from the primary instead. That applies if the site has no data, has unrelated data, or is a standby on the primary's timeline.
+ * Finds the WAL position at which the site `old` diverged from the primary, so that `old` can be rewound to that position.
+ *
+ * Returns undefined if `old` has no data, has unrelated data, or is a standby on the primary's timeline. The caller must then clone the
+ * primary instead of rewinding.
  */
 export async function tryFindDivergence(old: Site, primary: Site): Promise<DivergencePoint | undefined> {
   const standby = await pathExists(standbySignalPath(old.dataDir))
@@ -58,8 +60,8 @@ export async function tryFindDivergence(old: Site, primary: Site): Promise<Diver
 }
 
 /**
- * Throws TARGET_AMBIGUOUS if the two sites have different system identifiers. Timelines alone are not conclusive: an unrelated cluster that
- * a package installation created is also on timeline 1.
+ * Throws TARGET_AMBIGUOUS if the two sites hold unrelated PostgreSQL clusters. Compares system identifiers, because unrelated clusters can
+ * have the same timeline ID.
  */
 async function requireSameSystem(client: Client, old: Site, primary: Site): Promise<void> {
   // A rebuild may have moved the data away. The timeline then comes from the record of the old data directory.

@@ -57,8 +57,10 @@ export async function hasOldDataCopy(paths: RebuildPaths, fork: DivergencePoint 
 export const standbySignalPath = (dataDir: string): string => join(dataDir, 'standby.signal')
 
 /**
- * Checks for a copy of a former primary's data directory that may still hold unexported writes that the new primary never received. Returns
- * the copy's metadata (if any) as `note`, or undefined if no such copy exists.
+ * Checks for a saved copy of a former primary's data directory. The copy may hold writes that the new primary never received.
+ *
+ * @returns Undefined if no copy exists or those writes were already exported. Otherwise `{ note }`, where `note` is the copy's metadata, or
+ *   undefined if the metadata is missing.
  */
 export async function findUnexportedCopy(paths: RebuildPaths): Promise<{ note: OldDataRecord | undefined } | undefined> {
   if (!(await pathExists(paths.kept))) return undefined
@@ -78,8 +80,8 @@ export async function removeOldDataIfExported(site: { dataDir: string }): Promis
 }
 
 /**
- * Removes the copy of the old data directory, even if its lost writes were not exported. Call this function only after the site is
- * streaming again. Idempotent.
+ * Removes the copy of a former primary's data directory, even if the copy has writes that were never exported. Call this function only
+ * after the rebuilt server is streaming from the new primary. Idempotent.
  */
 export async function removeOldDataCopy(site: { dataDir: string }): Promise<void> {
   const paths = getRebuildPaths(site.dataDir)
@@ -176,9 +178,10 @@ export async function writeOldDataRecord(paths: RebuildPaths, fork = UNKNOWN_DIV
 }
 
 /**
- * Returns true if rebuilding a former primary has already emptied its data directory or turned it into a standby. The directory then no
- * longer shows where the server diverged from the new primary, so callers read that position from the metadata of the saved copy. If the
- * result is false, callers must ignore that metadata, because it may be left over from an earlier rebuild.
+ * Returns true if the rebuild of a former primary has already emptied the server's data directory or configured it as a standby.
+ *
+ * A replaced directory no longer shows where the server diverged from the new primary. Callers then read that WAL position from the
+ * metadata of the directory's saved copy. Until the directory is replaced, that metadata may be left over from an earlier rebuild.
  */
 export async function isDataDirReplaced(paths: RebuildPaths): Promise<boolean> {
   if (await pathExists(standbySignalPath(paths.data))) return true

@@ -11,13 +11,11 @@ export interface RebuildPaths {
   /** Path of a safety copy of the site's old data directory. The copy is kept at least until the rebuilt standby is streaming. */
   kept: string
   /**
-   * Path of a JSON file that describes the copy at `kept`: the WAL position at which it diverged from the primary, and whether the writes
-   * after that position have been exported.
+   * Path of a JSON file with metadata about the safety copy of the old data directory. The file records the WAL position at which the site
+   * diverged from the primary, and whether the site's later writes have been exported.
    */
   keptNote: string
-  /**
-   * Temporary path of the old data directory's copy while the copy is created or removed. Its content is incomplete and must never be read.
-   */
+  /** Temporary path for an incomplete copy of the old data directory, used while the copy is created or deleted. Never read this copy. */
   partial: string
   /** The directory in which the new data is prepared. The PostgreSQL service does not use this path, so it cannot start on partial data. */
   rebuild: string

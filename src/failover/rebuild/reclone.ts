@@ -37,10 +37,10 @@ export async function reclone(request: RebuildRequest): Promise<RebuildResult> {
 type OldDataLocation = 'none' | 'kept' | 'only here'
 
 /**
- * Determines whether a standby's old data must be saved before the standby is cloned again. Returns `none` if the data directory is empty,
- * `kept` if a safety copy already exists, and `only here` if no copy exists.
+ * Determines whether a standby's old data must be saved before the standby is cloned again.
  *
- * @throws SOURCE_UNFIT if the data directory is in use, or the existing copy is left over from a different failover.
+ * @returns `none` if the data directory is empty, `kept` if the data already has a safety copy, or `only here` if it has no copy yet.
+ * @throws SOURCE_UNFIT if the data directory is in use, or a safety copy from a different failover exists.
  */
 async function locateOldData({ site, fork }: RebuildRequest, paths: RebuildPaths): Promise<OldDataLocation> {
   const pids = await listSitePids(site)

@@ -49,9 +49,8 @@ const rewindError = (site: Site, reason: string) =>
   errors.rewindFailed(`Cannot rewind site ${site.name}: ${reason}`, { object: site.dataDir })
 
 /**
- * Fills `paths.rebuild`, the directory that pg_rewind will modify, with the old primary's data. Normally renames the data directory to that
- * path. If an earlier attempt has already done so, pg_rewind may have partly modified the data, so this function starts again from the
- * untouched copy in `paths.kept`.
+ * Moves the old primary's data directory to `paths.rebuild`, where pg_rewind will modify it. A retry discards `paths.rebuild`, which may be
+ * partly rewound, and refills it from the unmodified copy in `paths.kept`.
  */
 async function prepareTarget(site: Site, paths: RebuildPaths): Promise<void> {
   await removeFolder(paths.rebuild)
@@ -83,7 +82,8 @@ async function runRewind(request: RewindRequest, fork: DivergencePoint, target: 
 }
 
 /**
- * Checks pg_rewind's claim that no rewind is required. Throws REWIND_FAILED unless the site shut down cleanly before the divergence point.
+ * Throws REWIND_FAILED unless the old primary shut down cleanly before the new primary's timeline branched off. Used to double-check
+ * pg_rewind when it reports "no rewind required".
  */
 async function requireAncestor(site: Site, fork: DivergencePoint, target: string): Promise<void> {
   const control = await readSiteControlData({ ...site, dataDir: target })
@@ -95,9 +95,8 @@ async function requireAncestor(site: Site, fork: DivergencePoint, target: string
 }
 
 /**
- * Writes a configuration file that points `data_directory` at `target`, the directory being rewound. The file is needed if the site has a
- * separate `configDir`, whose configuration names the original data directory. Returns a list with the file's path, or an empty list if no
- * file is needed.
+ * Writes a PostgreSQL configuration file that includes the site's configuration but sets `data_directory` to `target`. Returns the file's
+ * path in a list. Returns an empty list if the site has no `configDir`, because the configuration is then inside `target` already.
  */
 async function writeTargetConfig(site: Site, target: string): Promise<string[]> {
   if (!site.configDir) return []
@@ -143,8 +142,8 @@ async function selectSourceConnection(primary: Site): Promise<{ connection: stri
 }
 
 /**
- * Rethrows PROCESS_FAILED and SOURCE_UNFIT as REWIND_FAILED. That code means that pg_rewind cannot rebuild the standby, which must be
- * copied in full from the primary instead. Other errors, such as a cancellation, are rethrown unchanged.
+ * Rethrows PROCESS_FAILED and SOURCE_UNFIT errors as REWIND_FAILED, which tells the caller to rebuild the standby from a full copy of the
+ * primary. Other errors are rethrown unchanged.
  */
 function throwAsRewindFailure(cause: unknown): never {
   if (!hasErrorCode(cause, 'PROCESS_FAILED', 'SOURCE_UNFIT')) throw cause

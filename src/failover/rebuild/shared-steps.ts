@@ -37,7 +37,10 @@ export interface RebuildRequest {
   fork?: DivergencePoint
   epoch: number
   onProgress?: (phase: string) => void
-  /** True if all of the site's data came from the primary. The copy of the old data can then be deleted without an export. */
+  /**
+   * True if the site has no writes that the primary lacks. The copy of the site's old data directory, which the rebuild keeps, may then be
+   * deleted without first exporting its data.
+   */
   isDisposable?: boolean
 }
 
@@ -75,10 +78,10 @@ export async function runRebuild(
 }
 
 /**
- * Runs a checkpoint on the primary and returns its timeline.
+ * Runs a checkpoint on the primary, and returns the primary's timeline.
  *
- * pg_rewind reads the timeline from the control file, which only a checkpoint updates. Right after a promotion it would otherwise print "no
- * rewind required" and exit with 0.
+ * Call this before pg_rewind. After a promotion, the control file shows the old timeline until the next checkpoint. pg_rewind reads the
+ * timeline from that file, and would wrongly report "no rewind required".
  */
 export async function checkpointPrimary(primary: Site): Promise<number> {
   return withSite(primary, async (client) => {
@@ -94,8 +97,8 @@ export async function checkpointPrimary(primary: Site): Promise<number> {
 const MOVE_INTO_PLACE_SCRIPT = 'grep -qF -- "$1" "$2" && mv -T -- "$3" "$4" && sync -- "$5"'
 
 /**
- * Configures the rebuilt directory as a standby, and renames it to the site's data directory unless a newer run has taken over. The data
- * directory is empty until the rename, so the site can never start as a primary.
+ * Adds the standby configuration to the rebuilt directory, and then renames that directory to the site's data directory. This order ensures
+ * that the site can never start as a primary. The rename is refused if a newer workflow run has taken over the site.
  */
 async function moveIntoPlace({ site, primary, epoch, fork }: RebuildRequest, paths: RebuildPaths, { token }: RebuildProgress) {
   // The copy of the old data directory holds the site's configuration.
@@ -107,8 +110,8 @@ async function moveIntoPlace({ site, primary, epoch, fork }: RebuildRequest, pat
 }
 
 /**
- * Creates an empty directory at the data directory's path, if that path is missing. PostgreSQL cannot start in an empty directory, and the
- * rebuilt directory can later be renamed over it atomically.
+ * Creates an empty placeholder for the site's data directory, if the data directory is missing. PostgreSQL cannot start in the empty
+ * placeholder. At the end of the rebuild, an atomic rename replaces the placeholder with the new data directory.
  */
 export async function ensurePlaceholderDir(paths: RebuildPaths): Promise<void> {
   await mkdir(paths.data, { mode: 0o700 }).catch(ignoreErrno('EEXIST'))

@@ -172,10 +172,10 @@ export function formatSetting(name: string, value: string): string {
 const HISTORY_PROBE_FILE = 'holdfast.history'
 
 /**
- * Returns true if the WAL archive contains a newer timeline than the primary's, for example from a server that was promoted manually and
- * then abandoned. By default, a standby follows the newest timeline, so it would not be able to follow the primary.
+ * Returns true if the WAL archive contains a newer timeline than the primary's. A server that was promoted manually and then abandoned can
+ * leave such a timeline. By default, a standby would follow that timeline instead of the primary.
  *
- * Runs the stopped standby's `restore_command` to fetch the next timeline's history file. A failed fetch returns false.
+ * Reads the archive with the standby's `restore_command`, and returns false if that command fails.
  */
 async function hasStrayTimeline(site: Site, timeline: number): Promise<boolean> {
   const template = await readSiteSetting(site, 'restore_command')

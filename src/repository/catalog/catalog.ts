@@ -59,8 +59,8 @@ export function createCatalog(context: CatalogContext) {
     listKeyRotations: bind(keyRotationRecords.list),
     findCommonRecipients: bind(findCommonRecipients),
     /**
-     * Returns a function that finds the encryption headers that key rotations added for an artifact. The function caches its results, so
-     * create a new one for each read operation.
+     * Creates a lookup function for the encryption headers that key rotations added to an artifact. The lookup caches its results and can
+     * miss later rotations, so call `headers` again for each read operation.
      */
     headers: bind(createRotatedHeaderLookup),
 

@@ -19,10 +19,10 @@ export interface DeletionResult {
 const DELETION_ORDER: PointKey['kind'][] = ['manifest', 'reservation', 'other', 'data', 'verification', 'hold', 'keys']
 
 /**
- * Deletes a recovery point. Idempotent. If the manifest is locked, nothing is deleted; other locked objects are skipped.
+ * Deletes a recovery point. Idempotent. Objects under object lock are skipped. If the manifest is under object lock, nothing is deleted.
  *
- * @throws POINT_PROTECTED if the recovery point is on hold or another one depends on it.
- * @throws NOT_FOUND if it is reserved but unpublished. Use `discardUnpublished` in that case.
+ * @throws POINT_PROTECTED if the recovery point is on hold or another recovery point depends on it.
+ * @throws NOT_FOUND if the backup was started but never published. Use `discardUnpublished` in that case.
  */
 export async function deletePoint(context: CatalogContext, source: string, id: string): Promise<DeletionResult> {
   const { store } = context
@@ -52,16 +52,14 @@ export async function deletePoint(context: CatalogContext, source: string, id: s
   return { deleted: [...manifest.deleted, ...rest.deleted], locked: rest.locked }
 }
 
-/**
- * Deletes the uploads, objects and ID reservation of an unpublished backup. Does nothing if the backup already has a manifest. If a stale
- * attempt publishes a manifest during the deletion, that manifest is deleted too, because its objects no longer exist.
- */
+/** Deletes the uploads, objects and ID reservation of an unpublished backup. Does nothing if the backup is published (has a manifest). */
 export async function discardUnpublished({ store }: CatalogContext, source: string, id: string): Promise<DeletionResult> {
   const prefix = pointPrefix(source, id)
   const objects = await listPointObjects(store, prefix)
   if (objects.some(isManifest)) return { deleted: [], locked: [] }
   await abortPendingUploads(store, prefix)
   const removed = await deletePointObjects(store, objects)
+  // A stale attempt may have published a manifest meanwhile. Delete that manifest too, because its objects no longer exist.
   const remaining = await listPointObjects(store, prefix)
   if (!remaining.some(isManifest)) return removed
   const lateDeletions = await deletePointObjects(store, remaining)

@@ -16,9 +16,7 @@ export type IndexEntry = z.infer<typeof entrySchema>
 export interface IndexGeneration {
   number: number
   entries: IndexEntry[]
-  /**
-   * Errors from newer versions of the index that could not be read. If any are listed, `entries` comes from an older version or is empty.
-   */
+  /** The errors of the index versions that were skipped as unreadable. `entries` comes from the newest readable version, if any. */
   problems: CatalogProblem[]
 }
 
@@ -36,8 +34,8 @@ const generationSchema = defineRecord('index', {
 const KEPT_GENERATIONS = 3
 
 /**
- * Reads the newest valid generation (version) of the index. The result has no entries if no generation is valid, and always has the highest
- * existing generation number. If the cached generation `cached` is still the newest, it is returned without a download.
+ * Reads the newest valid generation (version) of the index, or returns an empty index if none is valid. Skips the download if `cached` is
+ * still current. The result's `number` is always the highest stored generation number, even if that generation is invalid.
  */
 export async function readGeneration(context: CatalogReadContext, cached?: IndexGeneration): Promise<IndexGeneration> {
   const numbers = await listKeyNumbers(context.store, indexPrefix)

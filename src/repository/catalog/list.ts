@@ -79,8 +79,10 @@ export async function listCatalog(context: CatalogContext, source?: string, cach
 }
 
 /**
- * Rewrites the index (the stored cache of recovery point summaries) if too many entries are missing or outdated. The new index consists of
- * the existing entries in `valid` and the new entries in `added`.
+ * Rewrites the stored index of recovery point summaries if too many entries are missing or outdated.
+ *
+ * @param valid - The existing entries to keep.
+ * @param added - The entries to add.
  */
 async function updateIndex(context: CatalogContext, current: IndexGeneration, valid: IndexEntry[], added: IndexEntry[]) {
   const outdated = current.entries.length - valid.length
@@ -144,8 +146,8 @@ async function readPoint(context: CatalogContext, { name, fingerprint, ...object
 }
 
 /**
- * Returns the index entries of the recovery points whose records are all valid. Other recovery points are not indexed, so that every
- * listing reports their problems again.
+ * Returns the entries to cache in the index. Leaves out recovery points that have an invalid record, because caching them would hide the
+ * problem from later listings.
  */
 function selectIndexableEntries(read: PointReadResult[]): IndexEntry[] {
   return read.flatMap(({ entry, problems }) => (entry && problems.length === 0 ? [entry] : []))

@@ -20,8 +20,8 @@ export interface PublishOptions {
    */
   requireCurrent?(): Promise<void>
   /**
-   * Returns true if Temporal no longer waits for this backup. Called if the marker object that reserves the recovery point's ID has
-   * disappeared. True then means that a cleanup deleted the backup, and false that another attempt published it.
+   * Returns true if the workflow has given up on this backup. Used to find out why the marker object that reserves the backup's ID is
+   * missing: either an abandoned backup was cleaned up, or another attempt has published the backup.
    */
   isAbandoned?(): Promise<boolean>
 }
@@ -45,15 +45,15 @@ export async function publishManifest(context: CatalogContext, manifest: Manifes
 }
 
 /**
- * Writes a signed manifest, and checks that the objects it lists exist both before and after the write.
+ * Writes a signed manifest. Checks that the backup's artifacts exist, both before and after the write.
  *
- * The second check handles a race with `discardUnpublished`, which may delete the backup's objects while this worker is stalled. That
- * function looks for a manifest after deleting the objects, and this function looks for the objects after writing the manifest. Whichever
- * finishes last detects the conflict, so no manifest remains without its data.
+ * The second check is needed because a concurrent cleanup (`discardUnpublished`) may delete the artifacts. The cleanup in turn checks for a
+ * manifest after deleting them. Whichever finishes last detects the conflict, so no manifest remains without its data.
  *
- * @param options - `next` is the advice for the operator in an error.
- * @returns False if a manifest already exists at the key. It is kept.
- * @throws INTEGRITY if an artifact is missing or differs. A manifest that was already written is deleted again.
+ * @param options - `next` is the advice for the operator that errors include.
+ * @returns False if a manifest already exists for this recovery point. The existing manifest is kept.
+ * @throws INTEGRITY if an artifact is missing or differs. If the second check fails, the new manifest is deleted, unless an object lock
+ *   prevents that.
  */
 export async function writeManifest(store: Store, manifest: Manifest, bytes: Buffer, options: PublishOptions & { next: string }) {
   const { requireCurrent, isAbandoned, next } = options
@@ -123,10 +123,10 @@ function fingerprintRun({ workflowId, runId, artifacts, reference }: Manifest): 
 }
 
 /**
- * Detects that a cleanup discarded the backup while its manifest was being written. Returns a description, or an empty string if not.
+ * Detects whether a cleanup has deleted a backup that has no artifacts in the repository, such as a pgBackRest backup. For such a backup,
+ * the only evidence is that the marker object that reserves its ID is missing.
  *
- * Missing artifacts normally reveal this. A backup that an external tool such as pgBackRest stores has no artifacts, so this function
- * checks for the marker object that reserves the backup's ID, which the cleanup deletes too.
+ * @returns A description of the problem, or an empty string if there is none.
  */
 async function describeLostReservation(store: Store, { source, id, artifacts }: Manifest, isAbandoned: PublishOptions['isAbandoned']) {
   const reservation = reservationKey(source, id)

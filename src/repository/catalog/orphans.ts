@@ -38,11 +38,11 @@ export async function sweepOrphans(context: CatalogContext, source: string, opti
 }
 
 /**
- * Deletes the objects that failed or timed-out attempts of a backup uploaded: data that the manifest does not list, or all objects if no
- * manifest exists. Does nothing while the backup is running, which its ID reservation indicates.
+ * Deletes the objects that failed or timed-out attempts of a backup left behind. Keeps the objects that the backup's manifest lists, or
+ * none if no manifest exists. Does nothing while the backup is still running.
  *
- * An attempt that Temporal has timed out can keep uploading after the backup has finished. This function is therefore called both after the
- * manifest is published and at the end of each attempt, so that the last call removes all leftovers.
+ * Call this function after publishing the manifest, and also at the end of each attempt, because a timed-out attempt can keep uploading
+ * after the backup has finished.
  */
 export async function deleteAttemptLeftovers(context: CatalogContext, source: string, id: string): Promise<DeletionResult> {
   const { store } = context

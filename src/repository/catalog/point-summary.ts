@@ -37,11 +37,10 @@ export function summarizePoint(manifest: Manifest, verifications: VerificationRe
 const countOmitted = (omissions: Omission[]) => (omissions.length > 0 ? omissions.reduce((sum, { count }) => sum + count, 0) : undefined)
 
 /**
- * Reduces the verification history of a recovery point to one result. A verification's depth is its level of thoroughness.
+ * Reduces the verifications of a recovery point to one result. Verifications that ran no checks are ignored.
  *
- * A failure is resolved only by a later success of at least the same depth. If unresolved failures exist, returns a failure with their
- * greatest depth and latest time. Otherwise returns the deepest success since the last failure. Verifications that ran no checks are
- * ignored.
+ * A failure stays unresolved until a later verification of at least the same depth (thoroughness) passes. The result is the deepest
+ * unresolved failure, dated at the latest one. Without unresolved failures, the result is the deepest success since the last failure.
  */
 function combineVerifications(verifications: VerificationRecord[]): PointSummary['verification'] {
   const all = verifications

@@ -19,8 +19,8 @@ export interface ReplicateObjectsOptions {
    */
   isRepair?: boolean
   /**
-   * Returns true if the object belongs to a replica that is already published. Such an object is assumed to be intact, so a shared object
-   * is not downloaded again for every recovery point.
+   * Returns true if the key belongs to an earlier recovery point that is already replicated. Many recovery points can share such an object,
+   * so the destination's copy is not downloaded for verification again, unless `isRepair` is set.
    */
   isPublished?(key: string): boolean
 }

@@ -97,8 +97,8 @@ export async function compareReplicas(from: CatalogReadContext, to: Store, sourc
 }
 
 /**
- * Copies missing verification, hold and key rotation records to the existing replicas of a source. Also copies the recovery set records
- * that refer to those replicas, so that any surviving repository can describe the set.
+ * Updates the metadata of a source's recovery points that are already replicated to the store `to`. Copies their missing verification, hold
+ * and key rotation records, and the records of the recovery sets that they belong to.
  *
  * @returns An error message for each invalid record that was skipped.
  */
@@ -135,8 +135,8 @@ const annotationSchema = z.looseObject({
 type PointIdentity = { source: string; id: string; digest: string }
 
 /**
- * Validates verification, hold and key rotation records and copies them to a replica, which may still be unpublished. Returns one problem
- * for each invalid record.
+ * Copies the verification, hold and key rotation records in `keys` to a replica of the recovery point. Skips invalid records, and returns
+ * one problem for each.
  */
 async function copyAnnotations(from: CatalogReadContext, to: Store, point: PointIdentity, keys: string[]): Promise<CatalogProblem[]> {
   const problems: CatalogProblem[] = []

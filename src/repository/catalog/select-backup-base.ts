@@ -13,8 +13,8 @@ export interface NewBackup {
   source: string
   kind: PointKind
   /**
-   * True if the source's driver supports incremental backups, which reuse earlier data only if `kind` is `incremental`. If false, ordinary
-   * backups reuse the unchanged objects of an earlier backup.
+   * True if the source's driver supports incremental backups. Such a driver reuses earlier data only for `kind: 'incremental'`. Other
+   * drivers reuse unchanged objects for every kind except the `STANDALONE_KINDS`.
    */
   incremental: boolean
   recipients: readonly string[]
@@ -33,10 +33,10 @@ export interface ChosenBase {
 const STANDALONE_KINDS: readonly PointKind[] = ['full', 'pre_restore', 'pre_migration']
 
 /**
- * Selects the base of a new backup: the earlier recovery point whose objects it may reuse. Without a base, all data is stored again.
+ * Selects the base of a new backup: the earlier recovery point whose objects the backup may reuse. Without a base, all data is stored
+ * again.
  *
- * A base is rejected if an object is missing, damaged or in an archive storage class. For drivers without incremental backups, a base is
- * also rejected if an object is locked or the encryption recipients have changed.
+ * No base is returned if one of the candidate's objects is missing, damaged or in an archive storage class.
  */
 export async function selectBasePoint(catalog: Catalog, store: StoreReader, backup: NewBackup): Promise<ChosenBase> {
   const { source, kind, incremental, recipients } = backup
@@ -67,17 +67,18 @@ export function selectIncrementalBase(points: readonly PointSummary[]): PointSum
 }
 
 /**
- * Selects the earlier backup whose unchanged objects a new dump may reuse: the newest backup that stores all of its own objects. Returns
- * undefined if that backup may be damaged. If each dump reused its predecessor instead, retention could never delete the old dumps.
+ * Returns the base for a new dump: the newest backup that reuses no objects itself, excluding `pre_restore` backups. Returns undefined if
+ * that backup may be damaged.
  */
 function selectDumpBase(points: readonly PointSummary[]): PointSummary | undefined {
+  // If each dump reused its predecessor, the dumps would form a chain, and retention could never delete the old ones.
   const standalone = points.filter(({ kind, parents }) => kind !== 'pre_restore' && parents.length === 0)
   return unlessSuspect(standalone.sort(newestFirst)[0], points)
 }
 
 /**
- * Returns `base`, the recovery point whose objects a new backup would reuse, or undefined if these objects may be damaged. Recovery points
- * share objects, so a failed verification of any of them counts, starting from the oldest recovery point that `base` depends on.
+ * Returns `base`, or undefined if a failed verification suggests that its objects are damaged. Recovery points share objects, so this
+ * considers every recovery point that is at least as new as `base` or one of its parents.
  */
 function unlessSuspect(base: PointSummary | undefined, points: readonly PointSummary[]): PointSummary | undefined {
   const owners = points.filter(({ id }) => id === base?.id || base?.parents.includes(id))

@@ -13,7 +13,7 @@ import type { Store } from './store.ts'
 import type { BackoffOptions } from './backoff.ts'
 
 /**
- * Opens a repository. Reads always work; writes throw REPOSITORY_MISMATCH unless the store has the ID `config.id`.
+ * Opens a repository. Writes throw REPOSITORY_MISMATCH if the ID stored in the repository is not `config.id`. Reads skip this check.
  *
  * @param name - The name of the repository in the configuration, for error messages.
  */

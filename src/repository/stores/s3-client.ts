@@ -82,8 +82,8 @@ export const hasUnsignedParts = ({ endpoint, checksums }: Pick<S3Options, 'endpo
   checksums !== false && (!endpoint || endpoint.startsWith('https:'))
 
 /**
- * Excludes the data of upload parts from request signatures. TLS and the CRC32 already protect the data, and the signature's SHA-256 would
- * cost more CPU than BLAKE3 and CRC32 together.
+ * Stops the client from hashing the data of upload parts for the request signature. That SHA-256 hash is expensive, and TLS and the CRC32
+ * checksum already protect the data.
  */
 function leaveBodiesUnsigned(client: S3Client): void {
   client.middlewareStack.add(

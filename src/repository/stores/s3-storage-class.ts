@@ -124,9 +124,10 @@ function requireUnchangedContent({ name }: S3Context, before: ObjectInfo, after:
 }
 
 /**
- * Deletes the redundant versions of an object in a versioned bucket. Changing the storage class copies the object and leaves the previous
- * version behind. Deletes only the version that was copied (`copied`) and older versions with the same checksum. A version with different
- * content is kept, because it may be the intact original of an object that was overwritten.
+ * Deletes the duplicates that a change of storage class leaves in a versioned bucket: the version `copied`, from which the new version was
+ * made, and older versions with the same checksum.
+ *
+ * Versions with different content are kept, because one of them may be the only intact copy.
  */
 async function deleteReplacedVersions(context: S3Context, key: string, head: HeadObjectCommandOutput, copied?: string): Promise<void> {
   if (head.VersionId === undefined) return

@@ -1,4 +1,4 @@
-/** Multipart uploads to S3. An upload succeeds only if no object exists at the key, and the stored size and CRC32 match the sent data. */
+/** Multipart uploads to S3. An upload never overwrites an existing object, and fails if the stored data has the wrong size or CRC32. */
 import {
   AbortMultipartUploadCommand,
   CompleteMultipartUploadCommand,

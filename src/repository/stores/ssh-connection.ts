@@ -63,8 +63,8 @@ export function createSshConnection(config: SshRepositoryConfig, name: string) {
   return {
     name,
     /**
-     * Runs a shell script on the remote host. `action` and `key` describe the operation in error messages. An exit code from `EXIT_CODES`
-     * is returned to the caller, but a missing repository directory throws.
+     * Runs a shell script on the remote host. `action` and `key` describe the operation in error messages.
+     * Throws if the repository directory is missing, or if the script's exit code is neither 0 nor listed in `EXIT_CODES`.
      */
     call(action: string, key: string, script: string, args: readonly string[], { body, signal }: ScriptInput = {}) {
       return limit(async () => {

@@ -21,8 +21,8 @@ const receiveFileScript = (file: string, digest: string) => `cat > ${file}
 echo ${digest}"  "${file} | sha256sum -c --status - || exit ${EXIT_CODES.mismatch}`
 
 /**
- * A script fragment that moves the staging file "$file" to its final path "$key". Mode `keep` uses a hard link, which fails if the key
- * exists. The move is retried, because a concurrent delete can remove the empty parent directory. All parent directories are then synced.
+ * A script fragment that durably moves the staging file "$file" to its final path "$key". If "$mode" is `keep`, an existing object is not
+ * overwritten. Makes three attempts, because a concurrent delete can remove the empty parent directory.
  */
 const PUBLISH_FILE = `sync -- "$file"
 set --; dir=./$key
@@ -91,11 +91,10 @@ ${receiveFileScript('"part-$3.$5"', '"$4"')}
 mv -f -- "part-$3.$5" "part-$3"`
 
 /**
- * The script that completes a multipart upload. Arguments: root, upload ID, key, size, CRC32, part numbers. Prints the size and
- * modification time.
+ * The script that completes a multipart upload: it joins the parts and checks the size and CRC32 of the result. Safe to retry if
+ * interrupted.
  *
- * The CRC32 of the concatenated file is taken from a gzip trailer. The parts are kept until the object is published, so the script can be
- * retried.
+ * Arguments: repository directory, upload ID, key, size, CRC32, part numbers. Prints the object's size and modification time.
  */
 export const COMPLETE_UPLOAD = `${PREAMBLE}
 up=${STAGING_DIR}/$2; key=$3; size=$4; crc=$5; mode=keep; file=$up/whole
@@ -112,8 +111,10 @@ rm -rf -- "$up"
 stat -c '%s %.Y' -- "./$key"`
 
 /**
- * The script that prints the ID and key of each incomplete upload. Argument: root. It also deletes staging files that are older than a day,
- * because their writers have crashed.
+ * The script that prints the ID and key of each incomplete upload. As a side effect, the script deletes temporary files that crashed writes
+ * left more than a day ago.
+ *
+ * Argument: repository directory.
  */
 export const LIST_UPLOADS = `${PREAMBLE}
 [ -d ${STAGING_DIR} ] || exit 0

@@ -71,8 +71,8 @@ export interface RetrievalRequest {
 /** Operations on cheaper storage classes, some of which require a retrieval before a read. */
 export interface StorageClassOperations {
   /**
-   * Moves an object to a storage class and preserves its bytes, checksum and metadata. Idempotent. Locked objects are not moved. In a
-   * versioned store, it deletes the replaced version and identical older versions.
+   * Changes an object's storage class, and preserves its bytes, checksum and metadata. Idempotent. Skips locked objects. In a versioned
+   * store the change creates a new version, so this method deletes the previous version and any identical older versions.
    */
   moveTo(key: string, storageClass: string, signal?: AbortSignal): Promise<'moved' | 'there' | 'locked' | 'absent'>
   /** Requests the retrieval of an archived object. Does nothing if it was already requested or is unnecessary. */
@@ -98,8 +98,8 @@ export interface Store extends StoreReader {
   /** The name of the store in messages, without secrets: `s3://bucket/prefix`, `folder:/path` or `memory`. */
   readonly name: string
   /**
-   * Throws REPOSITORY_MISMATCH if the repository ID in the store differs from the configured ID. Every write runs this check. An operation
-   * that may have nothing to write must call it explicitly, or it could report success against the wrong repository.
+   * Throws REPOSITORY_MISMATCH if the repository ID in the store differs from the configured ID. Writes run this check automatically. Call
+   * this method in operations that might write nothing, so that they too detect a wrong repository.
    */
   checkId?(): Promise<void>
   close(): void

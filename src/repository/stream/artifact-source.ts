@@ -26,7 +26,10 @@ export interface ArtifactSourceOptions extends DownloadOptions {
   store: StoreReader
   /** Path of the age identity file. Required for encrypted artifacts. */
   identityFile?: string
-  /** Finds the age headers that key rotations added for an artifact. If absent, only the artifact's original keys can decrypt it. */
+  /**
+   * Finds the age encryption headers that key rotations added for an artifact. Without this function, an artifact can be decrypted only
+   * with its original keys.
+   */
   findHeaders?: RotatedHeaderLookup
 }
 
@@ -182,12 +185,15 @@ function attributeToFailedStage(stages: StageExit[], error: HoldfastError): Hold
 const DEFAULT_FULL_READ_BYTES = 64 * 1024 * 1024
 
 export interface DecryptionCheckOptions extends ArtifactSourceOptions {
-  /** Maximum stored size in bytes for which the check decrypts the whole artifact instead of only its beginning. Defaults to 64 MiB. */
+  /**
+   * Size limit in stored bytes. The decryption check reads artifacts up to this size completely, and only the beginning of larger
+   * artifacts. Defaults to 64 MiB.
+   */
   wholeUpTo?: number
 }
 
 /**
- * Checks that the identity can decrypt an artifact. Reads only the beginning of a large artifact, so the check is always fast.
+ * Checks that the configured private key can decrypt an artifact. For a large artifact, reads only the beginning to keep the check fast.
  *
  * @returns How much of the artifact was read.
  * @throws KEY_WRONG, KEY_MISSING, INTEGRITY or a store error.

@@ -1,8 +1,8 @@
 /**
- * Parses and rewrites age file headers (C2SP age format) and the X25519 keys that they use, for key rotation.
+ * Parses and rewrites age file headers (C2SP age format) and X25519 keys, for key rotation.
  *
- * A header wraps the file key once per recipient. The payload depends only on the file key, so other recipients can decrypt the same
- * payload with a new header. When an artifact is read, such a header replaces the original if the identity cannot decrypt that.
+ * An age file's payload is encrypted with a file key, and the header holds that key encrypted for each recipient. A key rotation writes a
+ * new header for the new recipients and leaves the payload unchanged. Readers use the new header if they cannot decrypt the original.
  */
 import {
   createCipheriv,
@@ -262,8 +262,8 @@ export async function substituteDecryptableHeader(
 }
 
 /**
- * Returns the first of `rotatedHeaders` that `canDecrypt` accepts. These are alternative age encryption headers, written by key rotations.
- * An error from a corrupt header is thrown only if no other header works, so that adding a corrupt header cannot block a restore.
+ * Returns the first age header that `canDecrypt` accepts among the headers that key rotations wrote, or undefined. Corrupt headers are
+ * skipped, so that they cannot block a restore. If no header is accepted and one was corrupt, throws that integrity error.
  */
 async function findDecryptableHeader(
   rotatedHeaders: Awaited<ReturnType<RotatedHeaderLookup>>,
@@ -283,11 +283,9 @@ async function findDecryptableHeader(
   return undefined
 }
 
-/**
- * Returns true if the private key in `identityFile` can decrypt the header of an age-encrypted file. Runs `age -d` on the header alone.
- * That always fails because the payload is missing, so the function checks whether the error message reports a wrong key.
- */
+/** Returns true if the private key in `identityFile` can decrypt the header of an age-encrypted file. */
 async function canDecryptHeader(identityFile: string, header: Buffer, signal: AbortSignal | undefined): Promise<boolean> {
+  // Without a payload, age always fails. Only its error message shows whether the key was wrong.
   const { stderr } = await run({ program: 'age', args: ['-d', '-i', identityFile], stdin: header }, { accept: [0, 1], signal })
   return !WRONG_KEY_PATTERN.test(stderr)
 }

@@ -54,9 +54,10 @@ export interface SegmentSeries {
 /**
  * Groups archived log files into sequences by the numbers in their names, and finds the gaps in each sequence.
  *
- * @param names - An optional regular expression for the file names. Its groups `first` and `last` capture the numbers of the first and last
- *   log entry in a file.
- * @returns The sequences in `series`. `unread` lists the files that belong to no sequence, and so were not checked for gaps.
+ * @param all - The names of the archived files.
+ * @param names - A regular expression that parses a file name. The capture groups `first` and `last` must match the numbers of the file's
+ *   first and last log entry.
+ * @returns The sequences in `series`. `unread` lists the files that belong to no sequence and were therefore not checked for gaps.
  */
 export function detectSeries(all: readonly string[], names?: string): { series: SegmentSeries[]; unread: string[] } {
   const series: SegmentSeries[] = []

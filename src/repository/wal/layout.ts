@@ -74,8 +74,8 @@ export const walRecordSchema = z.looseObject({
   writtenAt: z.iso.datetime({ offset: true }).optional(),
   holdfastVersion: z.string(),
   /**
-   * Describes the encrypted object that holds the WAL file. The digest and size of the plaintext are required, to detect whether a file
-   * that is archived again has the same content. The ciphertext differs on every upload.
+   * Describes the encrypted object that holds the WAL file. Must include the digest and size of the plaintext, so that a repeated upload of
+   * the file can be compared with the first. Ciphertexts cannot be compared, because they differ on every upload.
    */
   artifact: artifactSchema.required({ contentBlake3: true, plainBytes: true }),
   encryption: z.object({ recipients: z.array(z.string()) }),
@@ -98,7 +98,7 @@ export interface FetchableWalArchive extends ReadableWalArchive {
   identityFile: string | undefined
   /** The name of the replica repository, if a replica is read instead of the archive's own repository. */
   replicaRepository?: string
-  /** Opens this WAL archive in each reachable repository that stores it. The method is absent if only one repository is configured. */
+  /** Opens all reachable copies of this WAL archive, one per repository. The method is absent if only one repository is configured. */
   replicas?(): Promise<FetchableWalArchive[]>
 }
 

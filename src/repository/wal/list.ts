@@ -29,7 +29,10 @@ export interface WalArchiveSummary {
   others: number
   /** The WAL segments of databases other than PostgreSQL, grouped into series of consecutively numbered file names. */
   series: SegmentSeries[]
-  /** The number of non-PostgreSQL files whose names could not be parsed as numbered segments. Gaps among them cannot be detected. */
+  /**
+   * The number of WAL files from databases other than PostgreSQL whose names have no recognizable sequence number. These files cannot be
+   * checked for gaps.
+   */
   unread: number
   /** The number of files that have data but no signed record, because their upload is still running or was killed. */
   unrecorded: number
@@ -88,7 +91,7 @@ export async function summarizeWalArchive(
  * Returns the segment size, segments and timeline histories of a PostgreSQL WAL archive, for planning a recovery.
  *
  * @param files - All files in the archive.
- * @param readable - The files whose metadata records may be read. Leave out files with a damaged record, which would cause an error.
+ * @param readable - The subset of `files` whose signed metadata is intact. Defaults to all files. Reading damaged metadata throws.
  */
 export async function readPostgresArchive(
   archive: ReadableWalArchive,

@@ -68,8 +68,8 @@ export async function deleteWalFiles(
 const ABANDONED_MS = 24 * 3600 * 1000
 
 /**
- * Deletes the data of WAL files that have no signed record. Such data remains after an interrupted upload or deletion. Data is deleted only
- * if it is unlocked, more than 24 hours old, and older than `before`.
+ * Deletes the objects that interrupted uploads or deletions left in a WAL archive. `unrecorded` lists these leftovers: WAL files that have
+ * data but no signed metadata record. Skips locked objects, files from the last 24 hours, and files archived at or after `before`.
  */
 export async function deleteUnrecordedWal(
   { store }: { store: Store },

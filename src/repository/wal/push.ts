@@ -44,11 +44,8 @@ const MAX_SINGLE_REQUEST_BYTES = 64 * MIB
 const estimateMaxStoredBytes = (bytes: number): number => bytes + Math.ceil(bytes / 100) + MIB
 
 /**
- * Archives a WAL file: uploads its data, and then a signed metadata record that refers to the data. Resolves once both are durable.
- * Idempotent.
- *
- * Data that a concurrent call uploaded for the same file is never deleted. On a store without conditional writes, that call may still
- * replace the record with its own. Unreferenced data is deleted when the WAL file is pruned.
+ * Archives a WAL file: uploads the data, and then a signed metadata record that refers to the data. Resolves once both are durable.
+ * Idempotent. Concurrent calls for the same file never delete each other's data.
  *
  * @throws STORE_CONFLICT if different content is archived under the same name. That content is kept.
  * @throws INPUT_INVALID if the file is unreadable, is a truncated segment, or changes during the push.
@@ -95,6 +92,7 @@ async function archiveFile(job: PushJob): Promise<PushOutcome> {
   const key = walRecordKey(archive.archive, name)
   // If this throws, the record may have been stored nevertheless, so the data must stay.
   await archive.store.put(key, bytes, { ifAbsent: true })
+  // Without conditional writes, a concurrent call may replace the record. Pruning the WAL file removes the unreferenced data.
   // Only the stored record tells which of several concurrent attempts won.
   if ((await readObject(archive.store, key)).equals(bytes)) return { outcome: 'archived', record }
   await archive.store.delete(artifact.key)

@@ -9,15 +9,16 @@ import { parseWalName, type ReadableWalArchive, walRecordKey, readWalRecord } fr
 const BATCH_SIZE = 64
 
 /**
- * Replicates the named WAL files and skips damaged files. Idempotent, because each file's signed record is written after its data. Batches
- * run in order, so a killed attempt leaves gaps only in its last batch.
+ * Copies the named WAL files to the store `to`, and skips damaged files. Safe to retry: a file counts as replicated only once its signed
+ * record is stored, and the record is written after the data.
  *
- * @returns The replicated `segments` and `bytes`, and the files that are `unusable` because of damage or an invalid signature.
+ * @returns The number of replicated `segments` and `bytes`. `unusable` lists the files that are damaged or have an invalid signature.
  * @throws STORE_CONFLICT if the destination has a different record for a file.
  */
 export async function replicateWal(from: ReadableWalArchive, to: Store, names: readonly string[], options: ReplicateObjectsOptions) {
   const done = { segments: 0, bytes: 0 }
   const unusable: { name: string; message: string }[] = []
+  // Batches run in order, so an interrupted attempt leaves gaps only in its last batch.
   for (let at = 0; at < names.length; at += BATCH_SIZE) {
     options.signal?.throwIfAborted()
     await mapConcurrently(names.slice(at, at + BATCH_SIZE), async (name) => {

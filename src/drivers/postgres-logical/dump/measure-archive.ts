@@ -15,7 +15,9 @@ export interface DumpStats {
   sequences: Record<string, { last: string; called: boolean }>
   /** The increment of each sequence, keyed by SQL name. Increments are read from the definitions in the dump, not from its data. */
   increments: Record<string, string>
-  /** SQL names of the tables that use INHERITS. Their column order may change in a restore, which puts inherited columns first. */
+  /**
+   * SQL names of the tables that use INHERITS. A restore puts inherited columns first, so it may change the column order of these tables.
+   */
   inheritingTables: string[]
   /** The row count and digest of each table, keyed by SQL name. `columns` is the SQL column list in the order of the dumped rows. */
   tables: Record<string, { rows: number; digest: string; columns: string }>
@@ -42,8 +44,10 @@ export interface ArchiveVisitor {
 }
 
 /**
- * Creates a streaming reader for a pg_dump archive in the custom format. The reader passes the table of contents to `onContents` before any
- * data. By then pg_dump holds all its locks.
+ * Creates a streaming reader for a pg_dump archive in the custom format.
+ *
+ * @param onContents - Receives the table of contents before any table data is read. pg_dump has already locked all dumped tables when this
+ *   callback runs.
  */
 export function createArchiveReader(onContents: (entries: readonly TocEntry[]) => void = () => {}, visitor?: ArchiveVisitor) {
   const head = createTocParser(blankAttverOptions)
@@ -126,8 +130,8 @@ export function createArchiveReader(onContents: (entries: readonly TocEntry[]) =
 
   return {
     /**
-     * Parses the next chunk of the pg_dump archive, and returns the bytes to store. The output can differ from the input only in the table
-     * of contents: unsupported column options are removed, and an incomplete entry is buffered until a later call.
+     * Parses the next chunk of the pg_dump archive, and returns the bytes to store. Table data is returned unchanged. The table of contents
+     * is returned in complete entries only, with unsupported column options removed.
      */
     push(chunk: Buffer): Buffer {
       bytes += chunk.length
@@ -266,9 +270,9 @@ const CHECK_INSIDE = /,\n {4}(CONSTRAINT (?:"(?:[^"]|"")+"|\S+) CHECK [\s\S]*?)(
 const CHECK_ADDED = /^ALTER TABLE (.+)\n {4}ADD (CONSTRAINT [\s\S]*) NOT VALID;\n$/
 
 /**
- * Separates the CHECK constraints from a table's definition, so that a database and its restored copy have the same schema hash. A
- * constraint that existing rows violate is restored as NOT VALID, and pg_dump prints such a constraint as a separate statement instead of
- * inside CREATE TABLE.
+ * Splits a table definition into the table and its CHECK constraints, so that the schema hash does not depend on where pg_dump prints a
+ * constraint. pg_dump prints valid constraints inside CREATE TABLE, and NOT VALID constraints as separate statements. A restore makes a
+ * constraint NOT VALID if existing rows violate it.
  */
 function splitCheckConstraints(definition: Definition): Definition[] {
   const { kind, sql } = definition

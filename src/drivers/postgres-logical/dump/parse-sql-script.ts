@@ -206,7 +206,10 @@ export class ScriptCursor {
   }
 }
 
-/** Returns the quote that is still open at the end of the line, or an empty string. A doubled quote is treated as two adjacent strings. */
+/**
+ * Returns the SQL quote delimiter (`'`, `"` or a dollar quote) that is still open at the end of the line `text`, or an empty string if none
+ * is open. `before` is the delimiter that was open at the start of the line.
+ */
 function findOpenQuote(text: string, before: string): string {
   const opening = /--|['"]|(?<![\w$])\$(?:[a-z_]\w*)?\$/gi
   for (let quote = before; ; ) {

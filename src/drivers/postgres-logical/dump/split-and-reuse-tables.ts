@@ -40,7 +40,10 @@ interface ArchivePiece {
 /** Maximum number of temporary files that wait for upload. At this limit, reading from pg_dump pauses until an upload finishes. */
 const MAX_PENDING_FILES = 4
 
-/** Creates a visitor that writes the pieces of an archive to `folder`. Call `finish` at the end of the archive. */
+/**
+ * Creates a visitor that splits a pg_dump archive into files in `folder`, and calls `onPiece` for each completed file. Call the visitor's
+ * `finish` method at the end of the archive.
+ */
 export function createSplitter(
   folder: string,
   sizes: SplitSizes,
@@ -238,8 +241,8 @@ interface AssembleOptions {
   /** Selects the pg_dump archive entries, such as tables, whose data to download, and returns their IDs. By default, all are downloaded. */
   choose?: (entries: readonly TocEntry[]) => ReadonlySet<number>
   /**
-   * Number of unused bytes to leave between the archive's table of contents and its data, so that the caller can enlarge entries later.
-   * pg_restore can skip these bytes only by seeking, so it must then read the archive from a file, not from a pipe.
+   * Number of padding bytes to insert after the archive's table of contents, so that the caller can enlarge the table of contents later.
+   * pg_restore must read a padded archive from a file, because skipping the padding requires a seek.
    */
   gap?: number
 }

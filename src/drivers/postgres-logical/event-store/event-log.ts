@@ -18,10 +18,14 @@ interface EventGap {
 }
 
 /**
- * Reads the size of the event log table, and finds missing event numbers that open transactions may still commit.
+ * Counts the events in the event log table, and finds the gaps in the event numbers that open transactions may still fill.
  *
- * @returns The number of `events`, the highest event number (`max`), and the ranges of those missing numbers (`inFlight`). `settled` is the
- *   event number up to which no more events can appear, and `settledEvents` counts the events up to it.
+ * @returns An object with these fields:
+ * - `events`: the number of events.
+ * - `max`: the highest event number.
+ * - `inFlight`: the gaps, as ranges of event numbers.
+ * - `settled`: the event number just before the first gap, or `max` if `inFlight` is empty.
+ * - `settledEvents`: the number of events up to and including `settled`.
  */
 export async function readEventLog(client: Client, events: EventsConfig, boundary: SettledSequence) {
   const { count, max } = await readLogSize(client, events)
@@ -58,8 +62,8 @@ const LOG_INVENTORY_KEY = 'event log'
 const MAX_LISTED_GAPS = 50
 
 /**
- * Converts the event log's statistics to an entry for the backup's manifest. Lists at most 50 of the gaps in the event numbers that open
- * transactions may still fill. `settledTo` is the event number just before the first such gap, or the highest number if there is none.
+ * Converts the result of `readEventLog` to an entry for the backup's manifest. The entry lists at most 50 of the gaps in the event numbers
+ * that open transactions may still fill.
  */
 export function describeLog({ events, max, settled, settledEvents, inFlight }: Awaited<ReturnType<typeof readEventLog>>): Inventory {
   const shown = inFlight.slice(0, MAX_LISTED_GAPS).map(({ from, to }) => (from === to ? `${from}` : `${from}-${to}`))

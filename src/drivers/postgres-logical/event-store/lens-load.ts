@@ -82,10 +82,12 @@ async function selectLens(client: Client, { config, manifest }: LensJob, lens: s
 }
 
 /**
- * Checks that backed-up lenses (read-model schemas built from the event log) can be loaded into the live database. Mode `empty` requires
- * empty tables, `upsert` requires primary keys, and `replace` requires that no other table has a foreign key to the lens tables.
+ * Checks that backed-up lenses (read-model schemas built from the event log) can be loaded into the live database.
  *
- * @throws SOURCE_UNFIT if that requirement is not met, or if a lens was built from events that the live event log lacks.
+ * @throws SOURCE_UNFIT if a lens was built from events that the live event log lacks, or if a live table does not suit the mode:
+ * - `empty`: the table has rows.
+ * - `upsert`: the table has no primary key.
+ * - `replace`: a table outside the lenses has a foreign key to the table.
  */
 export async function requireLoadable(client: Client, { config, manifest, options }: LensJob, lenses: SelectedLens[]): Promise<void> {
   const { mode = 'empty' } = options
@@ -169,7 +171,7 @@ function checkSql(condition: string, message: string): string {
   return `do $holdfast$ begin if not (${condition}) then raise exception using message = ${quoteLiteral(message)}; end if; end $holdfast$;\n`
 }
 
-/** Returns load hooks that copy rows directly into their table. The hooks record each table's column list in `columns`. */
+/** Returns hooks that make each COPY of a dump write directly to the live table. Each table's column list is saved in `columns`. */
 const directCopyHooks = (columns: Map<string, string>): CopyHooks => ({
   into: (table) => table,
   before: () => '',
@@ -214,11 +216,11 @@ export function requireWatermarksArtifact(manifest: Manifest): Artifact {
 }
 
 /**
- * Returns COPY hooks that restore each selected projector's watermark: the number of the last event that it applied to its read model.
+ * Returns COPY hooks that restore the watermark of each selected projector. A watermark is the number of the last event that the projector
+ * has applied to its read model.
  *
- * Events can commit out of order, so the backup may lack events with numbers below a watermark. Each watermark is therefore lowered to the
- * number up to which the backup has all events, so that the projector skips none. Mode `upsert` mixes restored and live rows, so it uses
- * the lower of the restored and the live watermark.
+ * Events can commit out of order, so the backup's event log may have gaps. A watermark beyond the first gap is lowered to that gap, so that
+ * the projector skips no event. In mode `upsert`, a live watermark that is lower still is kept.
  */
 function watermarkHooks({ config, manifest, lenses, mode }: LensLoad): CopyHooks {
   const { table: into, projector: name, sequence: mark } = quoteEventNames(config.events).watermarks

@@ -51,9 +51,10 @@ export function planEventRecovery(target: ReplayStopTarget, manifests: readonly 
 }
 
 /**
- * Checks that the recovery point is known to contain every committed event up to `sequence`.
+ * Checks that a recovery point of an event store contains every committed event up to the event number `sequence`.
  *
- * @throws TARGET_OUT_OF_RANGE if the log may be incomplete at that event, or if the recovery point was imported.
+ * @throws TARGET_OUT_OF_RANGE if any of these events may be missing. Always thrown for an imported recovery point, which does not record
+ *   how complete its event log is.
  */
 export function requireSettled(manifest: Manifest, sequence: number): void {
   const object = `${manifest.source}/${manifest.id}`

@@ -28,8 +28,8 @@ export function filterTablesBySchema(schema: string, tables: readonly string[]):
 }
 
 /**
- * Returns statements that disable the user-defined triggers of `tables` and re-enable them in their original mode. Such triggers may reject
- * deletes from the log or overwrite timestamps. Foreign keys are still enforced.
+ * Returns SQL that disables the user-defined triggers of `tables` (`off`), and SQL that re-enables them (`on`). The triggers could
+ * otherwise block the deletion of events or overwrite timestamps. Foreign keys are still enforced.
  */
 export async function buildTriggerToggles(client: Client, tables: readonly string[]): Promise<{ off: string; on: string }> {
   const { rows } = await client.query<{ table: string; trigger: string; state: string }>(

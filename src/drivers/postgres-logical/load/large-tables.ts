@@ -115,11 +115,11 @@ async function* batchWholeLines(stream: AsyncIterable<Buffer>, batchBytes: numbe
 export const FREEZE_BYTES = 300
 
 /**
- * Runs `restore` with a temporarily patched archive that truncates the given tables and loads them with COPY FREEZE. No foreign key may
+ * Runs `restore` while the archive is temporarily patched to truncate the given tables and load them with COPY FREEZE. No foreign key may
  * refer to these tables yet.
  *
- * pg_restore has no FREEZE option, but sends the archive's COPY statements unchanged. With FREEZE, each page is written only once. Without
- * it, the first index build and a later VACUUM each rewrite every page. With `wal_level = minimal` the load also needs no WAL.
+ * FREEZE saves I/O, because later index builds and VACUUM do not have to rewrite every page. pg_restore has no FREEZE option, so this
+ * function edits the COPY statements that are stored in the archive.
  */
 export async function withFreeze<T>({ path, tocBytes }: LocalArchive, tables: readonly TocEntry[], restore: () => Promise<T>): Promise<T> {
   if (tocBytes === undefined || tables.length === 0) return restore()

@@ -30,7 +30,8 @@ import {
 
 interface RestorePass {
   /**
-   * The archive section to restore. Sections are restored one at a time, because retried objects must exist before the next section starts.
+   * The section of the pg_dump archive to restore. Each section gets its own pass, so that failed entries can be retried before a later
+   * section needs their objects.
    */
   section?: ArchiveSection
   /** The archive entries to restore. Defaults to all entries. */
@@ -85,8 +86,8 @@ async function restoreEntries(load: LoadJob, { path }: LocalArchive, run: Restor
 }
 
 /**
- * Runs `restore` so that pg_restore uses the database's default search path. A pg_dump archive contains a statement that empties the search
- * path. This function overwrites that statement in the archive file, and puts it back afterwards.
+ * Runs `restore` with a temporarily patched pg_dump archive, so that pg_restore uses the database's default search path. Without the patch,
+ * a statement in the archive would set an empty search path.
  */
 async function withDatabaseSearchPath<T>({ tocFile, entries }: LocalArchive, restore: () => Promise<T>): Promise<T> {
   const write = (text = '') => patchArchiveFile(tocFile, (sql, kind) => kind === 'SEARCHPATH' && sql.fill(' ').write(text))
@@ -123,9 +124,10 @@ async function restoreRows(load: LoadJob, archive: LocalArchive, selected: reado
 }
 
 /**
- * Creates indexes and constraints first, and then loads the rows with triggers disabled. Used to restore selected tables that include
- * partitions. Their rows may refer to tables that are not restored, so adding the foreign keys afterwards could fail. Adding them as NOT
- * VALID is not possible, because partitioned tables do not support that before PostgreSQL 18.
+ * Creates indexes and constraints first, and then loads the rows with triggers disabled, so that foreign keys are not checked.
+ *
+ * A restore of selected tables needs this order if it includes partitions. The rows may reference tables that were not selected, and before
+ * PostgreSQL 18 a foreign key cannot be added to a partitioned table as NOT VALID.
  */
 async function restoreKeysFirst(load: LoadJob, archive: LocalArchive, selected: readonly TocEntry[]): Promise<string[]> {
   const { keys = [], rest = [] } = Object.groupBy(selected, (entry) => (isIndexOrConstraint(entry) ? 'keys' : 'rest'))
@@ -163,9 +165,8 @@ const isIndexOrConstraint = ({ kind, sql }: TocEntry): boolean => /^INDEX|^(?:FK
 const isLoadedAtomically = (entry: TocEntry): boolean => !hasInserts(entry) && isLoadedDirectly(entry)
 
 /**
- * Returns the archive entries that can be restored in parallel. Errors of parallel jobs cannot be parsed, so a query must be able to show
- * afterwards whether each entry succeeded. Excludes data for tables that already have rows, non-ASCII names in a database that is not
- * UTF-8, and objects whose tablespace is missing.
+ * Returns the pg_dump archive entries whose successful restore can be confirmed with a query afterwards. Only these entries may be restored
+ * in parallel, because the error messages of parallel jobs interleave and cannot be parsed.
  */
 async function filterCheckable(client: Client, entries: readonly TocEntry[]): Promise<TocEntry[]> {
   const { utf8, tablespaces } = await queryRow<{ utf8: boolean; tablespaces: string[] }>(
@@ -189,7 +190,10 @@ async function filterRestored(client: Client, entries: readonly TocEntry[]): Pro
   return entries.filter(({ id }) => existing.has(id))
 }
 
-/** Query that lists the empty tables of the database. Extension tables are excluded, because triggers may fill them. */
+/**
+ * Query that lists the empty tables of the database. Excludes the configuration tables of extensions, because triggers may add rows to
+ * those tables during the restore.
+ */
 const UNUSED_TABLES = `select 'TABLE DATA', relnamespace, relname::text from pg_class where relkind = 'r' and pg_relation_size(oid) = 0
   and oid not in (select unnest(extconfig) from pg_extension)`
 /**

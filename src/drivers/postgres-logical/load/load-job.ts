@@ -17,8 +17,8 @@ export interface LoadJob extends Pick<RestoreJob<unknown>, 'manifest' | 'artifac
   dir: string
   jobs: number
   /**
-   * True if the target is an isolated scratch instance and not a live server. The load then ignores tablespaces and must not connect to
-   * other servers.
+   * True if the dump is loaded into an isolated scratch instance instead of a live server. Such a load ignores tablespaces and must not
+   * connect to other servers.
    */
   isIsolated?: boolean
   /** If set, only the rows of these tables (`schema.table`) are loaded. All definitions are still restored. */
@@ -40,15 +40,15 @@ export interface LocalArchive {
   /** The REFRESH statements for materialized views, which run last. */
   views: string[]
   /**
-   * Length in bytes of the table of contents at the start of the pg_dump archive. To load faster, Holdfast edits the COPY statements there
-   * to use FREEZE, which needs spare bytes in the file. Undefined if the file has none; COPY FREEZE is then not used.
+   * Length in bytes of the header and table of contents of the pg_dump archive. Set only if padding follows the table of contents. The
+   * padding leaves room to add the FREEZE option to the COPY statements, which speeds up the load.
    */
   tocBytes?: number
 }
 
 /**
- * Returns the environment variables for pg_restore or psql during a load. These override the restored role and database settings, which are
- * meant for the source's applications.
+ * Returns the environment variables for running pg_restore or psql during a restore. The variables override restored role and database
+ * settings that could break the restore, such as a lock timeout or a read-only default.
  */
 export function loadEnvironment(load: LoadJob, { withoutTriggers = false }): Record<string, string> {
   const environment = programEnvironment(withDatabase(load.connection, load.database), {
@@ -66,11 +66,10 @@ export function loadEnvironment(load: LoadJob, { withoutTriggers = false }): Rec
 }
 
 /**
- * Runs `use` with a session on the database that is being loaded. The session overrides a read-only default and disables triggers.
+ * Runs `use` with a session on the database that is being restored. The session is writable and has triggers disabled.
  *
- * Callers turn statement errors into warnings, which could hide a lost connection. The connection is therefore tested after `use` ends.
- *
- * @throws SOURCE_UNREACHABLE if the connection was lost, or the abort reason if the signal was aborted.
+ * @throws SOURCE_UNREACHABLE if the connection was lost, even if `use` caught the resulting query error. Throws the abort reason instead if
+ *   `signal` was aborted.
  */
 export function withLoadSession<T>({ connection, database, signal }: LoadTarget, use: (client: Client) => Promise<T>): Promise<T> {
   const throwConnectionLost = (cause: unknown) => {
@@ -83,6 +82,7 @@ export function withLoadSession<T>({ connection, database, signal }: LoadTarget,
   }
   return withClient(connection, { database, signal }, async (client) => {
     await client.query(`set default_transaction_read_only = off; ${NO_EVENT_TRIGGERS}`)
+    // Test the connection afterwards: callers turn statement errors into warnings, which could hide a lost connection.
     return use(client).finally(() => client.query('select').catch(throwConnectionLost))
   })
 }

@@ -32,7 +32,7 @@ interface ScriptFailure {
 }
 
 /**
- * Loads the script, and returns a warning for each object that is missing or NOT VALID.
+ * Runs an SQL dump with psql. Returns a warning for each database object that could not be restored or was restored as NOT VALID.
  *
  * @throws PROCESS_FAILED if the server rejects an INSERT or a large object.
  */

@@ -11,8 +11,9 @@ import { blankAttverOptions } from '../../../postgres/sql.ts'
 import { type LoadJob, type LocalArchive, withLoadSession } from './load-job.ts'
 
 /**
- * Prepares a downloaded archive for pg_restore by blanking the REFRESH statements and any statements that the server would reject. Returns
- * the parsed archive, which lists the removed REFRESH statements in `views`.
+ * Edits a downloaded pg_dump archive in place, and returns its parsed table of contents. Blanks SQL that is known to fail in a new
+ * database, such as `CREATE SCHEMA public`. Also blanks the REFRESH MATERIALIZED VIEW statements, and returns them in `views` so that the
+ * caller can run them after pg_restore.
  */
 export async function prepareArchive(path: string, tocFile = path): Promise<LocalArchive> {
   const views: string[] = []
@@ -28,12 +29,11 @@ export async function prepareArchive(path: string, tocFile = path): Promise<Loca
 }
 
 /**
- * Refreshes materialized views after a restore, and returns a warning for each view that could not be refreshed. A view may depend on
- * another view, so failed refreshes are retried until a pass makes no progress. If `load.isIsolated` is set, the queries may not read
- * foreign tables, provided that the server supports this restriction.
+ * Refreshes materialized views after a restore, and returns a warning for each view that could not be refreshed. If `load.isIsolated` is
+ * set, blocks access to foreign tables on servers that support this restriction.
  *
- * @param views - The REFRESH statements to run, or `all` to refresh every empty view. Use `all` if schema and data were dumped separately,
- *   because such dumps do not record which views were populated.
+ * @param views - The REFRESH statements to run, or `all` to refresh every unpopulated view. Use `all` if schema and data were dumped
+ *   separately, because such dumps do not record which views were populated.
  */
 export async function refreshViews(load: LoadJob, views: readonly string[] | 'all'): Promise<string[]> {
   if (views.length === 0) return []
@@ -41,6 +41,7 @@ export async function refreshViews(load: LoadJob, views: readonly string[] | 'al
     if (load.isIsolated)
       await client.query(`select set_config(name, 'foreign-table', false) from pg_settings where name = 'restrict_nonsystem_relation_kind'`)
     let waiting = views === 'all' ? (await listUnpopulatedViews(client)).map((name) => `REFRESH MATERIALIZED VIEW ${name};`) : views
+    // A view may depend on another view, so retry the failed refreshes until a pass makes no progress.
     for (;;) {
       const warnings = new Map<string, string>()
       for (const statement of waiting)

@@ -33,8 +33,8 @@ const PERMANENT_ERROR =
   /^could not execute query|unsupported version|valid archive|input file is too short|input file: end of file|could not find block|unrecognized data block|unexpected block/
 
 /**
- * Runs pg_restore and returns the objects that the server rejected, in archive order. With parallel jobs that list is unreliable, and
- * callers may use only the success flag `isClean`.
+ * Runs pg_restore. Returns `isClean`, which is true if there were no errors, and `refused`, the objects that the server rejected, in
+ * archive order. `refused` is unreliable if pg_restore runs parallel jobs.
  *
  * @throws PROCESS_FAILED if pg_restore stops early or hits a transient error.
  */
@@ -100,10 +100,9 @@ function statementWithOwner({ sql, drop = '', owner }: TocEntry): string {
 }
 
 /**
- * Determines which tables must be loaded again after pg_restore errors. Queries the database instead of trusting the error messages, which
- * omit the schema and can include row data that looks like a table name.
+ * Prepares to reload the tables whose rows pg_restore failed to load, by emptying those tables.
  *
- * @returns In `toRetry`, the data entries to load again, whose tables are now empty. In `unresolved`, the errors that a retry cannot fix.
+ * @returns `toRetry`, the archive entries to load again, and `unresolved`, the errors that a reload cannot fix.
  */
 export async function prepareReload(
   target: LoadTarget,
@@ -117,6 +116,7 @@ export async function prepareReload(
   const toRetry = new Set<TocEntry>()
   const unresolved: MissingObject[] = []
   for (const [table, failures] of Map.groupBy(rowErrors, (failure) => failure.table)) {
+    // Error messages omit the schema and can contain misleading row data, so the database is queried to find the failed tables.
     const named = data.filter(({ name }) => name === table)
     const found = await withLoadSession(target, (client) => resetFailedTables(client, named, data))
     for (const entry of found) toRetry.add(entry)
@@ -129,12 +129,11 @@ export async function prepareReload(
 }
 
 /**
- * Prepares tables for a retry after their rows failed to load: deletes partly loaded rows, and returns the archive entries of the tables
- * that are now empty. If rows were loaded through a partitioned parent table, all its partitions are emptied, because the rows may be in
- * any of them.
+ * Deletes the partly loaded rows of tables that pg_restore failed to load. Returns the archive entries of the tables that are now empty and
+ * can be loaded again.
  *
- * @param named - The table data entries that pg_restore's errors refer to.
- * @param data - The table data entries in which to find the other partitions.
+ * @param named - The table data entries that failed.
+ * @param data - All table data entries. If a failed partition was loaded through its parent table, the other partitions are reset too.
  */
 async function resetFailedTables(client: Client, named: readonly TocEntry[], data: readonly TocEntry[]): Promise<TocEntry[]> {
   const parents = new Set(named.filter((entry) => !isLoadedDirectly(entry)).map(loadTargetName))

@@ -1,8 +1,8 @@
 /**
- * Retries definitions and rows that the server rejected during a load.
+ * Retries the DDL statements and rows that the server rejected while loading a dump.
  *
- * A retry runs as the object's owner and with the database's search path, as the statement did on the source database. Constraints that
- * existing rows violate are added as NOT VALID. Objects that still fail become warnings.
+ * A statement may depend on the role and search path that it had on the source database, so retries also use the object's owner and the
+ * database's search path. A constraint that existing rows violate is added as NOT VALID. Remaining failures are reported as warnings.
  */
 import { errors, messageOf } from '../../../core/errors.ts'
 import { type Client, queryColumn } from '../../../postgres/client.ts'
@@ -16,7 +16,10 @@ export interface RejectedDefinition extends MissingObject {
   statement: string
 }
 
-/** Retries rejected definitions. Returns a warning for each that is still missing or was added as NOT VALID. */
+/**
+ * Retries the DDL statements that the server rejected during a load. Returns warnings for the objects that still cannot be created, and for
+ * the constraints that had to be added as NOT VALID.
+ */
 export async function retryDefinitions(target: LoadTarget, definitions: readonly RejectedDefinition[]): Promise<string[]> {
   if (definitions.length === 0) return []
   return withLoadSession(target, async (client) => {
@@ -44,8 +47,8 @@ export const MISSING_WARNING = /^(?:also )?missing/
 export const MISSING_ROWS_WARNING = /^(?:also )?missing.*[:,] rows of /
 const CONSTRAINT_VIOLATION = /violates (?:foreign key|check) constraint|is violated by some row/
 /**
- * Matches the error of a unique index on duplicate rows. Such an index is not retried, because the duplicates remain and building an index
- * can be slow.
+ * Matches the error from creating a unique index on a table with duplicate rows. The statement is not retried, because it would fail again
+ * after a possibly slow index build.
  */
 const UNIQUE_INDEX_FAILURE = /could not create unique index/
 
@@ -175,8 +178,8 @@ export async function reloadRows(target: LoadTarget, entries: readonly TocEntry[
 }
 
 /**
- * Runs a query that has object names from the dump as parameters. Returns no rows if the server cannot convert a name to its encoding
- * (22P05). That happens if the name in the dump was not UTF-8.
+ * Runs a query whose parameters are object names from the dump. A name that was not UTF-8 in the dump may be impossible to convert to the
+ * server's encoding (error 22P05). In that case, returns no rows instead of throwing.
  */
 export async function queryByName<Row extends object>(client: Client, sql: string, values: unknown[]): Promise<Row[]> {
   try {
@@ -221,8 +224,8 @@ interface CheckConstraint {
 const CHECK_VIOLATION = /^(?:value for domain (?<domain>.+)|new row for relation .+) violates check constraint "(?<name>.+)"$/
 
 /**
- * Loads the rows of a table, and drops each CHECK constraint that rejects them. A constraint can reject rows that were valid when they were
- * written. Appends the dropped constraints to `dropped`, and returns any remaining error.
+ * Loads the rows of a table. If a CHECK constraint rejects a row, drops the constraint, appends it to `dropped` and loads the table again.
+ * Returns the server's error message if the load fails for another reason.
  */
 async function loadWithoutChecks(client: Client, load: RowLoader, entry: TocEntry, dropped: CheckConstraint[]) {
   for (;;) {
@@ -237,10 +240,11 @@ async function loadWithoutChecks(client: Client, load: RowLoader, entry: TocEntr
 }
 
 /**
- * Finds the CHECK constraints that a server error names. For an inherited constraint, returns the ancestor's constraint, because only that
- * can be dropped. The error includes a domain's schema only if the schema is outside the search path.
+ * Finds the CHECK constraints that a server error reports as violated. An inherited constraint cannot be dropped from the child table, so
+ * the ancestor table's constraint is returned instead.
  */
 async function findViolatedChecks(client: Client, entry: TocEntry, error: string): Promise<CheckConstraint[]> {
+  // The error qualifies a domain name with its schema only if the schema is outside the search path, so the query matches both forms.
   const { name, domain = null } = CHECK_VIOLATION.exec(error)?.groups ?? {}
   if (name === undefined) return []
   return queryByName<CheckConstraint>(
@@ -257,8 +261,8 @@ async function findViolatedChecks(client: Client, entry: TocEntry, error: string
 }
 
 /**
- * Re-creates the CHECK constraints that were dropped to load rows, and returns a warning for each failed validation. A constraint may be
- * valid now if it failed only because another table was still empty.
+ * Re-creates the CHECK constraints that were dropped because they rejected rows, and validates them. Validation can succeed now, because a
+ * constraint may read another table that had not been loaded yet. Returns a warning for each constraint that remains NOT VALID.
  */
 async function restoreDroppedChecks(client: Client, dropped: readonly CheckConstraint[]): Promise<string[]> {
   const warnings: string[] = []

@@ -135,8 +135,8 @@ async function fetchDirectory(load: LoadJob, files: Artifact[]): Promise<LocalAr
 }
 
 /**
- * Matches the tablespace statements in a script of pg_dumpall. These need special handling: a scratch instance on the source's machine
- * could otherwise write into the folder of a live tablespace.
+ * Matches the tablespace statements in a pg_dumpall script. If run unchanged, these statements could make a temporary instance write to the
+ * directory of a live tablespace on the same machine.
  */
 const TABLESPACE =
   /^(CREATE TABLESPACE|ALTER TABLESPACE|COMMENT ON TABLESPACE|SECURITY LABEL .*ON TABLESPACE|(GRANT|REVOKE) .* ON TABLESPACE) /

@@ -16,10 +16,7 @@ import type { BackupManifestSummary } from './manifest-program.ts'
 /** A backup attempt with its scratch directory. */
 export type BasebackupJob = PhysicalBackupJob<BasebackupConfig> & { dir: string }
 
-/**
- * The `role` of the artifacts that hold the tar archives from pg_basebackup. A manifest lists these archives in the order that
- * pg_combinebackup expects.
- */
+/** The value of `role` that marks an artifact in a manifest as a tar archive from pg_basebackup. */
 const FILES_ROLE = 'files'
 /** Artifact role of PostgreSQL's `backup_manifest`, which the next incremental backup needs. */
 const BACKUP_MANIFEST_ROLE = 'backup-manifest'

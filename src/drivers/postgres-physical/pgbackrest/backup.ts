@@ -78,8 +78,8 @@ async function takeOrReuseBackup(job: PgbackrestJob, stanza: Stanza) {
 }
 
 /**
- * Returns the label of the first backup that a new incremental or differential backup would depend on and that Holdfast has no record of
- * (its label is not in `known`). Such a backup is an unsafe base, because nothing protects it from deletion.
+ * Checks the chain of backups that a new incremental or differential backup would depend on. Returns the first label in the chain that is
+ * missing from `known`, Holdfast's list of backups. Holdfast does not protect unknown backups from deletion.
  */
 function findUnprotectedBase(backups: readonly StanzaBackup[], requested: BackupType, known: readonly string[] | undefined) {
   const base = backups.findLast(({ type }) => requested === 'incremental' || type === 'full')
@@ -143,8 +143,10 @@ async function removeWalDirs(config: PgbackrestConfig, id: string): Promise<void
 }
 
 /**
- * Removes the pgBackRest backups that were taken for the recovery point `id`, except the labels in `published`. If a backup cannot be
- * removed yet, such as the last full backup, marks it for removal by a later run.
+ * Removes the pgBackRest backups that were taken for the recovery point `id`. A backup that cannot be removed yet is marked for removal by
+ * a later run.
+ *
+ * @param published - The pgBackRest labels of the backups to keep.
  */
 export async function discardBackups(job: Job<PgbackrestConfig>, id: string, published: readonly string[]): Promise<void> {
   const stanza = openStanza(job.config)

@@ -77,8 +77,8 @@ async function reportProgress(stdout: Readable, phase: string, { onProgress }: D
 /** Annotation that stores the recovery point ID, so that a retry can find the backup of an earlier attempt. */
 export const POINT_ID_ANNOTATION = 'holdfast-id'
 /**
- * pgBackRest annotation that marks a backup for later removal, because the backup has no recovery point and could not be removed
- * immediately.
+ * The pgBackRest annotation that marks a backup for later deletion. Set on a backup that is not in Holdfast's catalog and could not be
+ * deleted immediately.
  */
 export const ORPHAN_ANNOTATION = 'holdfast-orphan'
 
@@ -107,7 +107,7 @@ export interface StanzaInfo {
   exists: boolean
   systemId?: string
   postgresVersion?: string
-  /** Name of the WAL archive directory by system identifier. Each major upgrade of PostgreSQL adds an entry. */
+  /** Maps each PostgreSQL system identifier to the name of its WAL archive directory. A major upgrade creates a new system identifier. */
   archives: Readonly<Record<string, string>>
   /** True while a backup or an expiry is running. */
   busy: boolean

@@ -18,8 +18,8 @@ import { listDatabaseSystems, openStanza, type Stanza } from './stanza.ts'
 
 const pointInTime: PointInTime<PgbackrestConfig> = {
   /**
-   * Selects the base backup and timeline for a point-in-time recovery. pgBackRest does not record restore point names or transaction IDs,
-   * so these are read from Holdfast's backup manifests.
+   * Selects the base backup and timeline for a point-in-time recovery. pgBackRest lists the available backups. Holdfast's manifests supply
+   * each backup's restore point name and transaction ID, which pgBackRest does not record.
    */
   async plan({ config }, target, manifests) {
     rejectSequenceTarget(target)

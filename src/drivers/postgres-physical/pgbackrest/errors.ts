@@ -10,8 +10,8 @@ interface ErrorRule {
 }
 
 /**
- * Rules that map pgBackRest failures to Holdfast error codes. The first rule that matches the message applies, or else the first rule that
- * matches the exit code. Specific causes come first, because they can share a general exit code.
+ * Rules that map pgBackRest failures to Holdfast error codes. A match on the error message takes precedence over a match on the exit code.
+ * If several rules match, the first wins, so list specific rules before general rules.
  */
 const ERROR_RULES: ErrorRule[] = [
   {

@@ -31,11 +31,11 @@ export const importer: Importer<PgbackrestConfig> = {
 }
 
 /**
- * Splits a stanza's pgBackRest backups into those to import and those to skip. An incremental or differential backup can be imported only
- * if the backups that it depends on belong to this source or are imported with it.
+ * Splits a stanza's pgBackRest backups into those to import and those to skip. A backup is skipped if it depends on a backup that is
+ * neither in `own` nor part of this import.
  *
- * @param known - Labels of the backups that any source of this stanza already has as recovery points.
- * @param own - Labels of the backups that this source already has as recovery points.
+ * @param known - Labels of the backups that are already recovery points of any source.
+ * @param own - Labels of the backups that are already recovery points of the importing source.
  */
 export function classifyBackups(stanza: string, info: StanzaInfo, known: ReadonlySet<string>, own: ReadonlySet<string>): ImportScanResult {
   const unknown = info.backups.filter(({ label }) => !known.has(label))

@@ -57,9 +57,10 @@ export async function findBases(
 }
 
 /**
- * Returns a function that adds Holdfast's own records (`points`) to a pgBackRest backup, for deciding which WAL to delete. The function
- * sets `base` if Holdfast lists the backup as usable. It then also replaces pgBackRest's stop time with Holdfast's completion time, so that
- * the pruning of WAL and the pruning of backups use the same timestamps.
+ * Returns a function that converts a pgBackRest backup to the input for WAL pruning. If the backup is a usable recovery point in `points`,
+ * the result has `base: true`, and `stoppedAt` is the completion time that Holdfast recorded.
+ *
+ * Backup retention uses the same completion time, so WAL pruning and backup retention agree on the age of each backup.
  */
 function toArchivedBackup(points: WalRetentionRequest['points']): (backup: StanzaBackup) => ArchivedBackup {
   const bases = new Map(points.filter(({ usable }) => usable).map(({ manifest }) => [getLabel(manifest), manifest.completedAt]))
