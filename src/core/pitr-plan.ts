@@ -259,8 +259,8 @@ export function isInTimelineHistory(base: PitrBase, timeline: number, { historie
 /**
  * Returns true if a gap in the archived WAL was caused by retention, and not by an archiving failure.
  *
- * Retention keeps the WAL written during each backup, so its gaps extend exactly from the end of one backup to the start of another. An
- * archiving failure cannot leave that pattern, because a backup succeeds only after some WAL beyond its end has been archived.
+ * Retention deletes the WAL between backups, so such a gap extends exactly from the end of one backup to the start of another. An archiving
+ * failure cannot leave that pattern, because a backup succeeds only after some later WAL has been archived.
  */
 function isPrunedGap(range: SegmentRange, after: SegmentRange, archive: WalArchiveListing, bases: readonly PitrBase[]): boolean {
   const at = (name: 'walStart' | 'walStop', segment: WalSegmentId) =>

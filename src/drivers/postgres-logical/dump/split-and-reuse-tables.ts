@@ -24,7 +24,7 @@ import type { ArchiveVisitor } from './measure-archive.ts'
 
 export const DEFAULT_SPLIT_SIZES: SplitSizes = { own: 4 * 1024 ** 2, object: 64 * 1024 ** 2 }
 
-/** A piece of the archive in a temporary file, which is deleted after it is stored. */
+/** A temporary file with one piece of the dump. The file is deleted after its upload to the repository. */
 interface ArchivePiece {
   file: string
   /**
