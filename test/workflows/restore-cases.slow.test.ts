@@ -428,6 +428,15 @@ describe('a restore in a failover group', () => {
     })
   })
 
+  test('probes the sites again if the worker of one site is restarting', async () => {
+    const answers = [side('down', { reachable: false, reason: 'no worker' })]
+    const inspect = async ({ site }: { site: string }) => (site === 'east' ? side('primary') : (answers.shift() ?? side('standby')))
+    await stage.play(fakes({ inspect }), async () => {
+      await done()
+      expect(stage.ran).toContain('commitRestore')
+    })
+  })
+
   test.each([
     ['does not answer', side('down', { reachable: false, reason: 'no worker' }), 'host:db2'],
     ['takes writes as well', side('primary'), 'stop the other one now'],

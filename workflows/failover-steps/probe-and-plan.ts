@@ -42,22 +42,29 @@ interface SwitchRequest {
   requestedBy: string
 }
 
-/** Probes all sites in parallel. A site that does not respond in time is returned with `reachable: false`. */
-export async function probeAllSites(group: string, sites: SiteHosts): Promise<Record<string, SiteFacts>> {
-  const probes = Object.entries(sites).map(async ([site, host]) => {
-    const probe = siteWorker(host, PROBE_OPTIONS).inspect({ group, site }, site)
-    return [site, await probe.catch(tolerate(({ message }) => ({ ...UNREACHABLE_SITE, reason: message })))] as const
-  })
-  return Object.fromEntries(await Promise.all(probes))
+/**
+ * Probes all sites in parallel. A site that does not respond in time is returned with `reachable: false`.
+ *
+ * @param isSufficient - The probes are repeated, up to three times in total, until this function accepts their results. By default, all
+ *   sites must respond.
+ */
+export async function probeAllSites(group: string, sites: SiteHosts, isSufficient = areAllReachable): Promise<Record<string, SiteFacts>> {
+  for (let round = 1; ; round++) {
+    const probes = Object.entries(sites).map(async ([site, host]) => {
+      const probe = siteWorker(host, PROBE_OPTIONS).inspect({ group, site }, site)
+      return [site, await probe.catch(tolerate(({ message }) => ({ ...UNREACHABLE_SITE, reason: message })))] as const
+    })
+    const facts = Object.fromEntries(await Promise.all(probes))
+    if (round === MAX_PROBE_ROUNDS || isSufficient(Object.values(facts))) return facts
+  }
 }
+
+const areAllReachable = (all: SiteFacts[]): boolean => all.every(({ reachable }) => reachable)
+const hasReachableStandby = (all: SiteFacts[]): boolean => all.some(({ reachable, role }) => reachable && role === 'standby')
 
 /** Probes both sites of a failover group, and returns the plan for the operation that `mode` selects. */
 export async function probeAndPlan(group: string, sites: SiteHosts, mode: FailoverMode): Promise<FailoverPlan> {
-  const hasRequiredSites = (all: SiteFacts[]) =>
-    mode === 'unplanned' ? all.some(({ reachable, role }) => reachable && role === 'standby') : all.every(({ reachable }) => reachable)
-  let facts = await probeAllSites(group, sites)
-  for (let round = 1; round < MAX_PROBE_ROUNDS && !hasRequiredSites(Object.values(facts)); round++)
-    facts = await probeAllSites(group, sites)
+  const facts = await probeAllSites(group, sites, mode === 'unplanned' ? hasReachableStandby : areAllReachable)
   return control.planSwitch({ group, mode, facts }, `${group} ${mode}`)
 }
 
