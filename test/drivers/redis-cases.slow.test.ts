@@ -306,7 +306,7 @@ describe('redis', () => {
     await chmod(script, 0o755)
     await expect(over({ programs: { checkRdb: script } }).preflight(contextFor())).rejects.toMatchObject({ code: 'VERSION_UNFIT' })
     await server.stop()
-    server = await startRedis({ args: ['--cluster-enabled', 'yes'] })
+    server = await startRedis({ args: ['--cluster-enabled', 'yes', '--cluster-port', String(await freePort())] })
     expect(await red(over())).toEqual(['cluster'])
   })
 })
