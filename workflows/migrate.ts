@@ -62,7 +62,7 @@ async function rollBackMigration(
   if (isCancellation(error) && !run.isCancelled)
     return workflowFailure(
       'PREEMPTED',
-      `the migration ${name} of ${source} was interrupted by a failover, and ${source} was NOT restored`,
+      `a failover interrupted the migration ${name}, so it may be partially applied, and ${source} was NOT restored`,
       {
         object: source,
         next: `run the migration again, or restore the backup: ${manualRestore}`,

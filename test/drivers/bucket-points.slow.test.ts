@@ -205,7 +205,7 @@ describe('a restore to another bucket or prefix', () => {
     const copying = shop.driver({ copyTo: { bucket: 'other' } })
     await expect(bench.restoreInPlace(copying, manifest, { into: 'other/deep/', mode: 'upsert' })).rejects.toMatchObject({
       code: 'INPUT_INVALID',
-      message: expect.stringContaining('(copyTo)'),
+      message: expect.stringContaining('it is the copyTo bucket'),
     })
   })
 

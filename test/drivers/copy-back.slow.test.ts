@@ -84,7 +84,7 @@ describe('copy-back of a table with a key', () => {
       ORDERS,
       `delete from orders where id between 10 and 900; update orders set v = 'new' where id = 1; insert into orders (v) values ('since')`,
     )
-    expect(await preview('orders')).toMatch(/inserts 891 rows .* key \(id\)\nIt leaves 1 changed row alone[^\n]*$/)
+    expect(await preview('orders')).toMatch(/inserts 891 rows .* key \(id\)\nIt skips 1 changed row[^\n]*$/)
     for (const rows of [891, 0]) expect(await copyBack('orders')).toMatchObject({ tables: [{ method: 'merge', rows }], warnings: [] })
     expect(await values('select count(*), min(id), max(id) from orders')).toEqual(['1201 1 1201'])
     expect(await values('select v, up from orders where id in (1, 10, 1201) order by id')).toEqual(['new NEW', 'v10 V10', 'since SINCE'])
@@ -338,7 +338,10 @@ describe('values in a copy-back', () => {
       `truncate t restart identity; insert into t (who) values ('cy')`,
     )
     expect(await preview('t')).toContain('t_id_seq was restarted')
-    await expect(copyBack('t')).rejects.toMatchObject({ code: 'SOURCE_UNFIT', message: expect.stringContaining('1 other row') })
+    await expect(copyBack('t')).rejects.toMatchObject({
+      code: 'SOURCE_UNFIT',
+      message: expect.stringContaining('1 new row with reused keys'),
+    })
   })
 
   it('recreates a dropped table with its type operators and statistics, and advances an unowned sequence', async () => {

@@ -98,7 +98,7 @@ describe('restoring a lens in place', () => {
     const before = await contents()
     await expect(load(['lens_rel'], 'empty')).rejects.toMatchObject({
       code: 'SOURCE_UNFIT',
-      message: 'not empty: lens_rel.note, lens_rel.note_tag',
+      message: 'these tables are not empty: lens_rel.note, lens_rel.note_tag',
     })
     await expect(live.check(manifest, await live.fingerprint(), { parts: ['lens_rel'] })).rejects.toMatchObject({
       code: 'INPUT_INVALID',
@@ -170,7 +170,7 @@ describe('restoring a lens in place', () => {
     await run('alter table lens_emo.emo drop constraint emo_pkey')
     await expect(load(['lens_emo'], 'upsert')).rejects.toMatchObject({
       code: 'SOURCE_UNFIT',
-      message: 'without a primary key: lens_emo.emo',
+      message: 'tables without a primary key: lens_emo.emo',
     })
   })
 

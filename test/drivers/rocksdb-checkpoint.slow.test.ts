@@ -292,7 +292,7 @@ describe('RocksDB import', () => {
       expect(warnings).toEqual({
         'other-way': expect.stringMatching(/could not be checked/),
         none: expect.stringMatching(/no checksum/),
-        less: expect.stringMatching(/says 3 files/),
+        less: expect.stringMatching(/records 3 files/),
       })
     })
 

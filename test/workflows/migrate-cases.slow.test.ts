@@ -97,7 +97,7 @@ describe('migrations and autoVerify', () => {
           await (await start('failover', { ...failover, source: undefined })).result()
           const end = await awaitFailureDetails(run.result())
           expect(end).toMatchObject({ code: 'PREEMPTED', next: expect.stringContaining(`holdfast restore shop ${POINT} --in-place`) })
-          expect(end.message).toContain('half-way')
+          expect(end.message).toContain('may be partially applied')
           expect(gate.cancelled).toBe(1)
           expect(order(...ROLLBACK_STEPS)).toEqual([])
         },
