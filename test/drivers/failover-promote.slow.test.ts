@@ -154,7 +154,7 @@ describe('a failover group, from streaming to a planned switch', () => {
 
     test.each([
       ['paused', 'select pg_wal_replay_pause()', 'select pg_wal_replay_resume()'],
-      ['late', "alter system set recovery_min_apply_delay = '1h'", 'alter system set recovery_min_apply_delay = 0'],
+      ['delayed', "alter system set recovery_min_apply_delay = '1h'", 'alter system set recovery_min_apply_delay = 0'],
     ])('blocks a planned switch but not an unplanned failover if replay is %s', async (word, hold, release) => {
       await pair.standby.query(hold)
       await pair.standby.query('select pg_reload_conf()')

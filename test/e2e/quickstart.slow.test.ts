@@ -67,7 +67,7 @@ test('the quickstart verifies two backups, runs a PITR, reports the failover los
   expect(report.failback).toMatchObject({ lost: 0 })
 })
 
-test.each(['starting a primary', 'backup of shop'])(
+test.each(['starting a primary', 'backing up shop'])(
   'an interrupt at %s stops the quickstart and leaves nothing behind',
   {
     timeout: 300_000,
