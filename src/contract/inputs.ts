@@ -17,6 +17,15 @@ const repository = z
 const pointRef = z.string().min(1, 'use the id of a recovery point, like 20251018_214530_manual, or latest')
 const set = z.string().min(1, 'use the name of a set in holdfast.yaml, like everything')
 const retrieve = z.boolean().default(false).describe('retrieve recovery points from an archive storage class first, which takes hours')
+/** The error message must not quote the value, which may be a password. See src/config/restore-credentials.ts for the allowed files. */
+const credentials = z
+  .string()
+  .regex(
+    /^\$\{file:[\w./-]{1,255}\}$/,
+    'credentials must be a file reference, because Temporal stores the input of a run. Write them to the file credentials/SOURCE next to the holdfast.yaml of the worker, and pass ${file:SOURCE}',
+  )
+  .optional()
+  .describe("privileged login for this run instead of restore.connection: a file in the worker's credentials folder, like ${file:orders}")
 const schemaVersion = z.union([z.string().min(1), z.number()])
 
 const TIME = 'write a time with its offset, like 2026-01-15T12:00:00+01:00'
@@ -105,6 +114,7 @@ export const WORKFLOWS = {
       target: z.enum(['new-instance', 'in-place']).default('new-instance'),
       repository,
       confirm: z.string().optional().describe('restore in place: the fingerprint of the live system that is replaced'),
+      credentials,
       safetyBackup: z.boolean().default(true).describe('false: do not back up the live system before it is replaced'),
       parts: z.array(z.string().min(1)).min(1).optional().describe('restore only these parts of the recovery point'),
       tables: z
@@ -140,6 +150,7 @@ export const WORKFLOWS = {
         tables: z.array(z.string().min(1)).min(1, 'name a table, like public.orders'),
         into: z.string().min(1).optional().describe('create a table of this name with all rows, and leave the live table unchanged'),
         triggers: z.boolean().default(true).describe('false: fire no triggers and check no foreign keys; needs a superuser'),
+        credentials,
         requestedBy: person,
       })
       .refine(({ into, tables }) => into === undefined || tables.length === 1, {

@@ -18,13 +18,15 @@ export interface InPlaceCommandOptions {
   to?: string
   toSequence?: number
   repository?: string
+  /** A secret reference, never a secret. */
+  credentials?: string
   safetyBackup?: boolean
 }
 
 /** Formats the `holdfast restore --in-place` command line for a request, so that an error message can suggest it to the operator. */
 export function formatInPlaceCommand(request: InPlaceCommandOptions): string {
-  const { source, recoveryPoint, confirm, parts, into, mode, to, toSequence, repository, safetyBackup = true } = request
-  const options = { confirm, part: parts, into, mode, to, 'to-sequence': toSequence, repository }
+  const { source, recoveryPoint, confirm, parts, into, mode, to, toSequence, repository, credentials, safetyBackup = true } = request
+  const options = { confirm, part: parts, into, mode, to, 'to-sequence': toSequence, repository, credentials }
   const words = Object.entries(options).flatMap(([option, value]) =>
     [value ?? []].flat().map((item) => `--${option} ${quoteShellArg(String(item))}`),
   )

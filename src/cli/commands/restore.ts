@@ -3,6 +3,7 @@ import { Option } from 'commander'
 import { errors, EXIT } from '../../core/errors.ts'
 import type { Progress } from '../../core/progress.ts'
 import { quoteShellArg } from '../../core/shell.ts'
+import { validateWorkflowInput } from '../../temporal/runs/control.ts'
 import { formatProgress } from '../../temporal/runs/describe.ts'
 import {
   formatCopyBackResult,
@@ -36,6 +37,7 @@ interface RestoreCommandOptions {
   timeline?: number
   inPlace?: true
   confirm?: string
+  credentials?: string
   safetyBackup: boolean
   offline?: true
   identity?: string
@@ -57,6 +59,7 @@ export function addRestoreCommands(program: CliCommand): void {
     .option('--to <time>', 'then replay the WAL up to this time, or "latest"; if the driver supports it')
     .option('--to-sequence <number>', 'omit the events after this one; if the driver supports it', Number)
     .option('--repository <name>', 'read from this repository; with --offline, a URL such as s3://bucket/prefix')
+    .option(...CREDENTIALS_OPTION)
     .addOption(byOption())
     .optionsGroup('Point-in-time recovery to a new instance (choose one target):')
     .option('--time <time>', 'recover to this time, such as 2026-01-15T12:00:00Z')
@@ -86,6 +89,10 @@ export function addRestoreCommands(program: CliCommand): void {
   addProjectionCommands(program)
 }
 
+const CREDENTIALS_OPTION = [
+  '--credentials <reference>',
+  "privileged login for this run: a file in the worker's credentials folder, like '${file:orders}'",
+] as const
 const MODES = ['empty', 'replace', 'upsert']
 const TARGET_FLAGS = ['--time', '--lsn', '--xid', '--restore-point', '--sequence', '--end-of-log']
 const DRIVER_FLAGS = ['--part', '--mode', '--to', '--to-sequence']
@@ -133,6 +140,12 @@ function validateRestoreFlags(used: ReadonlySet<string | undefined>, { recoveryP
 
   for (const [flag, required] of Object.entries(REQUIRED_FLAGS))
     if (used.has(flag) && !used.has(required)) throw refuse(flag, `needs ${required}`, `add ${required}, or leave ${flag} out`)
+  if (used.has('--credentials') && !used.has('--in-place') && !(table && used.has('--into')))
+    throw refuse(
+      '--credentials',
+      'needs --in-place, or --table with --into',
+      'leave it out: this restore does not write to the live system',
+    )
   if (used.has('--into') && table && table.length > 1) throw refuse('--into', 'takes the rows of one table only', 'name one --table')
 }
 
@@ -145,7 +158,7 @@ function selectRestoreWorkflow(options: RestoreCommandOptions) {
 
   const { recoveryPoint = 'latest', requestedBy, confirm, safetyBackup, part: parts, mode, to, toSequence } = options
   const target = options.inPlace ? 'in-place' : 'new-instance'
-  const scope = tables ? { tables } : { parts, into: options.into, mode, to, toSequence }
+  const scope = tables ? { tables } : { parts, into: options.into, mode, to, toSequence, credentials: options.credentials }
   return ['restore', { source, repository, recoveryPoint, requestedBy, target, confirm, safetyBackup, ...scope }] as const
 }
 
@@ -154,16 +167,19 @@ function selectRestoreWorkflow(options: RestoreCommandOptions) {
  * database, and then discards the restored instance.
  */
 async function runRestore(context: CommandContext, options: RestoreCommandOptions): Promise<void> {
-  const { source, table: tables, into, requestedBy } = options
+  const { source, table: tables, into, requestedBy, credentials } = options
   if (source === undefined)
     throw errors.inputInvalid("missing required argument 'source'", { object: 'source', next: 'holdfast restore --help' })
   const [type, input] = selectRestoreWorkflow(options)
+  const copyBack = { source, tables, into, requestedBy, credentials }
+  // Refuse an invalid copy-back before the restore creates an instance.
+  if (tables && into !== undefined) validateWorkflowInput('copyBack', { ...copyBack, instance: 'pending' })
   const restored = await runWorkflow(context, type, input)
   if (!tables || into === undefined || !restored.tables?.length)
     return context.output.result(restored, formatWorkflowResult(type, restored))
 
   const instance = { source, instance: restored.instance, host: restored.host }
-  const copied = await runWorkflow(context, 'copyBack', { ...instance, tables, into, requestedBy }).catch((error: unknown) => {
+  const copied = await runWorkflow(context, 'copyBack', { ...copyBack, ...instance }).catch((error: unknown) => {
     context.output.note(`to try again: ${restored.tables?.[0]?.copyBack} --into ${quoteShellArg(into)}\n${formatDiscardHint(instance)}`)
     throw error
   })
@@ -201,6 +217,7 @@ function addInstanceCommands(program: CliCommand): void {
     .requiredOption('--table <name>', 'copy this table into the live database; repeatable', collectRepeated)
     .option('--into <name>', 'copy all rows into this new table, and leave the live table unchanged')
     .option('--no-triggers', 'skip triggers and foreign key checks; needs a superuser')
+    .option(...CREDENTIALS_OPTION)
     .addOption(byOption())
     .startsWorkflow('copyBack', undefined, ({ table, ...input }) => ({ ...input, tables: table }))
   instances
