@@ -4,13 +4,14 @@
  * Run `node scripts/picture.ts`. It needs Chromium (Debian: `apt-get install chromium`).
  */
 import { createHash } from 'node:crypto'
-import { readFileSync, writeFileSync } from 'node:fs'
+import { writeFileSync } from 'node:fs'
 import { join } from 'node:path'
 import { chromium } from 'playwright-core'
 import type { PointSummary } from '../src/core/records.ts'
 import { assessHealth, type Overview } from '../src/status/health.ts'
 import type { RunListing } from '../src/temporal/runs/describe.ts'
 import { type SourceFactsInput, buildSourceFacts } from '../src/status/overview.ts'
+import { readStyleSheet } from '../src/server/assets.ts'
 import { overviewPage } from '../src/server/pages/overview.ts'
 import { emptyObservations, openSamplePage } from './sample-page.ts'
 import { findProgram } from './toolbox/find.ts'
@@ -74,7 +75,7 @@ const VIEWER = { name: 'ana', role: 'operator' } as const
 
 /** Returns the SHA-256 of the rendered page and its style sheet. */
 export function fingerprint(): string {
-  const style = readFileSync(join(ROOT, 'src/server/style.css'), 'utf8')
+  const style = readStyleSheet()
   const html = overviewPage(sampleOverview(), { person: { ...VIEWER, by: 'token' }, once: '' })
   return createHash('sha256')
     .update(html + style)

@@ -5,7 +5,8 @@ import { html } from 'ghtml'
 import type { Principal } from './token-roles.ts'
 import { errors, EXIT } from '../core/errors.ts'
 import { type Failure, toFailure } from '../temporal/runs/convert-failure.ts'
-import { renderNextStep, renderPage } from './pages/components.ts'
+import { renderNextStep } from './pages/components.ts'
+import { renderPage } from './pages/layout.ts'
 
 /** An RFC 9457 problem document, extended with Holdfast's error code and hint. */
 export interface HttpProblem extends Omit<Failure, 'exitCode'> {

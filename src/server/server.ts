@@ -1,5 +1,4 @@
 /** Assembles the stateless Fastify server for the web UI, the API, MCP and the metrics. */
-import { readFile } from 'node:fs/promises'
 import cookie from '@fastify/cookie'
 import formbody from '@fastify/formbody'
 import rateLimit from '@fastify/rate-limit'
@@ -8,10 +7,11 @@ import { createMcpHandler } from '@modelcontextprotocol/server'
 import fastify, { type FastifyInstance, type FastifyReply, type FastifyRequest } from 'fastify'
 import { createMcpServer } from './mcp/server.ts'
 import { addApi, type WebContext } from './api.ts'
+import { addAssets } from './assets.ts'
 import { renderMetrics } from './metrics.ts'
 import { addFormRoutes, addPageRoutes } from './pages/routes.ts'
 import { problemPage, toHttpProblem } from './errors.ts'
-import { sendHtml } from './pages/components.ts'
+import { sendHtml } from './pages/layout.ts'
 import { addAuthentication } from './sign-in.ts'
 
 export interface TlsCredentials {
@@ -43,7 +43,7 @@ export async function createWebServer(context: WebContext, tls?: TlsCredentials)
   await server.register(formbody)
   await server.register(rateLimit, RATE_LIMIT)
   addAuthentication(server, context.config)
-  await addAssets(server)
+  addAssets(server)
   await server.register(async (scope) => addApi(scope, context))
   addPageRoutes(server, context)
   addFormRoutes(server, context)
@@ -54,14 +54,6 @@ export async function createWebServer(context: WebContext, tls?: TlsCredentials)
   })
   server.get('/healthz', { config: { open: true } }, async () => ({ ok: true }))
   return server
-}
-
-async function addAssets(server: FastifyInstance): Promise<void> {
-  const types = { 'style.css': 'text/css', 'live.js': 'text/javascript', 'icon.svg': 'image/svg+xml' }
-  for (const [name, type] of Object.entries(types)) {
-    const text = await readFile(new URL(`./${name}`, import.meta.url), 'utf8')
-    server.get(`/${name}`, { config: { open: true } }, (_, reply) => reply.type(type).send(text))
-  }
 }
 
 /** Responds with an HTML page to browsers, and with a problem document to API clients. */

@@ -8,7 +8,7 @@ import { resolveSecret } from '../config/secrets.ts'
 import type { Role } from '../contract/queues-and-roles.ts'
 import { errors } from '../core/errors.ts'
 import { inputField } from './pages/forms.ts'
-import { renderPage, sendHtml } from './pages/components.ts'
+import { renderPage, sendHtml } from './pages/layout.ts'
 import '@fastify/cookie'
 
 declare module 'fastify' {
@@ -128,7 +128,7 @@ function refuseCrossSiteRequest({ method, headers }: FastifyRequest): void {
 /** Renders the sign-in form. `next` is the path to open after a successful sign-in. */
 function signInPage({ next, refused = false }: { next: string; refused?: boolean }): string {
   const main = html`<h1>Sign in</h1>!${refused ? html`<p class="problem" role="alert">This token is not valid. It may have been revoked, or it has expired.</p>` : ''}
-<form class="card" method="post" action="/sign-in"><input type="hidden" name="next" value="${next}">
+<form class="panel" method="post" action="/sign-in"><input type="hidden" name="next" value="${next}">
 !${inputField('token', 'Token', { type: 'password', required: true, hint: 'An administrator creates one with: holdfast token create --name ana --role operator' })}
 <button>Sign in</button></form>`
   return renderPage({ title: 'Sign in' }, main)

@@ -1,8 +1,6 @@
-/** Renders the page layout and shared HTML components. The `html` tag escapes `${…}` and inserts `!${…}` as raw HTML. */
-import type { FastifyReply } from 'fastify'
+/** Renders the HTML components that all views share. The `html` tag escapes `${…}` and inserts `!${…}` as raw HTML. */
 import { html } from 'ghtml'
-import type { Principal } from '../token-roles.ts'
-import { formatBytes, formatDuration, formatLocalTime, getLocalTimeZone, plural } from '../../core/format.ts'
+import { formatBytes, formatDuration, formatLocalTime, plural } from '../../core/format.ts'
 import { runName } from '../../temporal/runs/format.ts'
 import type { Health, SourceOverview } from '../../status/health.ts'
 import type { RunListing } from '../../temporal/runs/describe.ts'
@@ -20,7 +18,63 @@ export const HEALTH_LABELS: Record<Health, string> = {
   recoverable: 'Recoverable',
 }
 
-export const healthBadge = (health: Health): string => html`<b class="badge ${health}">${HEALTH_LABELS[health]}</b>`
+/** The colour of a badge, notice or progress bar: green, amber, red, the accent colour or grey. */
+export type Tone = 'good' | 'warn' | 'bad' | 'info' | 'neutral'
+
+export const badge = (tone: Tone, label: string): string => html`<b class="badge ${tone}">${label}</b>`
+
+const HEALTH_TONES: Partial<Record<Health, Tone>> = { failing: 'bad', never: 'bad', unknown: 'neutral', recoverable: 'good' }
+export const getHealthTone = (health: Health): Tone => HEALTH_TONES[health] ?? 'warn'
+export const healthBadge = (health: Health): string => badge(getHealthTone(health), HEALTH_LABELS[health])
+
+/** HTML that is already escaped. The items of a list are concatenated. */
+type Html = string | readonly string[]
+
+export interface HeadingOptions {
+  /** A link to the parent page, shown above the title. */
+  parent?: readonly [label: string, path: string]
+  /** A {@link badge} next to the title. */
+  status?: Html
+  /** A line below the title. */
+  description?: Html
+  /** Buttons, links and forms at the right. */
+  actions?: Html
+}
+
+/** Renders the title of a page. Every view starts with it. */
+export function pageHeading(title: string, { parent, status, description, actions }: HeadingOptions = {}): string {
+  const parentLink = parent && html`<p><a href="${parent[1]}">${parent[0]}</a></p>`
+  return html`<div class="page-heading"><div>!${parentLink}<h1>${title}</h1>!${status}!${description && html`<p>!${description}</p>`}</div>!${actionBar(actions)}</div>`
+}
+
+/** Renders buttons, links and forms in a row. In a table cell, the buttons are small. */
+export const actionBar = (actions: Html = ''): string => (html`!${actions}` === '' ? '' : html`<div class="actions">!${actions}</div>`)
+
+/** Renders a box with an optional title. To place panels side by side, wrap them in `<div class="columns">`. */
+export function panel(title: string | undefined, body: Html, actions?: Html): string {
+  const header = title && html`<header><h2>${title}</h2>!${actionBar(actions)}</header>`
+  return html`<section class="panel">!${header}!${body}</section>`
+}
+
+/** Renders a coloured box for a result, warning or pending decision. `body` consists of block elements. */
+export const notice = (tone: Tone, title: string | undefined, body: Html): string =>
+  html`<section class="notice ${tone}">!${title && html`<h2>${title}</h2>`}!${body}</section>`
+
+/** Renders the placeholder for a list without items, for use in a {@link panel}. */
+export const emptyState = (title: string, explanation: Html = '', actions?: Html): string =>
+  html`<div class="empty"><b>${title}</b>!${explanation && html`<p class="quiet">!${explanation}</p>`}!${actionBar(actions)}</div>`
+
+/** Renders a progress bar. `fraction` is between 0 and 1, or undefined if the total is unknown. */
+export function progressBar(label: string, fraction: number | undefined, detail = ''): string {
+  const value = fraction === undefined ? '' : html` value="${fraction.toFixed(3)}"`
+  return html`<div class="progress"><span>${label}</span><span class="quiet">${detail}</span><progress aria-label="${label}"!${value}></progress></div>`
+}
+
+/** The appearance of a button: filled, outlined, or red for an action that destroys data. */
+export type ButtonStyle = 'primary' | 'second' | 'danger'
+
+export const linkButton = (label: string, path: string, style: ButtonStyle = 'second'): string =>
+  html`<a class="button ${style}" href="${path}">${label}</a>`
 
 /** Renders a definition list. The values must already be HTML. */
 export const figureList = (figures: readonly (readonly [term: string, value: string])[]): string =>
@@ -32,10 +86,16 @@ export const commandSnippet = (text: string): string => html`<code class="comman
 export const renderNextStep = (next: string): string =>
   html`<p>Next: !${next.startsWith('holdfast ') ? commandSnippet(next) : html`${next}`}</p>`
 
-/** Renders a scrollable table. The cells must already be HTML. */
+/**
+ * Renders a table, for use in a {@link panel}. The cells must already be HTML. On a phone, the first cell is the title of its row. The
+ * heading `Actions` is visible only to screen readers.
+ */
 export function renderTable(label: string, headings: readonly string[], rows: readonly (readonly string[])[]): string {
-  const body = rows.map((cells) => html`<tr>!${cells.map((cell) => html`<td>!${cell}</td>`)}</tr>`)
-  return html`<div class="scroll" tabindex="0" role="region" aria-label="${label}"><table><thead><tr>!${headings.map((heading) => html`<th>${heading}</th>`)}</tr></thead><tbody>!${body}</tbody></table></div>`
+  const head = headings.map((text) =>
+    text === 'Actions' ? html`<th><span class="visually-hidden">${text}</span></th>` : html`<th>${text}</th>`,
+  )
+  const body = rows.map((cells) => html`<tr>!${cells.map((cell, at) => html`<td data-label="${headings[at]}">!${cell}</td>`)}</tr>`)
+  return html`<div class="scroll" tabindex="0" role="group" aria-label="${label}"><table><thead><tr>!${head}</tr></thead><tbody>!${body}</tbody></table></div>`
 }
 
 /**
@@ -89,14 +149,14 @@ export function sizeChart({ sizes }: Pick<SourceOverview, 'sizes'>): string {
 <p class="quiet legend">Size of the last ${sizes.length} recovery points, at most ${formatBytes(maxBytes)}</p>`
 }
 
-const OUTCOME_LABELS: Record<RunListing['outcome'], string> = {
-  running: 'running',
-  waiting: 'is waiting for an operator',
-  success: 'succeeded',
-  degraded: 'finished, incomplete',
-  failed: 'failed',
-  cancelled: 'cancelled',
-  skipped: 'skipped',
+export const OUTCOME_BADGES: Record<RunListing['outcome'], readonly [Tone, label: string]> = {
+  running: ['info', 'Running'],
+  waiting: ['warn', 'Waiting for an operator'],
+  success: ['good', 'Succeeded'],
+  degraded: ['warn', 'Incomplete'],
+  failed: ['bad', 'Failed'],
+  cancelled: ['neutral', 'Cancelled'],
+  skipped: ['neutral', 'Skipped'],
 }
 
 export function runTable(runs: readonly RunListing[], now: number, { label = 'Runs', none = 'No recent runs.' } = {}): string {
@@ -104,38 +164,10 @@ export function runTable(runs: readonly RunListing[], now: number, { label = 'Ru
   const rows = runs.map(({ workflowId, type, subject, startedAt, endedAt, outcome }) => {
     const duration = formatDuration((Date.parse(endedAt ?? new Date(now).toISOString()) - Date.parse(startedAt)) / 1000)
     const link = html`<a href="${runPagePath(workflowId)}">${runName({ type, subject })}</a>`
-    return [html`<b class="outcome ${outcome}">${OUTCOME_LABELS[outcome]}</b>`, link, renderTime(startedAt), duration]
+    return [link, badge(...OUTCOME_BADGES[outcome]), renderTime(startedAt), duration]
   })
-  return renderTable(label, ['Outcome', 'Run', 'Started', 'Duration'], rows)
+  return renderTable(label, ['Run', 'Outcome', 'Started', 'Duration'], rows)
 }
 
 /** Renders an ISO 8601 time in the server's time zone. */
 export const renderTime = (time: string): string => html`<time datetime="${time}">${formatLocalTime(time)}</time>`
-
-export interface PageOptions {
-  title: string
-  /** The time when the displayed data was read (ISO 8601). Defaults to now. */
-  at?: string
-  /** The current user. Absent before sign-in. */
-  person?: Principal | undefined
-  /** The URL of the event stream that tells the page to reload. Without JavaScript, the page reloads every 10 seconds instead. */
-  events?: string
-}
-
-/** Wraps the HTML in `main` in the shared page layout. */
-export function renderPage({ title, at = new Date().toISOString(), person, events }: PageOptions, main: string): string {
-  return html`<!doctype html>
-<html lang="en"><head><meta charset="utf-8"><meta name="viewport" content="width=device-width,initial-scale=1"><title>${title} · Holdfast</title>
-<link rel="icon" href="/icon.svg"><link rel="stylesheet" href="/style.css">!${events === undefined ? '' : html`<script src="/live.js" data-events="${events}" defer></script><noscript><meta http-equiv="refresh" content="10"></noscript>`}</head>
-<body><header><a href="/">Holdfast</a>!${person ? renderCurrentUser(person) : ''}</header><main id="main">!${main}</main>
-<footer>As of !${renderTime(at)}, ${getLocalTimeZone()}</footer></body></html>`
-}
-
-const renderCurrentUser = ({ name, role, by }: Principal): string => {
-  if (by === 'local') return html`<span class="quiet">Read only</span>`
-  const user = html`<span class="quiet">${name}, ${role}</span>`
-  return by === 'proxy' ? user : html`<form method="post" action="/sign-out">!${user} <button class="plain">Sign out</button></form>`
-}
-
-/** Sends a rendered page. */
-export const sendHtml = (reply: FastifyReply, page: string) => reply.type('text/html; charset=utf-8').send(page)

@@ -7,7 +7,8 @@ import type { Health, Overview } from '../../status/health.ts'
 import { getEventsUrl } from '../live-updates.ts'
 import { runPagePath } from '../urls.ts'
 import { type FormContext, radioGroup, inputField, startForm, checkbox } from './forms.ts'
-import { figureList, renderPage, runTable } from './components.ts'
+import { badge, figureList, runTable, getHealthTone } from './components.ts'
+import { renderPage } from './layout.ts'
 
 const MODES = [
   ['planned', 'Planned: both sites are up, and nothing is lost'],
@@ -43,7 +44,7 @@ export function getReadinessLabel(group: GroupOverview): { health: Health; label
 
 export const groupBadge = (group: GroupOverview): string => {
   const { health, label } = getReadinessLabel(group)
-  return html`<b class="badge ${health}">${label}</b>`
+  return badge(getHealthTone(health), label)
 }
 
 /** Renders the readiness checks that failed, or a link to the run if the checks could not run. */
@@ -64,13 +65,13 @@ export function groupPage(overview: Overview, group: GroupOverview, context: For
   const acceptLoss = checkbox('acceptLoss', 'Continue even if the standby is too far behind, or its lag is unknown')
   const failover = startForm(context, 'failover', 'Fail over', { group: name }, radioGroup('mode', 'Kind', MODES) + reason + acceptLoss)
   const failback = startForm(context, 'failback', 'Fail back', { group: name }, inputField('reason', 'Reason', { required: true }))
-  const switchForms = html`<h2>Make the other site the primary</h2><section class="card"><p>The run shows its plan first. A second person must approve the plan, if the configuration requires that.</p>!${failover}</section>
-<h2>Fail back to the original site</h2><section class="card">!${failback}</section>`
+  const switchForms = html`<h2>Make the other site the primary</h2><section class="panel"><p>The run shows its plan first. A second person must approve the plan, if the configuration requires that.</p>!${failover}</section>
+<h2>Fail back to the original site</h2><section class="panel">!${failback}</section>`
   const runs = overview.runs.filter(({ subject }) => subject === name).slice(0, 20)
-  const main = html`<h1>${name}</h1><p>!${groupBadge(group)}</p><section class="card">!${groupFigures(group)}
+  const main = html`<h1>${name}</h1><p>!${groupBadge(group)}</p><section class="panel">!${groupFigures(group)}
 !${failingChecks(group)}
 !${startForm(context, 'evaluateReadiness', 'Run the checks now', { group: name })}</section>
 !${failover && switchForms}
 <h2>Runs</h2>!${runTable(runs, Date.parse(overview.at))}`
-  return renderPage({ title: name, at: overview.at, person: context.person, events: getEventsUrl(overview) }, main)
+  return renderPage({ section: 'groups', title: name, at: overview.at, person: context.person, events: getEventsUrl(overview) }, main)
 }

@@ -3,6 +3,7 @@ import { html } from 'ghtml'
 import { hasRole, roleToStart, roleToUpdate, type UpdateName, type Principal } from '../token-roles.ts'
 import type { WorkflowType } from '../../contract/inputs.ts'
 import { toKebabCase, runPagePath } from '../urls.ts'
+import type { ButtonStyle } from './components.ts'
 
 export interface FormContext {
   person: Principal
@@ -25,9 +26,10 @@ export function startForm(
   button: string,
   input: Record<string, string>,
   fields = '',
+  style: ButtonStyle = 'primary',
 ): string {
   if (!hasRole(person, roleToStart(type))) return ''
-  return html`<form method="post" action="/start/${toKebabCase(type)}">!${hiddenInputs({ ...input, once })}!${fields}<button>${button}</button></form>`
+  return html`<form method="post" action="/start/${toKebabCase(type)}">!${hiddenInputs({ ...input, once })}!${fields}<button class="${style}">${button}</button></form>`
 }
 
 export interface UpdateButton {
@@ -59,6 +61,17 @@ export function inputField(name: string, label: string, { type = 'text', require
   const attributes = `${type === 'datetime-local' ? ' step="1"' : ''}${required ? ' required' : ''}`
   const input = html`<label>${label}<input name="${name}" type="${type}"!${attributes} autocomplete="off"></label>`
   return hint === undefined ? input : html`!${input}<p class="quiet hint">${hint}</p>`
+}
+
+/** Renders a drop-down list. The first option is selected unless `selected` matches another value. */
+export function selectField(
+  name: string,
+  label: string,
+  all: readonly (readonly [value: string, label: string])[],
+  selected?: string,
+): string {
+  const options = all.map(([value, text]) => html`<option value="${value}"!${value === selected ? ' selected' : ''}>${text}</option>`)
+  return html`<label>${label}<select name="${name}">!${options}</select></label>`
 }
 
 /** Renders radio buttons, with the first one selected. */

@@ -5,7 +5,7 @@ import type { RecoveryWindows } from '../../core/pitr-plan.ts'
 import type { PointSummary } from '../../core/records.ts'
 import { hasRole, roleToStart } from '../token-roles.ts'
 import { type FormContext, radioGroup, inputField, startForm } from './forms.ts'
-import { renderPage } from './components.ts'
+import { renderPage } from './layout.ts'
 
 /** The data that the restore page shows. */
 export interface RestorePageData {
@@ -32,11 +32,11 @@ const RESTORE_TARGETS = [
 export function restorePage(restorable: RestorePageData, context: FormContext): string {
   const { source, points, windows, windowProblem } = restorable
   const main = html`<h1>Restore ${source}</h1>
-!${canRestore(context) ? '' : html`<p class="note">Restoring needs the role operator. The command is: holdfast restore ${source}</p>`}
+!${canRestore(context) ? '' : html`<p class="notice neutral">Restoring needs the role operator. The command is: holdfast restore ${source}</p>`}
 !${points.length === 0 ? html`<p>There is no recovery point yet.</p>` : renderTimeline(points, windows, Date.parse(context.once))}
 !${renderRestoreForm(restorable, context)}!${windows ? renderPitrForm(source, windows, context) : ''}
-!${windowProblem === undefined ? '' : html`<p class="note">The point-in-time recovery windows are unknown: ${windowProblem}</p>`}`
-  return renderPage({ title: `Restore ${source}`, at: context.once, person: context.person }, main)
+!${windowProblem === undefined ? '' : html`<p class="notice neutral">The point-in-time recovery windows are unknown: ${windowProblem}</p>`}`
+  return renderPage({ section: 'sources', title: `Restore ${source}`, at: context.once, person: context.person }, main)
 }
 
 const canRestore = (context: FormContext): boolean => hasRole(context.person, roleToStart('restore'))
@@ -50,7 +50,7 @@ function renderRestoreForm({ source, points, partsHint, hasTables }: RestorePage
   if (partsHint) fields.push(inputField('parts[]', 'Parts', { hint: `${partsHint}, separated by commas. Default: everything.` }))
   else if (hasTables) fields.push(tablesField())
   fields.push(radioGroup('target', 'Target', RESTORE_TARGETS))
-  return html`<h2>Restore a recovery point</h2><section class="card">!${startForm(context, 'restore', 'Restore', { source }, fields.join(''))}</section>`
+  return html`<h2>Restore a recovery point</h2><section class="panel">!${startForm(context, 'restore', 'Restore', { source }, fields.join(''))}</section>`
 }
 
 const tablesField = (): string =>
@@ -79,7 +79,7 @@ function renderPitrForm(source: string, { windows, gaps }: RecoveryWindows, cont
   )
   const missing = gaps.filter(({ expired }) => !expired).length
   const timeField = inputField('target.time', 'Target time', { type: 'datetime-local', required: true, hint: 'A time before the mistake.' })
-  return html`<h2>Point-in-time recovery</h2><section class="card"><p>To a new instance. The live system is not touched. You can restore to any time in these windows:</p><ul>!${lines}</ul>
+  return html`<h2>Point-in-time recovery</h2><section class="panel"><p>To a new instance. The live system is not touched. You can restore to any time in these windows:</p><ul>!${lines}</ul>
 !${isForked ? html`<p class="quiet">Each failover and each restore in place begins a new timeline.</p>` : ''}
 !${missing === 0 ? '' : html`<p class="problem">The WAL has ${plural(missing, 'gap')}. Times in a gap cannot be restored.</p>`}
 !${startForm(context, 'pointInTimeRecovery', 'Restore to this time', { source }, timeField + tablesField())}</section>`

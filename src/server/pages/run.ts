@@ -10,7 +10,8 @@ import { formatProgress, type RunDescription } from '../../temporal/runs/describ
 import { formatWorkflowResult, listTablesToCopyBack, runName } from '../../temporal/runs/format.ts'
 import { runApiPath } from '../urls.ts'
 import { type FormContext, type UpdateButton, inputField, startForm, updateForm } from './forms.ts'
-import { commandSnippet, renderNextStep, renderPage, renderTable } from './components.ts'
+import { commandSnippet, renderNextStep, renderTable } from './components.ts'
+import { renderPage } from './layout.ts'
 
 const STATUS_PHRASES: Record<string, string> = {
   RUNNING: 'is running',
@@ -31,11 +32,11 @@ export function runPage(run: RunDescription, context: FormContext, temporalUi?: 
 !${view && endedAt === undefined ? renderPendingDecision(workflowId, view, context) : ''}!${renderFailure(run, context)}
 !${renderCopyBackForm(result, context)}!${formatWorkflowResult(type, result).map(renderResultLine)}!${renderDiscardForm(result, context)}
 !${view && view.steps.length > 0 ? stepTable(view.steps) : ''}!${progressLines.map((line) => html`<p>${line}</p>`)}
-!${endedAt === undefined && !view ? html`<p class="note">The steps of this run are unknown, because no worker responds: ${viewProblem ?? ''}</p>` : ''}
+!${endedAt === undefined && !view ? html`<p class="notice neutral">The steps of this run are unknown, because no worker responds: ${viewProblem ?? ''}</p>` : ''}
 !${view && view.log.length > 0 ? renderActionLog(view.log) : ''}
 <h2>More details</h2><p>!${commandSnippet(`holdfast run ${endedAt === undefined ? 'follow' : 'show'} ${quoteShellArg(workflowId)}`)}!${temporalUi === undefined ? '' : html` <a href="${temporalUi}">This run in the Temporal UI</a>`}</p>`
   const events = endedAt === undefined ? `${runApiPath(workflowId)}/events` : undefined
-  return renderPage({ title: formatRunHeadline(run), at, person: context.person, events }, main)
+  return renderPage({ section: 'runs', title: formatRunHeadline(run), at, person: context.person, events }, main)
 }
 
 function formatRunHeadline({ type, status, input, result, view, failure }: RunDescription): string {
@@ -77,7 +78,7 @@ function renderPendingDecision(run: string, view: View, context: FormContext): s
   const { attest = [], other = [] } = Object.groupBy(buttons, ({ update }) => (update === 'attestFenced' ? 'attest' : 'other'))
   const secondToken = inputField('secondToken', "The second person's token", { type: 'password', required: true })
   const forms = [updateForm(context, run, other), updateForm(context, run, attest, secondToken)]
-  return html`<section class="waiting"><h2>Decision required</h2><ul>!${lines.map((line) => html`<li>${line}</li>`)}</ul>!${forms}</section>`
+  return html`<section class="notice warn"><h2>Decision required</h2><ul>!${lines.map((line) => html`<li>${line}</li>`)}</ul>!${forms}</section>`
 }
 
 /**
@@ -89,10 +90,10 @@ function renderFailure({ type, input, failure }: RunDescription, context: FormCo
   const { code, message, next, fingerprint: confirm } = failure
   const hint = renderNextStep(next)
   if (confirm === undefined || !input)
-    return html`<section class="waiting"><p class="problem">${message}</p>!${hint}<p class="quiet">${code}</p></section>`
+    return html`<section class="notice warn"><p class="problem">${message}</p>!${hint}<p class="quiet">${code}</p></section>`
   const button = type === 'deleteRecoveryPoint' ? 'Yes, delete it' : 'Yes, replace it'
   const form = startForm(context, type as WorkflowType, button, { ...toFormFields(input), confirm })
-  return html`<section class="waiting confirm"><h2>Confirmation required</h2>!${message.split('\n').map((line) => html`<p>${line}</p>`)}!${form || hint}</section>`
+  return html`<section class="notice warn"><h2>Confirmation required</h2>!${message.split('\n').map((line) => html`<p>${line}</p>`)}!${form || hint}</section>`
 }
 
 /** Converts the input of a run to form fields, without `requestedBy`. */
@@ -110,7 +111,7 @@ function renderCopyBackForm(result: unknown, context: FormContext): string {
   const lines = tables.flatMap(({ name, changes = [] }) => changes.map((change) => html`<li><b>${name}</b>: ${change}</li>`))
   const into = names.length === 1 ? inputField('into', 'Or name a new table for all rows', { hint: 'Optional, like orders_before.' }) : ''
   const form = startForm(context, 'copyBack', 'Copy back to the live database', { source, instance, tables: JSON.stringify(names) }, into)
-  return html`<section class="waiting confirm"><h2>This run has not changed the live database</h2><ul>!${lines}</ul>!${form}</section>`
+  return html`<section class="notice warn"><h2>This run has not changed the live database</h2><ul>!${lines}</ul>!${form}</section>`
 }
 
 /** Renders the button that removes a restored instance, which otherwise keeps running. */

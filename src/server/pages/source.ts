@@ -7,17 +7,8 @@ import type { HealthReason, SourceOverview, Overview } from '../../status/health
 import { missesRpo, missesRto } from '../../status/recovery-objectives.ts'
 import { getEventsUrl } from '../live-updates.ts'
 import { type FormContext, startForm } from './forms.ts'
-import {
-  commandSnippet,
-  DAY_LABELS,
-  dayCalendar,
-  figureList,
-  healthBadge,
-  renderPage,
-  renderTime,
-  runTable,
-  sizeChart,
-} from './components.ts'
+import { commandSnippet, DAY_LABELS, dayCalendar, figureList, healthBadge, renderTime, runTable, sizeChart } from './components.ts'
+import { renderPage } from './layout.ts'
 
 const MAX_RUNS_SHOWN = 20
 
@@ -27,11 +18,11 @@ export function sourcePage(overview: Overview, source: SourceOverview, context: 
   const { source: name, driver, health, reasons, days, points } = source
   const main = html`<h1>${name}</h1><p>!${healthBadge(health)} <span class="quiet">${driver}, ${plural(points, 'recovery point')}</span></p>
 !${renderReasons(reasons, context)}!${renderActions(source, context)}
-<section class="card">!${sourceFigures(source, now)}!${sizeChart(source)}</section>!${omissionSection(omissions)}
+<section class="panel">!${sourceFigures(source, now)}!${sizeChart(source)}</section>!${omissionSection(omissions)}
 <h2>Last three months</h2>!${dayCalendar(days, now)}
 <p class="legend quiet">!${(['verified', 'backup', 'failed', 'none'] as const).map((state) => html`<i class="${state}"></i> ${DAY_LABELS[state]} `)}</p>
 <h2>Runs</h2>!${runTable(overview.runs.filter(({ subject }) => subject === name).slice(0, MAX_RUNS_SHOWN), now)}`
-  return renderPage({ title: name, at: overview.at, person: context.person, events: getEventsUrl(overview) }, main)
+  return renderPage({ section: 'sources', title: name, at: overview.at, person: context.person, events: getEventsUrl(overview) }, main)
 }
 
 function omissionSection(omissions: readonly Omission[]): string {
@@ -41,7 +32,7 @@ function omissionSection(omissions: readonly Omission[]): string {
     const reasonHtml = isDegrading(omission) ? html`<b class="outcome degraded">${reason}</b>` : html`<span class="quiet">${reason}</span>`
     return html`<p>${omittedNames(omission)}<br>!${reasonHtml}!${next === undefined ? '' : html`<br><span class="quiet">${next}.</span>`}</p>`
   })
-  return html`<h2>Left out of the newest backup</h2><section class="card">!${items}</section>`
+  return html`<h2>Left out of the newest backup</h2><section class="panel">!${items}</section>`
 }
 
 /** Renders action buttons, or the equivalent commands if the user lacks the role. */

@@ -1,0 +1,17 @@
+/** Serves the style sheet, scripts and icon of the web UI. */
+import { readFileSync } from 'node:fs'
+import type { FastifyInstance } from 'fastify'
+
+const readAsset = (name: string): string => readFileSync(new URL(`./assets/${name}`, import.meta.url), 'utf8')
+
+/** Returns all styles of the web UI as one style sheet. */
+export const readStyleSheet = (): string => ['layout.css', 'components.css', 'style.css'].map(readAsset).join('')
+
+/** Registers a route for each asset. Assets need no authentication, because the sign-in page uses them. */
+export function addAssets(server: FastifyInstance): void {
+  const serve = (path: string, type: string, text: string) =>
+    server.get(path, { config: { open: true } }, (_, reply) => reply.type(type).send(text))
+  serve('/style.css', 'text/css', readStyleSheet())
+  serve('/live.js', 'text/javascript', readAsset('live.js'))
+  serve('/icon.svg', 'image/svg+xml', readAsset('icon.svg'))
+}
