@@ -36,7 +36,7 @@ export function renderPage({ title, section, at = new Date().toISOString(), pers
 <html lang="en"><head><meta charset="utf-8"><meta name="viewport" content="width=device-width,initial-scale=1"><title>${title} · Holdfast</title>
 <link rel="icon" href="/icon.svg"><link rel="stylesheet" href="/style.css">!${live}</head>
 <body!${person ? '' : ' class="signed-out"'}><header><a class="skip" href="#main">Skip to content</a>
-<a class="brand" href="/"><img src="/icon.svg" alt="" width="24" height="24">Holdfast</a>
+<a class="brand" href="/">Holdfast</a>
 !${person && renderNavigation(section) + renderCurrentUser(person)}</header><main id="main">!${main}</main>
 <footer>As of !${renderTime(at)}, ${getLocalTimeZone()}</footer></body></html>`
 }

@@ -15,7 +15,7 @@ import {
 } from '../../../src/status/health.ts'
 import type { Observations, SourceFacts } from '../../../src/status/overview.ts'
 import { HEALTH_VALUES } from '../../../src/server/metrics.ts'
-import { HEALTH_LABELS } from '../../../src/server/pages/components.ts'
+import { getHealthTone, HEALTH_LABELS } from '../../../src/server/pages/components.ts'
 import { createOverviewCache } from '../../../src/server/listen.ts'
 import { AT, CHANNELS, configOf, minutesLater, runOf, well } from '../notify/support.ts'
 
@@ -114,7 +114,8 @@ it.each(CASES)('every surface shows the same verdict for the reason %s', async (
   if (sourceHealth) {
     expect(status.text).toMatch(new RegExp(`^orders +${sourceHealth} `, 'im'))
     expect(metrics).toContain(`holdfast_source_health{source="orders"} ${HEALTH_VALUES[sourceHealth]}\n`)
-    for (const text of [html, await get('/sources/orders')]) expect(text).toContain(`${sourceHealth}">${HEALTH_LABELS[sourceHealth]}</b>`)
+    for (const text of [html, await get('/sources/orders')])
+      expect(text).toContain(`${getHealthTone(sourceHealth)}">${HEALTH_LABELS[sourceHealth]}</b>`)
   }
   const { threads } = planNotifications({ overview, reasons: new Map() }, configOf(CHANNELS)).state
   expect(threads.map(({ title }) => title)).toEqual(overview.reasons.map(formatReasonTitle))
