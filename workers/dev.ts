@@ -1,14 +1,14 @@
 /** Implements `holdfast dev`, which runs a Temporal server, a worker with all roles and the web page until Ctrl-C. */
 import { once } from 'node:events'
 import { mkdtemp, readFile, rm } from 'node:fs/promises'
-import { homedir, tmpdir } from 'node:os'
+import { tmpdir } from 'node:os'
 import { join } from 'node:path'
 import type { DevOptions } from '../src/cli/context.ts'
 import { loadConfig } from '../src/config/load.ts'
 import type { Config } from '../src/config/schema.ts'
 import { errors, hasErrorCode } from '../src/core/errors.ts'
 import { type Daemon, startDaemon } from '../src/process/run.ts'
-import { findProgram } from '../src/process/command.ts'
+import { ensureTemporal } from '../src/programs/required-programs.ts'
 import { isPortOpen, until } from '../src/process/wait.ts'
 import { connectClient } from '../src/temporal/connection.ts'
 import { registerSearchAttributes } from '../src/temporal/search-attributes.ts'
@@ -39,7 +39,7 @@ export async function dev({ configFile, dbFile, uiPort, onReady }: DevOptions): 
     const args = ['server', 'start-dev', '--ip', ip, '--port', `${port}`, '--ui-port', `${endpoint.uiPort}`, '--log-level', 'error']
     if (dbFile) args.push('--db-filename', dbFile)
     if (namespace !== 'default') args.push('--namespace', namespace)
-    server = await startDaemon({ program: findTemporalProgram(), args }, { logFile })
+    server = await startDaemon({ program: await ensureTemporal({ signal: stopping.signal }), args }, { logFile })
     if (!(await waitUntilServerReady(config, server, logFile, stopping.signal))) return
     const roles = listAllRoles(config)
     installRuntime()
@@ -86,17 +86,6 @@ async function resolveServerAddress(config: Config, uiPort: number | undefined):
     })
   }
   return { ip, port, uiPort: uiPort ?? (port < 64_000 ? port + 1000 : port - 1000) }
-}
-
-/** Finds the `temporal` program on PATH or in the toolbox cache. */
-function findTemporalProgram(): string {
-  const cached = join(process.env['HOLDFAST_CACHE'] || join(homedir(), '.cache', 'holdfast'), 'bin', 'temporal')
-  const program = findProgram({ program: 'temporal' }) ?? findProgram({ program: cached })
-  if (program) return program
-  throw errors.toolMissing(`Cannot start Temporal: the program is neither on PATH nor at ${cached}`, {
-    object: 'temporal',
-    next: 'npm run toolbox -- temporal',
-  })
 }
 
 /** Waits until the server is ready and registers the search attributes. Returns false if `signal` aborts first. */

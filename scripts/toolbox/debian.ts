@@ -1,10 +1,10 @@
 /** Installs Debian packages without starting their services or creating a PostgreSQL cluster. */
 import { existsSync, readFileSync } from 'node:fs'
 import { mkdir, rm, writeFile } from 'node:fs/promises'
-import { run } from '../../src/process/run.ts'
+import type { InstallProgress } from '../../src/programs/progress.ts'
+import { aptInstall } from '../../src/programs/required-programs.ts'
 import { lookUpProgram } from './find.ts'
 import type { ToolboxProgram } from './programs.ts'
-import { withProgressMessages, type InstallProgress } from './progress.ts'
 
 const FILE_MARKER = "# Put here by Holdfast's toolbox while it installs packages; removed afterwards.\n"
 /** Debian's package scripts run this hook before they start a service. If the hook exits with 101, the service is not started. */
@@ -24,17 +24,8 @@ export function canInstallDebian(): boolean {
 
 /** Installs the packages. Does not upgrade installed packages, so that no running server is restarted. */
 export async function installDebian(packages: readonly string[], progress: InstallProgress, signal?: AbortSignal): Promise<void> {
-  const env = { DEBIAN_FRONTEND: 'noninteractive', NEEDRESTART_MODE: 'l' }
-  const apt = (...args: string[]) => run({ program: 'apt-get', args: ['-q', '-o', 'DPkg::Lock::Timeout=300', ...args], env }, { signal })
   const restore = await suppressServiceStarts()
-  try {
-    await withProgressMessages(progress, 'reading the package lists (apt-get update)', () => apt('update'))
-    await withProgressMessages(progress, `installing ${packages.join(', ')}`, () =>
-      apt('install', '-y', '--no-upgrade', '--no-install-recommends', ...packages),
-    )
-  } finally {
-    await restore()
-  }
+  await aptInstall(packages, { progress, signal }).finally(restore)
 }
 
 /** Prevents apt from starting services, and returns a function that undoes this. An existing policy-rc.d file is left unchanged. */

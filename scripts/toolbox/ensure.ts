@@ -1,13 +1,13 @@
 /** Installs the external programs that tests and scripts need (the toolbox), unless they are already on PATH or in the cache. */
 import { HoldfastError, messageOf } from '../../src/core/errors.ts'
-import { withLock } from '../lock.mjs'
+import { type InstallProgress, printProgress } from '../../src/programs/progress.ts'
+import { withInstallLock } from '../../src/programs/required-programs.ts'
 import { debianPackages, installDebian, canInstallDebian } from './debian.ts'
 import { installFalkorDB, canInstallFalkorDB } from './falkordb-install.ts'
 import { lookUpProgram } from './find.ts'
-import { cacheDir, ENGINES, FAST_SUITE, OPTIONAL, QUICKSTART_PROGRAMS, type ToolboxProgram } from './programs.ts'
-import { installPinned } from './install-pinned.ts'
+import { ENGINES, FAST_SUITE, OPTIONAL, QUICKSTART_PROGRAMS, type ToolboxProgram } from './programs.ts'
+import { installWithFallbacks } from './install-fallbacks.ts'
 import { installFromReleases, canUnpackDebian } from './releases.ts'
-import type { InstallProgress } from './progress.ts'
 
 export interface EnsureOptions {
   /** The programs to install. Defaults to `QUICKSTART_PROGRAMS` and `ENGINES`. */
@@ -24,12 +24,8 @@ export interface EnsureOptions {
  */
 export async function ensureToolbox(options: EnsureOptions = {}): Promise<void> {
   if (findMissingPrograms(options.only).length === 0) return
-  const progress = options.progress ?? toStderr
-  const onWait = () => progress('another run is installing programs: waiting for it')
-  await withLock(`toolbox ${cacheDir()}`, () => install(findMissingPrograms(options.only), progress, options.signal), {
-    onWait,
-    signal: options.signal,
-  })
+  const { only, progress = printProgress, signal } = options
+  await withInstallLock({ progress, signal }, () => install(findMissingPrograms(only), progress, signal))
 }
 
 /**
@@ -50,7 +46,7 @@ export async function ensureForFastTests(options: Omit<EnsureOptions, 'only'> = 
  * skipped.
  */
 export async function ensureForSlowTests(options: Omit<EnsureOptions, 'only'> = {}): Promise<void> {
-  const progress = options.progress ?? toStderr
+  const progress = options.progress ?? printProgress
   const uninstallable = findUninstallable(findMissingPrograms(ENGINES))
   for (const { message, next } of uninstallable.map(toToolMissingError))
     progress(`${message}; tests that need it are skipped. To install it: ${next}`)
@@ -68,16 +64,12 @@ function findMissingPrograms(only: readonly ToolboxProgram[] = [...QUICKSTART_PR
   return only.filter(({ name }) => !lookUpProgram(name))
 }
 
-function toStderr(line: string): void {
-  process.stderr.write(`${line}\n`)
-}
-
 async function install(programs: readonly ToolboxProgram[], progress: InstallProgress, signal: AbortSignal | undefined): Promise<void> {
   const [uninstallable] = findUninstallable(programs)
   if (uninstallable) throw toToolMissingError(uninstallable)
   const packages = debianPackages(programs)
   if (packages.length > 0) await installDebian(packages, progress, signal)
-  for (const { name, from } of programs) if ('pinned' in from) await installPinned(name, from.pinned, progress, signal)
+  for (const { name, from } of programs) if ('pinned' in from) await installWithFallbacks(name, from.pinned, { progress, signal })
   if (programs.some(({ from }) => 'wheel' in from)) await installFalkorDB(progress, signal)
   await installFromReleases(programs, progress, signal)
   const stillMissing = programs.filter((program) => !lookUpProgram(program.name))

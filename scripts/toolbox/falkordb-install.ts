@@ -5,10 +5,11 @@
 import { existsSync } from 'node:fs'
 import { chmod, mkdir, rename, rm, symlink, writeFile } from 'node:fs/promises'
 import { join } from 'node:path'
+import { cacheBin, cacheDir } from '../../src/process/command.ts'
+import { type InstallProgress, withProgressMessages } from '../../src/programs/progress.ts'
 import { openRelease } from './debian-release.ts'
 import { lookUpProgram } from './find.ts'
-import { cacheBin, cacheDir, FALKORDB_WHEEL } from './programs.ts'
-import { withProgressMessages, type InstallProgress } from './progress.ts'
+import { FALKORDB_WHEEL } from './programs.ts'
 import { installPython } from './python.ts'
 
 const DIGEST = 'sha256:ee9659bd0c7cdf0c2532977f2ec8bf1d1ab01cb3b6776e50c67046481f3162c7'

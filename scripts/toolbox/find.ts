@@ -2,7 +2,9 @@
 import { accessSync, constants, existsSync, realpathSync, statSync } from 'node:fs'
 import { delimiter, join } from 'node:path'
 import { HoldfastError } from '../../src/core/errors.ts'
-import { cacheBin, pinnedBin, POSTGRES_BIN, POSTGRES_PACKAGE, PROGRAMS } from './programs.ts'
+import { cacheBin } from '../../src/process/command.ts'
+import { pinnedBin } from '../../src/programs/install-pinned.ts'
+import { POSTGRES_BIN, POSTGRES_PACKAGE, PROGRAMS } from './programs.ts'
 
 /**
  * Returns the absolute path of the program.

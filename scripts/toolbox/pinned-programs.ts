@@ -1,11 +1,9 @@
 /** Download locations and checksums of the programs that do not come from Debian. */
+import type { PinnedOrigins } from '../../src/programs/install-pinned.ts'
+import { TEMPORAL_ORIGINS } from '../../src/programs/required-programs.ts'
 
-/** The places to download one program from, in the order in which they are tried. Prebuilt binaries are pinned by SHA-256. */
-export interface PinnedOrigins {
-  /** The upstream release archive for x86-64. */
-  release?: { url: string; sha256: string }
-  /** A conda-forge package for x86-64, as "name==version". */
-  conda?: { name: string; sha256: string }
+/** Adds two origins that are tried after the upstream release and conda-forge. */
+export interface ToolboxOrigins extends PinnedOrigins {
   /** A Go module to build from source. */
   go?: string
   /** A third-party PyPI wheel, with one checksum per architecture. The last resort if no other build is available. */
@@ -14,14 +12,7 @@ export interface PinnedOrigins {
 
 /** The programs that the quickstart needs. */
 export const QUICKSTART_PINNED = {
-  temporal: {
-    release: {
-      url: 'https://github.com/temporalio/cli/releases/download/v1.9.1/temporal_cli_1.9.1_linux_amd64.tar.gz',
-      sha256: '09a0326a51db84d02735e53542b9ebd8c4758daf47482a9ab0abce15844e60d5',
-    },
-    conda: { name: 'temporalio-cli==1.7.0', sha256: 'e9f74c86435a94c29c3dd4118c68743d0e6ab871fb58a1413899a79a3b97eb72' },
-    go: 'github.com/temporalio/cli/cmd/temporal@v1.9.1',
-  },
+  temporal: TEMPORAL_ORIGINS,
   weed: {
     release: {
       url: 'https://github.com/seaweedfs/seaweedfs/releases/download/4.48/linux_amd64.tar.gz',
@@ -29,7 +20,7 @@ export const QUICKSTART_PINNED = {
     },
     conda: { name: 'seaweedfs==4.18', sha256: '9267bfd6eaa3b3c0fd8278f28cca98b8f63c8593b1ab02b309aad26043445288' },
   },
-} satisfies Record<string, PinnedOrigins>
+} satisfies Record<string, ToolboxOrigins>
 
 /** Programs that only some tests need. */
 export const OPTIONAL_PINNED = {
@@ -62,4 +53,4 @@ export const OPTIONAL_PINNED = {
       ],
     },
   },
-} satisfies Record<string, PinnedOrigins>
+} satisfies Record<string, ToolboxOrigins>

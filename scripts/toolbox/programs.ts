@@ -1,9 +1,7 @@
 /** The list of external programs that the project runs, and the origin of each. */
-import { createHash } from 'node:crypto'
 import { existsSync, readFileSync } from 'node:fs'
-import { homedir } from 'node:os'
-import { join } from 'node:path'
-import { OPTIONAL_PINNED, QUICKSTART_PINNED, type PinnedOrigins } from './pinned-programs.ts'
+import { BACKUP_PACKAGES } from '../../src/programs/required-programs.ts'
+import { OPTIONAL_PINNED, QUICKSTART_PINNED, type ToolboxOrigins } from './pinned-programs.ts'
 
 /** The PostgreSQL major version of each Debian release. */
 const POSTGRES_BY_RELEASE: Readonly<Record<string, number>> = { bookworm: 15, trixie: 17, forky: 18 }
@@ -37,8 +35,7 @@ const QUICKSTART_DEBIAN = {
     'pgbench',
   ],
   pgbackrest: ['pgbackrest'],
-  age: ['age', 'age-keygen'],
-  zstd: ['zstd'],
+  ...BACKUP_PACKAGES,
   bind9: ['named', 'tsig-keygen', 'named-checkconf'],
   'bind9-dnsutils': ['nsupdate', 'dig'],
   'util-linux': ['setpriv', 'flock', 'unshare', 'nsenter', 'runuser'],
@@ -108,7 +105,7 @@ export interface ReleasePackage {
 export interface ToolboxProgram {
   name: string
   /** The program's origin: a Debian package, a pinned download, a PyPI wheel, or another Debian release. */
-  from: { debian: string } | { pinned: PinnedOrigins } | { wheel: string } | ReleasePackage
+  from: { debian: string } | { pinned: ToolboxOrigins } | { wheel: string } | ReleasePackage
   /** The command that installs the program, for error messages. */
   install: string
 }
@@ -144,7 +141,7 @@ function debianPrograms(packages: Readonly<Record<string, readonly string[]>>): 
   )
 }
 
-function pinnedPrograms(programs: Readonly<Record<string, PinnedOrigins>>): ToolboxProgram[] {
+function pinnedPrograms(programs: Readonly<Record<string, ToolboxOrigins>>): ToolboxProgram[] {
   return Object.entries(programs).map(([name, from]) => ({ name, from: { pinned: from }, install: `npm run toolbox -- ${name}` }))
 }
 
@@ -154,22 +151,4 @@ function releasePrograms(programs: Readonly<Record<string, readonly [release: st
     from: { release, package: pkg, path },
     install: `npm run toolbox -- ${name}`,
   }))
-}
-
-/** Returns the directory for downloaded and built programs. It is outside the project, and shared by all checkouts of a user. */
-export function cacheDir(): string {
-  return process.env.HOLDFAST_CACHE || join(homedir(), '.cache', 'holdfast')
-}
-
-/** Returns the directory with links to the cached programs. */
-export function cacheBin(): string {
-  return join(cacheDir(), 'bin')
-}
-
-/**
- * Returns the cache directory of a program that is pinned to a version and checksum. The directory name is a hash of the pinned values, so
- * changing them triggers a new installation.
- */
-export function pinnedBin(from: PinnedOrigins): string {
-  return join(cacheBin(), createHash('sha256').update(JSON.stringify(from)).digest('hex').slice(0, 12))
 }

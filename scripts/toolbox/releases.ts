@@ -7,12 +7,13 @@
 import { existsSync } from 'node:fs'
 import { chmod, glob, mkdir, readdir, readFile, rename, rm, symlink } from 'node:fs/promises'
 import { dirname, join } from 'node:path'
+import { cacheBin, cacheDir } from '../../src/process/command.ts'
 import { run } from '../../src/process/run.ts'
-import { installConda } from './conda.ts'
+import { createCondaEnvironment } from '../../src/programs/install-pinned.ts'
+import { withProgressMessages, type InstallProgress } from '../../src/programs/progress.ts'
 import { openRelease, type DebianRelease } from './debian-release.ts'
 import { lookUpProgram } from './find.ts'
-import { withProgressMessages, type InstallProgress } from './progress.ts'
-import { cacheBin, cacheDir, CONDA, type ReleasePackage, type ToolboxProgram } from './programs.ts'
+import { CONDA, type ReleasePackage, type ToolboxProgram } from './programs.ts'
 
 const PATCHELF = 'usr/bin/patchelf'
 const ELF = Buffer.from('\x7fELF')
@@ -51,7 +52,11 @@ export async function installFromReleases(
 
 async function installFromConda(_: string, programs: readonly ReleaseProgram[], signal: AbortSignal | undefined): Promise<void> {
   for (const { name, from } of programs) {
-    await installConda(from.package, packageDir(from), signal)
+    const [folder, downloads] = [packageDir(from), `${packageDir(from)}.fetched`]
+    // Remove the leftovers of a killed attempt. A conda environment cannot be moved, so it has no staging directory.
+    for (const leftover of [folder, downloads]) await rm(leftover, { recursive: true, force: true })
+    await createCondaEnvironment(folder, downloads, [from.package], signal)
+    await rm(downloads, { recursive: true, force: true })
     await linkIntoCacheBin(name, from)
   }
 }

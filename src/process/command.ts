@@ -1,5 +1,6 @@
 /** Describes a program to run, and locates its executable. */
 import { accessSync, constants, statSync } from 'node:fs'
+import { homedir } from 'node:os'
 import { delimiter, join, resolve } from 'node:path'
 import { abbreviateRecipient } from '../core/format.ts'
 import { errors } from '../core/errors.ts'
@@ -27,10 +28,23 @@ export function describeCommand(command: Command): string {
 
 type ProgramQuery = Pick<Command, 'program' | 'env' | 'cwd'>
 
-/** Returns the path of the command's executable, or undefined if it is not found. A name without a slash is searched on PATH. */
+/** The programs that src/programs/required-programs.ts may install into the cache directory. */
+const INSTALLED_PROGRAMS = ['age', 'age-keygen', 'zstd', 'temporal']
+
+/** Returns the directory for the programs that Holdfast downloads: HOLDFAST_CACHE, or ~/.cache/holdfast. */
+export const cacheDir = (): string => resolve(process.env['HOLDFAST_CACHE'] || join(homedir(), '.cache', 'holdfast'))
+
+/** Returns the directory that has the downloaded programs, or links to them. */
+export const cacheBin = (): string => join(cacheDir(), 'bin')
+
+/**
+ * Returns the path of the command's executable, or undefined if it is not found. A name without a slash is searched on PATH, and then among
+ * the programs that Holdfast installed.
+ */
 export function findProgram({ program, env, cwd }: ProgramQuery): string | undefined {
   const candidates = program.includes('/') ? [resolve(cwd ?? '.', program)] : listPathCandidates(program, env?.PATH ?? process.env.PATH)
-  return candidates.find(isExecutableFile)
+  const found = candidates.find(isExecutableFile)
+  return found || !INSTALLED_PROGRAMS.includes(program) ? found : findProgram({ program: join(cacheBin(), program) })
 }
 
 /**

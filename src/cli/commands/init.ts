@@ -7,6 +7,7 @@ import { repositoryId } from '../../config/schema/repositories.ts'
 import { formatBytes } from '../../core/format.ts'
 import { errors, EXIT, messageOf } from '../../core/errors.ts'
 import { findBinDir } from '../../postgres/programs.ts'
+import { ensureBackupPrograms } from '../../programs/required-programs.ts'
 import { findRepositoryId, initRepository } from '../../repository/stores/open.ts'
 import type { CommandContext } from '../context.ts'
 import { createInstallation, planInitPaths } from '../init/create-installation.ts'
@@ -42,6 +43,7 @@ async function runInit(context: CommandContext, { keys, connection }: { keys?: s
   const files = await planInitPaths({ config: context.options.config, keys })
   const server = connection === false ? undefined : await findServer({ connection: connection === true ? undefined : connection })
   const isServerMissing = !server && connection !== false
+  await ensureBackupPrograms()
   const installation = await createInstallation(files, server)
   const { address, version, databases, warnings } = server ?? {}
   context.output.result({ ...installation, server: server && { address, version, databases, warnings } }, [

@@ -11,13 +11,14 @@ import { openRelease } from '../../../scripts/toolbox/debian-release.ts'
 import { ensureForFastTests, ensureForSlowTests } from '../../../scripts/toolbox/ensure.ts'
 import { findProgram, lookUpProgram } from '../../../scripts/toolbox/find.ts'
 import { freePort, freePortOn, reservePort } from '../../../scripts/toolbox/ports.ts'
-import { ENGINES, QUICKSTART_PROGRAMS, pinnedBin, PROGRAMS } from '../../../scripts/toolbox/programs.ts'
+import { ENGINES, QUICKSTART_PROGRAMS, PROGRAMS } from '../../../scripts/toolbox/programs.ts'
 import { createCluster, postgresCommand } from '../../../scripts/toolbox/postgres.ts'
-import { installPinned } from '../../../scripts/toolbox/install-pinned.ts'
-import type { PinnedOrigins } from '../../../scripts/toolbox/pinned-programs.ts'
+import { installWithFallbacks } from '../../../scripts/toolbox/install-fallbacks.ts'
+import type { ToolboxOrigins } from '../../../scripts/toolbox/pinned-programs.ts'
 import { startTemporal } from '../../../scripts/toolbox/temporal.ts'
 import { isGroupAlive } from '../../../src/process/launch.ts'
 import { run } from '../../../src/process/run.ts'
+import { pinnedBin } from '../../../src/programs/install-pinned.ts'
 
 let folder: string
 const before = { PATH: process.env.PATH, HOLDFAST_CACHE: process.env.HOLDFAST_CACHE }
@@ -172,7 +173,7 @@ function listen(port: number, host: string): Promise<{ close(): void }> {
 
 describe('a prebuilt program', () => {
   let server: Server
-  let release: (path: string) => PinnedOrigins['release']
+  let release: (path: string) => ToolboxOrigins['release']
   beforeEach(async () => {
     process.env.HOLDFAST_CACHE = join(folder, 'cache')
     program('some-tool', '#!/bin/sh\necho of the release\n')
@@ -191,8 +192,8 @@ describe('a prebuilt program', () => {
     server.closeAllConnections()
     server.close()
   })
-  const install = async (from: PinnedOrigins) => {
-    await installPinned('some-tool', from, () => {})
+  const install = async (from: ToolboxOrigins) => {
+    await installWithFallbacks('some-tool', from, { progress: () => {} })
     return execFileSync(join(pinnedBin(from), 'some-tool'), { encoding: 'utf8' })
   }
 
@@ -224,7 +225,7 @@ describe('a prebuilt program', () => {
     await expect(install({ release: release('/missing'), conda: { name: 'some-package==1', sha256: 'abc' } })).rejects.toMatchObject({
       code: 'TOOL_MISSING',
       message: expect.stringMatching(/some-tool.*HTTP status 404.*none of micromamba, mamba, conda is on PATH/),
-      next: expect.stringMatching(/\/missing.*; or: install micromamba.*npm run toolbox -- some-tool/),
+      next: expect.stringMatching(/\/missing.*; or: install micromamba, and repeat the command/),
     })
     expect(readdirSync(join(folder, 'cache'))).toEqual(['bin'])
   })

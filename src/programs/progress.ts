@@ -2,6 +2,8 @@
 
 export type InstallProgress = (line: string) => void
 
+export const printProgress: InstallProgress = (line) => void process.stderr.write(`${line}\n`)
+
 const EVERY_MS = 10_000
 
 /** Runs `work`, and reports progress at the start, every ten seconds and on success. */
