@@ -3,7 +3,7 @@ import { mkdtemp, rm } from 'node:fs/promises'
 import { tmpdir } from 'node:os'
 import { join } from 'node:path'
 import type { FastifyInstance } from 'fastify'
-import { createToken } from '../src/server/token-roles.ts'
+import { createToken } from '../src/server/tokens.ts'
 import { parseConfig } from '../src/config/load.ts'
 import type { Role } from '../src/contract/queues-and-roles.ts'
 import { HoldfastError } from '../src/core/errors.ts'
@@ -19,6 +19,7 @@ export interface SamplePage {
   /** Creates an access token. Once a token exists, the server requires authentication. */
   token(name: string, role: Role): Promise<string>
   tokensFile: string
+  access: WebContext['config']['access']
   close(): Promise<void>
 }
 
@@ -60,6 +61,7 @@ export async function openSamplePage(
   const dir = await mkdtemp(join(tmpdir(), 'holdfast-web-'))
   const tokensFile = join(dir, 'tokens.json')
   const config = parseConfig(MINIMAL_CONFIG + more, 'test')
+  const access = { ...config.access, tokensFile, sessionsDir: join(dir, 'sessions') }
   const state = createRefreshingCache(async () => assessHealth({ ...emptyObservations(), ...observe() }), 20)
   const unreachable = async () => {
     throw new HoldfastError('TEMPORAL_UNREACHABLE', 'the sample page has no Temporal server')
@@ -67,7 +69,7 @@ export async function openSamplePage(
   const services = { catalog: unreachable, repositoryDriver: unreachable }
   const server = await createWebServer({
     state,
-    config: { ...config, access: { ...config.access, tokensFile } },
+    config: { ...config, access },
     services,
     client: client ?? unreachable,
   })
@@ -75,6 +77,7 @@ export async function openSamplePage(
     server,
     state,
     tokensFile,
+    access,
     token: (name, role) => createToken(tokensFile, { name, role }),
     async close() {
       state.close()

@@ -1,5 +1,6 @@
 /** Assembles the complete command-line program from all command groups. */
 import { buildProgram, type CommandGroups, type Program } from './global-options-and-errors.ts'
+import { addAccessCommands } from './commands/access.ts'
 import { addBackupCommands } from './commands/backup-verify-migrate.ts'
 import { addFailoverCommands } from './commands/failover.ts'
 import { addInitCommands } from './commands/init.ts'
@@ -9,7 +10,7 @@ import { addPointCommands } from './commands/points.ts'
 import { addPruneCommand } from './commands/prune.ts'
 import { addRestoreCommands } from './commands/restore.ts'
 import { addRunCommands } from './commands/runs.ts'
-import { addServerCommands, addTokenCommands } from './commands/servers-and-tokens.ts'
+import { addServerCommands } from './commands/servers.ts'
 import { addSetCommands } from './commands/sets.ts'
 import { addSetupCommands } from './commands/doctor-and-apply.ts'
 import { addStatusCommand } from './commands/status.ts'
@@ -18,7 +19,7 @@ import type { CliWiring } from './context.ts'
 import type { Streams } from './output.ts'
 
 const COMMAND_GROUPS: CommandGroups = {
-  'Setup:': [addInitCommands, addSetupCommands, addKeyCommands, addTokenCommands],
+  'Setup:': [addInitCommands, addSetupCommands, addKeyCommands, addAccessCommands],
   'Services:': [addServerCommands],
   'Backup:': [addBackupCommands, addPruneCommand, addPointCommands, addSetCommands, addWalCommands],
   'Restore:': [addRestoreCommands],

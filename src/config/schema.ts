@@ -1,12 +1,12 @@
 /** Defines the schema of holdfast.yaml, from which the JSON Schema and the configuration reference are generated. */
 import { z } from 'zod'
-import { ROLES } from '../contract/queues-and-roles.ts'
+import { accessSchema } from './schema/access.ts'
 import { applicationSchema, projectionSchema } from './schema/applications.ts'
 import { archiveSchema, repositorySchema } from './schema/repositories.ts'
 import { failoverGroup } from './schema/failover-groups.ts'
 import { notificationsSchema } from './schema/notifications.ts'
 import { setSchema, sourceSchema } from './schema/sources.ts'
-import { name, secret } from './schema/values.ts'
+import { name } from './schema/values.ts'
 
 export * from './schema/applications.ts'
 export * from './schema/failover-groups.ts'
@@ -14,21 +14,6 @@ export * from './schema/notifications.ts'
 export * from './schema/repositories.ts'
 export * from './schema/sources.ts'
 export { duration } from './schema/values.ts'
-
-const proxySchema = z.strictObject({
-  secret: secret.describe('secret that the proxy sends in X-Holdfast-Proxy, so that it cannot be bypassed; a secret reference'),
-  userHeader: z.string().default('x-forwarded-user').describe('header with the name of the signed-in user'),
-  roles: z.record(z.string(), z.enum(ROLES)).default({}).describe('role of each user'),
-  defaultRole: z.enum(ROLES).default('viewer').describe('role of all other signed-in users'),
-})
-
-/** Authentication and roles for the web UI and API of `holdfast serve`. */
-const accessSchema = z
-  .strictObject({
-    tokensFile: z.string().default('tokens.json').describe('file for the names, roles and hashes of tokens'),
-    proxy: proxySchema.optional().describe('a reverse proxy that authenticates users, for example with OIDC'),
-  })
-  .default({ tokensFile: 'tokens.json' })
 
 /**
  * The schema of holdfast.yaml, which validates structure and types only. validate.ts checks calendars, time zones and references between
@@ -72,7 +57,7 @@ export const configSchema = z.strictObject({
   applications: z.record(name, applicationSchema).default({}),
   projections: z.record(name, projectionSchema).default({}),
   failoverGroups: z.record(name, failoverGroup).default({}),
-  access: accessSchema,
+  access: accessSchema.prefault({}),
   notifications: notificationsSchema.prefault({}),
 })
 /** A parsed configuration with defaults applied. Secret references are not resolved. */

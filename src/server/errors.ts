@@ -2,7 +2,7 @@
 import type { FastifyError } from 'fastify'
 import { hasZodFastifySchemaValidationErrors } from 'fastify-type-provider-zod'
 import { html } from 'ghtml'
-import type { Principal } from './token-roles.ts'
+import type { Principal } from './roles.ts'
 import { errors, EXIT } from '../core/errors.ts'
 import { type Failure, toFailure } from '../temporal/runs/convert-failure.ts'
 import { renderNextStep } from './pages/components.ts'

@@ -1,7 +1,8 @@
 /** Starts and stops the web server for `holdfast serve` and `holdfast dev`. */
 import { readFile } from 'node:fs/promises'
 import { isIP } from 'node:net'
-import { readTokens } from './token-roles.ts'
+import { recordPageUrl } from './sessions.ts'
+import { readTokens } from './tokens.ts'
 import { errors } from '../core/errors.ts'
 import { createOverviewCollector } from '../status/collect.ts'
 import { assessHealth, type Overview } from '../status/health.ts'
@@ -48,7 +49,9 @@ export async function startWebServer({ services, config, host = LOOPBACK, port, 
     await client.close()
   }
   try {
-    return { url: await server.listen({ host, port }), canAct, stop }
+    const url = await server.listen({ host, port })
+    await recordPageUrl(config.access, url)
+    return { url, canAct, stop }
   } catch (error) {
     await stop()
     if ((error as NodeJS.ErrnoException).code !== 'EADDRINUSE') throw error

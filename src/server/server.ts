@@ -12,7 +12,8 @@ import { renderMetrics } from './metrics.ts'
 import { addFormRoutes, addPageRoutes } from './pages/routes.ts'
 import { problemPage, toHttpProblem } from './errors.ts'
 import { sendHtml } from './pages/layout.ts'
-import { addAuthentication } from './sign-in.ts'
+import { addAuthentication } from './authentication.ts'
+import { addSignInRoutes } from './sign-in.ts'
 
 export interface TlsCredentials {
   cert: Buffer
@@ -43,6 +44,7 @@ export async function createWebServer(context: WebContext, tls?: TlsCredentials)
   await server.register(formbody)
   await server.register(rateLimit, RATE_LIMIT)
   addAuthentication(server, context.config)
+  addSignInRoutes(server, context.config)
   addAssets(server)
   await server.register(async (scope) => addApi(scope, context))
   addPageRoutes(server, context)

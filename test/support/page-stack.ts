@@ -1,7 +1,7 @@
 /** The web page with a real PostgreSQL source named `shop`, a Temporal server and a worker. */
 import type { OpenSample } from '../../scripts/sources/sample.ts'
 import { createCluster } from '../../scripts/toolbox/postgres.ts'
-import { createToken } from '../../src/server/token-roles.ts'
+import { createToken } from '../../src/server/tokens.ts'
 import { loadConfig } from '../../src/config/load.ts'
 import { reconcileSchedules } from '../../src/temporal/schedules.ts'
 import { startWebServer } from '../../src/server/listen.ts'

@@ -7,7 +7,7 @@ import type { WorkflowResult } from '../../contract/results.ts'
 import { errors, HoldfastError } from '../../core/errors.ts'
 import { type Failure, toFailure } from '../../temporal/runs/convert-failure.ts'
 import { startRun } from '../../temporal/runs/control.ts'
-import { requireRole, type Principal } from '../token-roles.ts'
+import { requireRole, type Principal } from '../roles.ts'
 import type { WebContext } from '../api.ts'
 import type { Overview } from '../../status/health.ts'
 

@@ -1,6 +1,6 @@
 /** Renders the forms of the web UI. They work without JavaScript. */
 import { html } from 'ghtml'
-import { hasRole, roleToStart, roleToUpdate, type UpdateName, type Principal } from '../token-roles.ts'
+import { hasRole, roleToStart, roleToUpdate, type UpdateName, type Principal } from '../roles.ts'
 import type { WorkflowType } from '../../contract/inputs.ts'
 import { toKebabCase, runPagePath } from '../urls.ts'
 import type { ButtonStyle } from './components.ts'

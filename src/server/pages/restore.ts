@@ -3,7 +3,7 @@ import { html } from 'ghtml'
 import { formatBytes, formatLocalTime, plural } from '../../core/format.ts'
 import type { RecoveryWindows } from '../../core/pitr-plan.ts'
 import type { PointSummary } from '../../core/records.ts'
-import { hasRole, roleToStart } from '../token-roles.ts'
+import { hasRole, roleToStart } from '../roles.ts'
 import { type FormContext, radioGroup, inputField, startForm } from './forms.ts'
 import { renderPage } from './layout.ts'
 

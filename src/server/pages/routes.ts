@@ -1,6 +1,6 @@
 /** Registers the routes of the web UI: its pages and its form handlers. */
 import type { FastifyInstance } from 'fastify'
-import { roleToStart, roleToUpdate, type UpdateName } from '../token-roles.ts'
+import { roleToStart, roleToUpdate, type UpdateName } from '../roles.ts'
 import { getConfigEntry } from '../../config/lookup.ts'
 import { isPostgres } from '../../config/schema.ts'
 import { WORKFLOWS, type WorkflowType } from '../../contract/inputs.ts'

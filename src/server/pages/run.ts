@@ -1,6 +1,6 @@
 /** Renders the page of a run: pending decisions, progress, result and operator actions. */
 import { html } from 'ghtml'
-import type { UpdateName } from '../token-roles.ts'
+import type { UpdateName } from '../roles.ts'
 import { WORKFLOWS, type WorkflowType } from '../../contract/inputs.ts'
 import { UPDATES } from '../../contract/updates-and-signals.ts'
 import { quoteShellArg } from '../../core/shell.ts'

@@ -1,7 +1,7 @@
 import { readFile, stat } from 'node:fs/promises'
 import { afterEach, beforeEach, describe, expect, it } from 'vitest'
 import { openSamplePage, type SamplePage } from '../../../scripts/sample-page.ts'
-import { createToken, revokeToken } from '../../../src/server/token-roles.ts'
+import { createToken, revokeToken } from '../../../src/server/tokens.ts'
 import { buildSourceFacts } from '../../../src/status/overview.ts'
 
 const AT = '2026-03-10T12:00:00.000Z'
@@ -137,7 +137,7 @@ describe('roles', () => {
   it('a viewer sees the command, and an operator sees a button', async () => {
     const [viewer, operator] = [await page.token('vi', 'viewer'), await page.token('op', 'operator')]
     expect((await sendRequest('/', { headers: bearer(viewer) })).body).toContain('holdfast backup orders')
-    expect((await sendRequest('/', { headers: bearer(operator) })).body).toContain('<button>Back up now</button>')
+    expect((await sendRequest('/', { headers: bearer(operator) })).body).toContain('>Back up now</button>')
   })
 })
 

@@ -1,16 +1,11 @@
-/** Implements the long-running commands `worker`, `serve`, `mcp` and `dev`, and `token`, which manages access to the server. */
+/** Implements the long-running commands `worker`, `serve`, `mcp` and `dev`. */
 import type { OptionValues } from 'commander'
-import { loadConfig } from '../../config/load.ts'
-import { ROLES } from '../../contract/queues-and-roles.ts'
 import { errors } from '../../core/errors.ts'
-import { parseDurationSeconds } from '../../core/format.ts'
-import { createToken, readTokens, revokeToken } from '../../server/token-roles.ts'
 import { DEFAULT_WEB_PORT } from '../../server/urls.ts'
 import type { CliCommand } from '../global-options-and-errors.ts'
-import { byOption, type CommandContext, oneOf, parsePort, withServices } from '../context.ts'
-import { formatColumns } from '../output.ts'
+import { byOption, type CommandContext, parsePort, withServices } from '../context.ts'
 
-const READ_ONLY_NOTICE = 'Read only. To start backups and restores there: holdfast token create --name <you> --role admin'
+const READ_ONLY_NOTICE = 'Read only. To start backups and restores there: holdfast sign-in'
 
 /** Registers `worker`, `serve`, `mcp` and `dev`. */
 export function addServerCommands(program: CliCommand): void {
@@ -75,51 +70,5 @@ function runDev({ wiring, options, output }: CommandContext, { dbFile, uiPort }:
         info.canAct ? undefined : READ_ONLY_NOTICE,
         `The worker is ready (${info.roles}). Ctrl-C stops everything`,
       ]),
-  })
-}
-
-const getTokensFile = async ({ options }: CommandContext): Promise<string> => (await loadConfig(options.config)).access.tokensFile
-
-/** Registers `token create`, `token list` and `token revoke`. */
-export function addTokenCommands(program: CliCommand): void {
-  const tokens = program.command('token').description('manage access to the web UI and the API')
-  tokens
-    .command('create')
-    .description('create a token and print it; it cannot be shown again')
-    .requiredOption('--name <name>', 'owner of the token, who is recorded with every action')
-    .requiredOption('--role <role>', `one of ${ROLES.join(', ')}; each includes those before it`, oneOf(ROLES))
-    .option('--expires <duration>', 'lifetime, such as 90d (default: unlimited)')
-    .option('--agent', 'token for an agent: a person must confirm deletions and overwrites')
-    .handle(async (context, { name, role, expires, agent }) => {
-      const expiresAt = expires === undefined ? undefined : new Date(Date.now() + 1000 * parseDurationSeconds(expires)).toISOString()
-      const token = await createToken(await getTokensFile(context), { name: validateTokenName(name), role, expiresAt, agent })
-      context.output.result({ name, role, token, expiresAt }, [token])
-    })
-  tokens
-    .command('list')
-    .description('list the names and roles of all tokens')
-    .handle(async (context) => {
-      const tokens = (await readTokens(await getTokensFile(context))).map(({ sha256: _, ...shown }) => shown)
-      const rows = tokens.map(({ name, role, createdAt, expiresAt = 'never' }) => [name, role, createdAt, expiresAt])
-      context.output.result(
-        { tokens },
-        rows.length === 0 ? ['no tokens'] : formatColumns([['name', 'role', 'created', 'expires'], ...rows]),
-      )
-    })
-  tokens
-    .command('revoke <name>')
-    .description('revoke a token immediately')
-    .handle(async (context, { name }) => {
-      await revokeToken(await getTokensFile(context), name)
-      context.output.result({ revoked: name }, [`revoked the token of ${name}`])
-    })
-}
-
-/** Returns the token name if it is one short line, and throws otherwise. The name appears in logs, records and notifications. */
-function validateTokenName(name: string): string {
-  if (/^[\p{L}\p{N}][\p{L}\p{N} ._@-]{0,63}$/u.test(name)) return name
-  throw errors.inputInvalid(`"${name}" is not a valid token name`, {
-    object: name,
-    next: 'use up to 64 letters, digits, spaces and . _ @ -',
   })
 }
