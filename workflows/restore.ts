@@ -98,6 +98,7 @@ async function selectAndCheckPoint({ run, input, options, host }: RestoreJob) {
   const selected = await control.resolvePoint({ source, recoveryPoint, usable: true, repository: input.repository })
   await requireReadable({ source, ...selected })
   run.warn(selected.fallbackWarning, ...(selected.warnings ?? []))
+  if (selected.note) run.notes.push(selected.note)
   const { id } = selected
   const point = { source, id, isFixed: input.repository !== undefined }
 

@@ -3,7 +3,7 @@ import type { CatalogProblem } from '../../src/repository/catalog/signed-records
 import { parsePointKey } from '../../src/repository/catalog/layout.ts'
 import { listSourceRepositories } from '../../src/config/lookup.ts'
 import { HoldfastError } from '../../src/core/errors.ts'
-import { type PointSelection, choosePoint } from '../../src/core/select-point.ts'
+import { type PointSelection, choosePoint, describeUnverifiedChoice, refuseOnlySafetyBackups } from '../../src/core/select-point.ts'
 import type { PointSummary } from '../../src/core/records.ts'
 import { chooseForRestore } from '../../src/core/shrink.ts'
 import { findArchiveClass } from '../../src/core/storage-classes.ts'
@@ -11,13 +11,13 @@ import { type Services, getSourceConfig } from '../runtime/services.ts'
 import { type PointOrigin, searchRepositories, withRepositoryTimeout } from '../../src/repository/select-readable-replica.ts'
 
 /** The selected recovery point, warnings about it, and its repository. */
-export type ResolvedPoint = PointSelection & PointOrigin
+export type ResolvedPoint = PointSelection & PointOrigin & { note?: string }
 
 interface PointQuery {
   source: string
   /** The recovery point to select: `latest`, `random` or an id. */
   recoveryPoint: string
-  /** If true, `latest` skips recovery points whose verification failed, unless no other exists. */
+  /** If true, `latest` is the default recovery point of a restore. See `chooseForRestore`. */
   usable?: boolean
   /** The only repository to search. If set, replicas are not used as a fallback. */
   repository?: string
@@ -36,9 +36,10 @@ export function createPointSelectionActivities(services: Services) {
         select({ points, problems, onlyId: requested = recoveryPoint }) {
           if (!points.some(({ id }) => id === requested)) refuseUntrusted(problems, requested)
           const candidates = readable && isPointAlias(requested) ? preferReadable(points) : points
-          return (
-            (usable && requested === 'latest' && chooseForRestore(candidates, Date.now())) || choosePoint(candidates, source, requested)
-          )
+          if (!usable || requested !== 'latest') return choosePoint(candidates, source, requested)
+          refuseOnlySafetyBackups(candidates)
+          const choice = chooseForRestore(candidates, Date.now()) ?? choosePoint(candidates, source, requested)
+          return { ...choice, note: describeUnverifiedChoice(choice.id, points) }
         },
         describeFallback: (own, replica, failure) => describeFallback(own, replica, failure, recoveryPoint),
       })

@@ -27,6 +27,10 @@ export function findNewestPoint(points: readonly PointSummary[]): PointSummary |
   return sorted.find(({ kind }) => kind !== 'pre_restore') ?? sorted[0]
 }
 
+/** Returns the kind of a recovery point for a listing. A safety backup is spelled out, because it holds the data that a restore replaced. */
+export const describePointKind = (kind: PointSummary['kind']): string =>
+  kind === 'pre_restore' ? 'safety backup of replaced data' : kind.replaceAll('_', ' ')
+
 /** A selected recovery point. */
 export interface PointSelection {
   id: string
@@ -37,12 +41,15 @@ export interface PointSelection {
 /**
  * Selects the default recovery point for a restore: the newest that has not failed verification, or the newest if all have failed. The
  * warnings name the skipped recovery points. Recovery points dated after `now` (epoch milliseconds) rank last, because their real age is
- * unknown.
+ * unknown. Never selects a safety backup.
+ *
+ * A newer unverified recovery point is preferred to an older verified one, which would silently lose all writes between the two. See
+ * {@link describeUnverifiedChoice}.
  */
 export function selectDefaultPoint(points: readonly PointSummary[], now = Number.POSITIVE_INFINITY): PointSelection | undefined {
   const regular = points.filter(({ kind }) => kind !== 'pre_restore')
   const isFuture = (point: PointSummary) => isFutureDated(point, now)
-  const sorted = (regular.length > 0 ? regular : points).toSorted((a, b) => Number(isFuture(a)) - Number(isFuture(b)) || newestFirst(a, b))
+  const sorted = regular.toSorted((a, b) => Number(isFuture(a)) - Number(isFuture(b)) || newestFirst(a, b))
   const at = sorted.findIndex((point) => describeVerificationFailure(point, points) === undefined)
   const chosen = sorted[Math.max(at, 0)]
   if (!chosen) return undefined
@@ -52,6 +59,24 @@ export function selectDefaultPoint(points: readonly PointSummary[], now = Number
   const future = sorted.find(isFuture)
   const wrongClock = future ? [`${future.id} is dated in the future. Check this machine's clock, and specify a recovery point`] : []
   return { id: chosen.id, warnings: [...wrongClock, ...skipped, ...listPointWarnings(chosen, points)] }
+}
+
+/** Returns a note that names the newest verified recovery point, if the selected recovery point `id` is newer and not verified. */
+export function describeUnverifiedChoice(id: string, points: readonly PointSummary[]): string | undefined {
+  const chosen = points.find((point) => point.id === id)
+  const verified = findNewestPoint(points.filter((point) => point.verified && point.kind !== 'pre_restore'))
+  if (!chosen || !verified || newestFirst(chosen, verified) > 0 || chosen.verified) return undefined
+  return `${id} is not verified yet. The newest verified recovery point is ${verified.id}, which lacks the writes since ${verified.createdAt}`
+}
+
+/** Throws NOT_FOUND if a source has only safety backups, which are restored only if the user names them. */
+export function refuseOnlySafetyBackups(points: readonly PointSummary[]): void {
+  const newest = findNewestPoint(points)
+  if (newest?.kind !== 'pre_restore') return
+  throw errors.notFound(`${newest.source} has only safety backups, which hold data that a restore replaced`, {
+    object: 'latest',
+    next: `to use the newest safety backup, name it as the recovery point: ${newest.id}`,
+  })
 }
 
 /** Returns warnings about restoring a recovery point that failed verification, or that is the safety backup of an earlier restore. */

@@ -6,6 +6,7 @@ import { type Catalog, createCatalog } from '../../repository/catalog/catalog.ts
 import { createVerifier } from '../../repository/catalog/signing.ts'
 import { readKeyFile } from '../../config/keys.ts'
 import type { RepositoryConfig } from '../../config/schema.ts'
+import { refuseOnlySafetyBackups } from '../../core/select-point.ts'
 import { chooseForRestore } from '../../core/shrink.ts'
 import { errors, hasErrorCode } from '../../core/errors.ts'
 import type { Manifest } from '../../core/records.ts'
@@ -123,6 +124,7 @@ async function selectManifest(catalog: Catalog, request: OfflineRequest): Promis
   const { source, point, repository } = request
   if (point !== 'latest') return { manifest: await readManifestById(catalog, request), warnings: [] }
   const { points, problems } = await catalog.scan(source)
+  refuseOnlySafetyBackups(points)
   const found = chooseForRestore(points, Date.now())
   if (found) return { manifest: (await catalog.readManifest(source, found.id)).manifest, warnings: found.warnings }
   const problem = problems[0]

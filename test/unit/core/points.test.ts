@@ -1,5 +1,5 @@
 import { describe, expect, it } from 'vitest'
-import { findNewestPoint, selectDefaultPoint } from '../../../src/core/select-point.ts'
+import { describeUnverifiedChoice, findNewestPoint, refuseOnlySafetyBackups, selectDefaultPoint } from '../../../src/core/select-point.ts'
 import { selectIncrementalBase } from '../../../src/repository/catalog/select-backup-base.ts'
 import type { PointSummary } from '../../../src/core/records.ts'
 
@@ -52,9 +52,17 @@ describe('the default recovery point of a restore', () => {
     expect(selectDefaultPoint([...chain, incremental(3, verified(3, true))])?.warnings).toEqual([])
   })
 
-  it('is a pre_restore backup only if there is no other, and then with a warning', () => {
+  it('is never a safety backup', () => {
     expect(selectDefaultPoint([verified(1, false), point(2, 'pre_restore')])).toMatchObject({ id: '1 manual' })
-    expect(selectDefaultPoint([point(2, 'pre_restore')])).toEqual({ id: '2 pre_restore', warnings: saying('safety backup of a restore') })
+    expect(selectDefaultPoint([point(2, 'pre_restore')])).toBeUndefined()
+    expect(() => refuseOnlySafetyBackups([point(2, 'pre_restore')])).toThrow('has only safety backups')
+    expect(() => refuseOnlySafetyBackups([point(1, 'manual'), point(2, 'pre_restore')])).not.toThrow()
+  })
+
+  it('has a note that names the newest verified recovery point, if it is newer and not verified', () => {
+    const points = [point(1, 'manual'), verified(2, true), verified(3, true, { kind: 'pre_restore' }), point(4, 'manual')]
+    expect(describeUnverifiedChoice('4 manual', points)).toMatch(/^4 manual is not verified yet.* is 2 manual/)
+    for (const id of ['1 manual', '2 manual']) expect(describeUnverifiedChoice(id, points)).toBeUndefined()
   })
 })
 
