@@ -49,7 +49,7 @@ export const configSchema = z.strictObject({
     publicKeys: z.record(z.string(), z.string()).describe('trusted public keys in base64, by key ID'),
   }),
   sources: z.record(
-    name.refine((key) => !['sets', 'index', 'audit', 'heads'].includes(key), 'this name is reserved'),
+    name.refine((key) => !['sets', 'index'].includes(key), 'this name is reserved'),
     sourceSchema,
   ),
   archives: z.record(name, archiveSchema).default({}),

@@ -5,7 +5,7 @@ import { listObjects, type StoreReader, type ObjectInfo } from '../stores/store.
 
 export const CATALOG_ROOT = 'holdfast/v1/'
 /** Top-level folders whose names cannot be used for sources. */
-const RESERVED_NAMES = ['sets', 'index', 'audit', 'heads']
+const RESERVED_NAMES = ['sets', 'index']
 
 const NAME_PATTERN = /^[a-z0-9][a-z0-9_-]{0,62}$/
 const NUMBER_WIDTH = 12
@@ -49,8 +49,10 @@ export function timestampedKey(prefix: string, at: string, attempt = 1): string 
 }
 
 export const indexPrefix = `${CATALOG_ROOT}index/`
-export const auditLogPrefix = (writer: string): string => `${CATALOG_ROOT}audit/${requireWriterName(writer)}/`
-export const auditHeadsPrefix = (writer: string): string => `${CATALOG_ROOT}heads/${requireWriterName(writer)}/`
+/** The audit log only grows, so it is outside `CATALOG_ROOT`, where every listing would have to page through it. */
+export const AUDIT_ROOT = 'holdfast/audit/v1/records/'
+export const auditLogPrefix = (writer: string): string => `${AUDIT_ROOT}${requireWriterName(writer)}/`
+export const auditHeadsPrefix = (writer: string): string => `holdfast/audit/v1/heads/${requireWriterName(writer)}/`
 /** Returns the object key of a numbered record. The number is padded with zeros, so that keys sort in numeric order. */
 export const numberedKey = (prefix: string, number: number): string => `${prefix}${String(number).padStart(NUMBER_WIDTH, '0')}.json`
 

@@ -1,6 +1,7 @@
 /** Checks a source's objects in the repository: every listed recovery point is complete, and no other objects exist. */
 import { text as readText } from 'node:stream/consumers'
 import {
+  AUDIT_ROOT,
   holdsPrefix,
   manifestKey,
   parsePointKey,
@@ -65,8 +66,8 @@ export async function auditProblems({ services, config }: Lane, source: string, 
   const [store, catalog] = [await services.store(repository), await services.catalog(repository)]
   const writers = new Set<string>()
   let records = 0
-  for await (const { key } of store.list('holdfast/v1/audit/')) {
-    writers.add(key.split('/')[3] ?? '')
+  for await (const { key } of store.list(AUDIT_ROOT)) {
+    writers.add(key.split('/').at(-2) ?? '')
     const text = await readText(await store.get(key))
     if ((JSON.parse(text) as { runId?: string }).runId === runId) records += 1
   }
