@@ -1,4 +1,4 @@
-/** The backup workflow: preflight, dump, checksum and publish, followed by verification, replication and retention. */
+/** The backup workflow: preflight, dump and publish, followed by verification, replication and retention. */
 import { CancellationScope, isCancellation, sleep, workflowInfo } from '@temporalio/workflow'
 import type { ResolvedSource } from '../activities/backup/backup.ts'
 import type { OperationKind } from '../src/contract/queues-and-roles.ts'
@@ -37,7 +37,7 @@ export const backup = defineWorkflow('backup', {
   kind: ({ kind }) => kind,
   async execute(input, run) {
     const { source, kind } = input
-    const { point, resolved } = await withinBackupWindow(run, source, () =>
+    const { point, resolved, isRetentionDue } = await withinBackupWindow(run, source, () =>
       withLocks(run, { resources: [`source/${source}`], operation: 'backup', description: `backup of ${source}` }, () =>
         backUpOrDiscard(run, input),
       ),
@@ -48,7 +48,9 @@ export const backup = defineWorkflow('backup', {
     const verification = depth && (await verify(run, point, depth))
     // Restores and migrations do not wait for the replication of their backup.
     const { replicas, pruned } = await replicate(run, point, isSafetyBackup || kind === 'pre_migration' ? [] : resolved.replicas)
-    if (!isSafetyBackup) pruned.push(...(await applyRetention(run, source)))
+    // A verification or a new replica can change the retention plan.
+    const mayPrune = isRetentionDue !== false || verification !== undefined || replicas.length > 0
+    if (!isSafetyBackup && mayPrune) pruned.push(...(await applyRetention(run, source)))
     run.degradeIf(point.omissions?.some(isDegrading))
     const { seconds, warnings, notes } = run
     return { ...point, verification, replicas: unlessEmpty(replicas), pruned: unlessEmpty(pruned), seconds, warnings, notes }
@@ -65,7 +67,7 @@ async function backUpOrDiscard(run: Run, input: ParsedInput<'backup'>) {
   run.phase('backup')
   try {
     const resolved = await control.resolveSource({ source: input.source })
-    return { resolved, point: await createRecoveryPoint(run, input, resolved) }
+    return { resolved, ...(await createRecoveryPoint(run, input, resolved)) }
   } catch (error) {
     const failures = (await run.rollBack()).map(({ name, message }) => `${name} failed: ${message}`)
     run.setStep('backup', 'failed', [rootFailure(error).message, ...failures].join('; '))
@@ -77,7 +79,7 @@ async function createRecoveryPoint(
   run: Run,
   input: ParsedInput<'backup'>,
   { host, driver, staged }: ResolvedSource,
-): Promise<PublishedPoint> {
+): Promise<{ point: PublishedPoint; isRetentionDue?: boolean }> {
   const { source, kind } = input
   const { workflowId, runId } = workflowInfo()
   const worker = dataWorker(host, PRIORITY_BY_KIND[kind] ?? 'backup')
@@ -99,12 +101,8 @@ async function createRecoveryPoint(
   })
 
   const { attempt, digest, sizeBytes, storedBytes, omissions } = stored
-  await run.step('checksum', () => control.checksum({ source, id, attempt, digest }, id), {
-    describe: ({ objects }) => `${objects} objects`,
-  })
-
   const manifest = { ...input, id, attempt, digest, preflightWarnings: preflight.warnings, workflowId, runId }
-  const { shrink } = await run.step('publish', () => control.publish(manifest, id))
+  const { shrink, isRetentionDue } = await run.step('publish', () => control.publish(manifest, id))
 
   run.notes.push(...(preflight.notes ?? []))
   run.warn(preflight.quotaWarning, ...preflight.warnings, ...stored.warnings)
@@ -113,7 +111,7 @@ async function createRecoveryPoint(
     await run
       .step('removeSnapshot', () => worker.removeSnapshot({ source, id }, id))
       .catch(tolerate(({ message }) => run.warn(`Cannot remove the temporary files of ${id}: ${message}`)))
-  return { source, id, driver, kind, sizeBytes, storedBytes, omissions }
+  return { point: { source, id, driver, kind, sizeBytes, storedBytes, omissions }, isRetentionDue }
 }
 
 async function verify(run: Run, { source, id }: PublishedPoint, depth: VerificationDepth): Promise<BackupResult['verification']> {

@@ -42,7 +42,6 @@ async function importBackup(run: Run, worker: DataWorker, source: string, backup
   run.onRollback('discard', () => controlCleanup.discard({ source, id }))
   const storeAndPublish = async () => {
     const { attempt, digest } = await worker.importBackup({ source, id, backup })
-    await control.checksum({ source, id, attempt, digest })
     await control.publish({ source, id, kind, attempt, digest, workflowId, runId, tags, description, schemaVersion })
   }
   await run.step(id, storeAndPublish, { detail: from, describe: () => from })

@@ -40,29 +40,13 @@ export function createPublishActivities(services: Services) {
   const open = (source: string) => openSourceRepository(services, source)
   return {
     /**
-     * Compares the size and whole-object checksum of each artifact with the values that the store reports.
+     * Publishes a recovery point: compares the stored objects with their sizes and checksums, and then writes the manifest. Idempotent.
      *
+     * @returns `shrink`, a sudden drop in the source's size that no operator has accepted yet. `isRetentionDue` is false if retention would
+     *   have nothing to do now.
      * @throws INTEGRITY if an object is missing or differs.
      */
-    async checksum({ source, id, attempt, digest }: StagingRecordRef) {
-      const { store } = await open(source)
-      const { artifacts } = await readStagedBackup(store, { source, id, attempt, digest })
-      for (const { key, storedBytes, storeChecksum } of artifacts) {
-        const object = await store.head(key)
-        const damaged = (problem: string) => errors.integrity(`${key} ${problem}`, { object: key })
-        if (!object) throw damaged('was stored, but is missing from the repository')
-        if (object.size !== storedBytes) throw damaged(`has ${object.size} bytes in the repository, but ${storedBytes} were stored`)
-        if (object.crc32 && storeChecksum && object.crc32 !== storeChecksum.value)
-          throw damaged('has a different checksum in the repository than when it was stored')
-      }
-      return { objects: artifacts.length, bytes: artifacts.reduce((sum, artifact) => sum + artifact.storedBytes, 0) }
-    },
-
-    /**
-     * Publishes a recovery point by writing its manifest. Idempotent. Also returns any sudden drop in the source's size (a shrink) that no
-     * operator has accepted yet.
-     */
-    async publish(input: PublishInput): Promise<{ id: string; shrink?: Shrink }> {
+    async publish(input: PublishInput): Promise<{ id: string; shrink?: Shrink; isRetentionDue?: boolean }> {
       const { source, id, attempt, digest, kind } = input
       const { store, catalog } = await open(source)
       const staged = await readStagedBackup(store, { source, id, attempt, digest }).catch(async (error) => {

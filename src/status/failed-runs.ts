@@ -48,6 +48,8 @@ export function failedRuns({ runs, sources, keys, at }: FailedRunsInput): RunLis
   const found: RunListing[] = []
   for (const run of runs) {
     const { type, subject, workflowId, endedAt, outcome } = run
+    // A backup starts no retention run if nothing is due, so its success also clears the retention failure of an earlier backup.
+    if (type === 'backup' && outcome === 'success') visitedKeys.add(`${getRunSeriesKey(run)}/retention`)
     if (endedAt === undefined || outcome === 'cancelled' || outcome === 'skipped' || SEPARATELY_REPORTED_TYPES.includes(type)) continue
     if (reporting.has(workflowId.slice(0, workflowId.lastIndexOf('/')))) continue
     if (visitedKeys.has(getRunSeriesKey(run)) || visitedKeys.has(manualRunKey(run))) continue

@@ -61,14 +61,13 @@ describe('a backup of 200 tables', () => {
       'reserveId',
       'preflight',
       'dump',
-      'checksum',
       'publish',
       'writeAuditRecord',
     ])
   })
 
   test('returns only the number of objects in activity results, not their names', () => {
-    expect(resultsOf('backup')).toContainEqual(expect.objectContaining({ objects: 200 }))
+    expect(resultsOf('backup')).toContainEqual(expect.objectContaining({ fileCount: 200 }))
     const text = JSON.stringify(resultsOf('backup'))
     expect(text).not.toContain('table_0')
   })

@@ -152,7 +152,7 @@ function backups(): Scenario[] {
         recordSet: async () => ({ id: '20260115_120000_everything', complete: true, checks: [] }),
       }),
     },
-    { name: 'backup-failed', ends: 'FAILED', type: 'backup', input: source, fakes: sourceFakes({ checksum: fail }) },
+    { name: 'backup-failed', ends: 'FAILED', type: 'backup', input: source, fakes: sourceFakes({ publish: fail }) },
     {
       name: 'backup-cancelled',
       ends: 'CANCELLED',

@@ -88,7 +88,7 @@ test('passes the kind, tags, description and schema version to the recovery poin
   })
 })
 
-test.each(['preflight', 'dump', 'checksum', 'publish'])('fails and discards the recovery point if %s fails', async (name) => {
+test.each(['preflight', 'dump', 'publish'])('fails and discards the recovery point if %s fails', async (name) => {
   const fail = async () => {
     throw nonRetryableFailure('INTEGRITY', 'the store has other bytes')
   }
@@ -119,7 +119,7 @@ test('creates, uploads and removes an engine snapshot in separate activities', a
   })
   await stage.play(fakes, async () => {
     expect(await (await start({})).result()).toMatchObject({ outcome: 'success', storedBytes: 400 })
-    const own = ['snapshot', 'upload', 'checksum', 'publish', 'removeSnapshot']
+    const own = ['snapshot', 'upload', 'publish', 'removeSnapshot']
     expect(steps()).toEqual(['reserveId', 'preflight', ...own, 'planRetention', 'writeAuditRecord'])
     expect(uploaded).toEqual([{ source: 'orders', id: POINT, kind: 'manual', snapshot: { name: 'left' } }])
   })

@@ -16,7 +16,7 @@ const start = (input: object): Promise<WorkflowHandle> =>
 const outcomeOf = async (run: WorkflowHandle) => (await run.describe()).typedSearchAttributes.get(SEARCH_ATTRIBUTES.outcome)
 const steps = () => stage.ran.filter((name) => !['acquireLock', 'isRunOpen', 'resolveSource'].includes(name))
 
-test('publishes the recovery point after the checksum step, and writes an audit record last', async () => {
+test('publishes the recovery point after the dump, and writes an audit record last', async () => {
   await stage.play(sourceFakes(), async () => {
     const run = await start({})
     expect(await run.result()).toMatchObject({
@@ -29,8 +29,17 @@ test('publishes the recovery point after the checksum step, and writes an audit 
       storedBytes: 400,
       warnings: [],
     })
-    expect(steps()).toEqual(['reserveId', 'preflight', 'dump', 'checksum', 'publish', 'planRetention', 'writeAuditRecord'])
+    expect(steps()).toEqual(['reserveId', 'preflight', 'dump', 'publish', 'planRetention', 'writeAuditRecord'])
     expect(await outcomeOf(run)).toBe('success')
+  })
+})
+
+test('starts no retention run if nothing is due, unless a verification may have changed the plan', async () => {
+  await stage.play(sourceFakes({ publish: async () => ({ id: POINT, isRetentionDue: false }) }), async () => {
+    await (await start({})).result()
+    expect(steps()).toEqual(['reserveId', 'preflight', 'dump', 'publish', 'writeAuditRecord'])
+    await (await start({ verify: 'full' })).result()
+    expect(steps()).toContain('planRetention')
   })
 })
 

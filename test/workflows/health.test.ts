@@ -83,10 +83,10 @@ test('status exits with 0 only if workers run and the schedules exist and are no
 })
 
 test('status exits with 3 after a failed backup, until a backup succeeds', async () => {
-  const checksum = async () => {
+  const publish = async () => {
     throw nonRetryableFailure('INTEGRITY', 'the checksum differs')
   }
-  await stage.play(sourceFakes({ checksum }), () => expect(execute('backup', 'failing')).rejects.toThrow())
+  await stage.play(sourceFakes({ publish }), () => expect(execute('backup', 'failing')).rejects.toThrow())
   await expect.poll(status, POLL).toEqual([3, 'backupFailed'])
   await stage.play(sourceFakes(), () => execute('backup', 'succeeding'))
   await expect.poll(status, POLL).toEqual([0])

@@ -54,8 +54,8 @@ describe('import workflow', () => {
     expect(stage.ran.filter((name) => name !== 'acquireLock')).toEqual([
       'resolveSource',
       'findBackups',
-      ...['reserveId', 'importBackup', 'checksum', 'publish'],
-      ...['reserveId', 'importBackup', 'checksum', 'publish'],
+      ...['reserveId', 'importBackup', 'publish'],
+      ...['reserveId', 'importBackup', 'publish'],
       'writeAuditRecord',
     ])
   })

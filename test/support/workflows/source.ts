@@ -21,7 +21,6 @@ export function sourceFakes(own: Fakes = {}): Fakes {
     removeSnapshot: async () => undefined,
     upload: async () => ({ attempt: 1, digest: 'd'.repeat(64), sizeBytes: 1000, storedBytes: 400, fileCount: 1, warnings: [] }),
     dump: async () => ({ attempt: 1, digest: 'd'.repeat(64), sizeBytes: 1000, storedBytes: 400, fileCount: 200, warnings: [] }),
-    checksum: async () => ({ objects: 200, bytes: 400 }),
     publish: async () => ({ id: POINT }),
     discard: async () => undefined,
     discardBackup: async () => undefined,

@@ -44,6 +44,12 @@ it('the next run of a schedule clears its failure', async () => {
   expect(await reasonsOf('incremental', -10, runs)).toEqual([])
 })
 
+it('a later backup that needs no retention clears the retention failure of the same schedule', async () => {
+  const earlier = [scheduled('full', -59, 'failed', { type: 'retention', suffix: '/retention' }), scheduled('full', -60, 'degraded')]
+  expect(await reasonsOf('full', -10, earlier)).toEqual(['runFailed'])
+  expect(await reasonsOf('full', -10, [scheduled('full', -9, 'success'), ...earlier])).toEqual([])
+})
+
 it('a scheduled copy that ended with warnings is reported', async () => {
   const copy = scheduled('full', -8, 'degraded', { type: 'replicate', suffix: '/replicas/dr' })
   expect(await reasonsOf('full', -10, [copy, scheduled('full', -8, 'degraded')])).toEqual(['runFailed'])
