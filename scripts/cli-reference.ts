@@ -12,7 +12,7 @@ export function renderCliReference(): string {
   const unused = async () => {}
   const { command: program } = createProgram({
     serve: unused,
-    dev: unused,
+    up: unused,
     openServices: () => {
       throw new Error('services are not available while the CLI reference is generated')
     },

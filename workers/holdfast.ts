@@ -24,7 +24,7 @@ process.stdout.on('error', (error: NodeJS.ErrnoException) => {
 const wiring: CliWiring = {
   openServices: async (config) => (await import('./services.ts')).openServices(config),
   serve: async (options) => (await import('./worker-command.ts')).serve(options),
-  dev: async (options) => (await import('./dev.ts')).dev(options),
+  up: async (options) => (await import('./up.ts')).up(options),
 }
 // A database runs the WAL commands once per segment and waits for them, so they start without loading the other commands.
 const { createProgram } = await (findCommandWords(args)[0] === 'wal'

@@ -11,13 +11,13 @@ export async function serve({ configFile, roles, onReady }: WorkerCommandOptions
   const config = await loadConfig(configFile)
   installRuntime()
   const worker = await startWorker(config, parseRoles(roles))
-  log.info({ roles, address: config.temporal.address }, 'serving')
-  onReady({ address: config.temporal.address, roles })
   for (const signal of ['SIGINT', 'SIGTERM'] as const) {
     process.on(signal, () => {
       log.info({ signal }, 'stopping')
       void worker.stop()
     })
   }
+  log.info({ roles, address: config.temporal.address }, 'serving')
+  await onReady({ address: config.temporal.address, roles })
   await worker.ended
 }

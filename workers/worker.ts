@@ -1,6 +1,8 @@
 /** Starts and stops a worker process: one Temporal connection, and one Temporal worker for each task queue of its roles. */
+import { isDeepStrictEqual } from 'node:util'
+import { Context } from '@temporalio/activity'
 import { Client } from '@temporalio/client'
-import { DefaultLogger, NativeConnection, Runtime, Worker, type WorkerOptions } from '@temporalio/worker'
+import { type ActivityInterceptorsFactory, DefaultLogger, NativeConnection, Runtime, Worker, type WorkerOptions } from '@temporalio/worker'
 import { createImportActivities } from '../activities/backup/import.ts'
 import { createApplicationActivities } from '../activities/restore/applications.ts'
 import { createBackupActivities } from '../activities/backup/backup.ts'
@@ -29,7 +31,8 @@ import { errors } from '../src/core/errors.ts'
 import { logger } from '../src/observability/logger.ts'
 import { createSemaphore, type Semaphore } from '../src/repository/stream/semaphore.ts'
 import { connectionSettings, temporalUnreachableError } from '../src/temporal/connection.ts'
-import { createServices } from './services.ts'
+import { ConfigGenerations, type RunIdentity } from './config-generations.ts'
+import { createServices, type WiredServices } from './services.ts'
 import { isTraced, openTracing, type Tracing } from './tracing.ts'
 import { bundleWorkflows } from './workflow-bundle.ts'
 
@@ -42,6 +45,11 @@ export interface WorkerRoles {
 export interface RunningWorker {
   /** Resolves when the worker has stopped, and rejects if it failed. */
   ended: Promise<void>
+  /**
+   * Applies a new configuration to the runs that start from now on, and also polls the task queues of any new roles. Runs in progress are
+   * not interrupted. The Temporal address and namespace cannot change.
+   */
+  reload(config: Config, roles: WorkerRoles): Promise<void>
   stop(): Promise<void>
 }
 
@@ -89,8 +97,64 @@ export async function startWorker(config: Config, roles: WorkerRoles): Promise<R
     throw temporalUnreachableError(config.temporal.address, error)
   })
   const client = new Client({ connection, namespace: config.temporal.namespace })
-  const services = createServices(config, client)
   const tracing = await openTracing()
+  const generations = new ConfigGenerations(createGeneration(createServices(config, client)))
+  const workers = new Map<string, { worker: Worker; running: Promise<void> }>()
+  const stopping = Promise.withResolvers<void>()
+  const stop = () => {
+    stopping.resolve()
+    for (const { worker } of workers.values()) if (worker.getState() === 'RUNNING') worker.shutdown()
+  }
+  const pollQueues = async (queues: TaskQueue[]) => {
+    const shared = { ...WORKER_SETTINGS, connection, namespace: config.temporal.namespace }
+    const create = async (queue: TaskQueue) => Worker.create({ ...shared, ...(await buildQueueOptions(queue, generations, tracing)) })
+    for (const worker of await Promise.all(queues.filter(({ name }) => !workers.has(name)).map(create)))
+      workers.set(worker.options.taskQueue, { worker, running: worker.run().finally(stop) })
+  }
+  await pollQueues(listQueues(roles))
+  const ended = stopping.promise
+    .then(() => Promise.all([...workers.values()].map(({ running }) => running)))
+    .then(() => undefined)
+    .finally(async () => {
+      await generations.close()
+      await connection.close()
+      await tracing?.close()
+    })
+  return {
+    ended,
+    async reload(next, nextRoles) {
+      await pollQueues(listQueues(nextRoles))
+      const previous = generations.current.services
+      // Transfers of old and new runs must count against the same bandwidth and concurrency limits.
+      const keptLimits = isDeepStrictEqual(previous.config.repositories, next.repositories) && { limits: previous.limits }
+      generations.replace(createGeneration({ ...createServices(next, client), ...keptLimits }))
+    },
+    async stop() {
+      stop()
+      await ended
+    },
+  }
+}
+
+interface TaskQueue {
+  name: string
+  role: 'control' | 'data' | 'host'
+}
+
+function listQueues({ control, data, hosts }: WorkerRoles): TaskQueue[] {
+  const queues: TaskQueue[] = hosts.map((host) => ({ name: hostQueue(host), role: 'host' }))
+  if (control) queues.push({ name: CONTROL_QUEUE, role: 'control' })
+  if (data) queues.push({ name: DATA_QUEUE, role: 'data' })
+  if (queues.length === 0) throw errors.inputInvalid('A worker needs at least one role', { next: 'holdfast worker --roles control,data' })
+  return queues
+}
+
+type Generation = ReturnType<typeof createGeneration>
+type ActivitiesByName = Record<string, (input: never) => Promise<unknown>>
+
+/** Creates the activities of each role for one version of the configuration. */
+function createGeneration(services: WiredServices) {
+  const { config } = services
   const interruptible = {
     ...createImportActivities(services),
     ...createBackupActivities(services),
@@ -121,59 +185,46 @@ export async function startWorker(config: Config, roles: WorkerRoles): Promise<R
     ...createFailoverActivities(services),
     ...createNotifyActivities(services),
   }
-  const createQueueOptions = (taskQueue: string, activities: object, longActivityLimit?: number): WorkerOptions => {
-    const semaphore = longActivityLimit ? createSemaphore(longActivityLimit, LONG_ACTIVITY_LIMITS.restores) : undefined
-    return {
-      ...WORKER_SETTINGS,
-      connection,
-      namespace: config.temporal.namespace,
-      taskQueue,
-      activities,
-      interceptors: { activity: listInterceptors(tracing, watchdog, semaphore) },
-      // Few pollers, because each open poll of a suspended worker can receive a task that then has to time out.
-      ...(semaphore && { maxConcurrentActivityTaskPolls: 2 }),
-    }
-  }
-  const queues: WorkerOptions[] = []
-  if (roles.control) {
-    const workflowBundle = await loadWorkflowBundle()
-    // Workflow tasks wait on the sticky queue of a killed worker until this timeout. The default of ten seconds is too long for a failover.
-    const workflowOptions = { workflowBundle, sinks: tracing?.sinks, stickyQueueScheduleToStartTimeout: '1s' } as const
-    queues.push({ ...createQueueOptions(CONTROL_QUEUE, control), ...workflowOptions })
-  }
-  if (roles.data) queues.push(createQueueOptions(DATA_QUEUE, data, LONG_ACTIVITY_LIMITS.data))
-  for (const host of roles.hosts)
-    queues.push(createQueueOptions(hostQueue(host), { ...data, ...createHostActivities(services) }, LONG_ACTIVITY_LIMITS.host))
-  if (queues.length === 0) throw errors.inputInvalid('A worker needs at least one role', { next: 'holdfast worker --roles control,data' })
-
-  const workers = await Promise.all(queues.map((options) => Worker.create(options)))
-  const stop = () => {
-    for (const worker of workers) if (worker.getState() === 'RUNNING') worker.shutdown()
-  }
-  const ended = Promise.all(workers.map((worker) => worker.run().finally(stop)))
-    .then(() => undefined)
-    .finally(async () => {
-      await services.close()
-      await connection.close()
-      await tracing?.close()
-    })
-  return {
-    ended,
-    async stop() {
-      stop()
-      await ended
-    },
-  }
+  const host = { ...data, ...createHostActivities(services) }
+  const activities: Record<TaskQueue['role'], ActivitiesByName> = { control, data, host }
+  return { services, activities, watchdog, close: services.close }
 }
 
-function listInterceptors(tracing: Tracing | undefined, watchdog: WatchdogInterceptor, semaphore?: Semaphore) {
+const identifyRun = ({ info }: Context): RunIdentity => info.workflowExecution ?? { workflowId: info.activityId, runId: info.activityId }
+
+/** Returns the worker options for a task queue. Its activities delegate to the generation of the calling run. */
+async function buildQueueOptions(
+  { name, role }: TaskQueue,
+  generations: ConfigGenerations<Generation>,
+  tracing: Tracing | undefined,
+): Promise<WorkerOptions> {
+  const delegate = (type: string) => (input: never) => generations.get(identifyRun(Context.current())).activities[role][type]?.(input)
+  const semaphore = role === 'control' ? undefined : createSemaphore(LONG_ACTIVITY_LIMITS[role], LONG_ACTIVITY_LIMITS.restores)
+  const options = {
+    taskQueue: name,
+    activities: Object.fromEntries(Object.keys(generations.current.activities[role]).map((type) => [type, delegate(type)])),
+    interceptors: { activity: listInterceptors(tracing, generations, semaphore) },
+  }
+  // Few pollers, because each open poll of a suspended worker can receive a task that then has to time out.
+  if (role !== 'control') return { ...options, maxConcurrentActivityTaskPolls: 2 }
+  const workflowBundle = await loadWorkflowBundle()
+  // Workflow tasks wait on the sticky queue of a killed worker until this timeout. The default of ten seconds is too long for a failover.
+  return { ...options, workflowBundle, sinks: tracing?.sinks, stickyQueueScheduleToStartTimeout: '1s' }
+}
+
+function listInterceptors(
+  tracing: Tracing | undefined,
+  generations: ConfigGenerations<Generation>,
+  semaphore?: Semaphore,
+): ActivityInterceptorsFactory[] {
   return [
     ...(tracing?.activity ?? []),
+    (context) => ({ inbound: { execute: (input, next) => generations.hold(identifyRun(context), () => next(input)) } }),
     () => ({ inbound: new HeartbeatInterceptor() }),
     () => ({ inbound: new ErrorInterceptor() }),
     ...(semaphore ? [() => ({ inbound: new ConcurrencyLimitInterceptor(semaphore) })] : []),
     // The watchdog runs inside the concurrency limit, so waiting for a slot is not a stall, and an abandoned attempt frees its slot.
-    () => ({ inbound: watchdog }),
+    (context) => ({ inbound: generations.get(identifyRun(context)).watchdog }),
     () => ({ inbound: new StaleAttemptInterceptor() }),
   ]
 }
@@ -191,9 +242,10 @@ const SDK_LOG_LEVELS = { TRACE: 'trace', DEBUG: 'debug', INFO: 'info', WARN: 'wa
 
 /**
  * Sends the Temporal SDK's messages to Holdfast's structured log, which redacts secrets and honors HOLDFAST_LOG_LEVEL. Call it before the
- * process creates a worker or connection.
+ * process creates a worker or connection. The SDK handles no signals, so the caller must stop the worker.
  */
 export function installRuntime(): void {
   const log = logger('temporal')
-  Runtime.install({ logger: new DefaultLogger('INFO', ({ level, message, meta }) => log[SDK_LOG_LEVELS[level]]({ ...meta }, message)) })
+  const sdkLogger = new DefaultLogger('INFO', ({ level, message, meta }) => log[SDK_LOG_LEVELS[level]]({ ...meta }, message))
+  Runtime.install({ logger: sdkLogger, shutdownSignals: [] })
 }

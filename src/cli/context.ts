@@ -25,24 +25,37 @@ export interface OpenedServices {
 export interface WorkerCommandOptions {
   configFile: string
   roles: string
-  onReady(info: { address: string; roles: string }): void
+  onReady(info: { address: string; roles: string }): Promise<void>
 }
 
-/** Options of `holdfast dev`. */
-export interface DevOptions {
+/** Where the web UI listens. */
+export interface ListenOptions {
+  host?: string
+  port: number
+  /** Paths of the PEM files with the certificate chain and the private key. */
+  tls?: { cert: string; key: string } | undefined
+}
+
+/** Options of `holdfast up`. */
+export interface UpOptions {
   configFile: string
-  /** The file for Temporal's state. If absent, the state is kept in memory. */
-  dbFile?: string
+  stateDir: string
+  page: ListenOptions
+  /** The port of the Temporal UI. If absent, the UI is disabled. */
   uiPort?: number
-  onReady(info: { address: string; uiUrl: string; pageUrl: string; canAct: boolean; roles: string }): void
+  /** If false, schedules are not changed and no first backups are taken. */
+  hasSchedules: boolean
+  onReady(info: { config: Config; pageUrl: string; stateFile: string; uiUrl?: string }): Promise<void>
+  /** Receives messages for the user after `onReady`, such as the outcome of a reload. */
+  report(message: string): void
 }
 
 /** The functions that the entry point workers/holdfast.ts injects into the CLI, because code in src/ may not import them. */
 export interface CliWiring {
   /** Runs a worker until the process is stopped. */
   serve(options: WorkerCommandOptions): Promise<void>
-  /** Runs a Temporal server and a worker with all roles until the process is stopped. */
-  dev(options: DevOptions): Promise<void>
+  /** Runs a Temporal server, a worker with all roles and the web UI until the process is stopped. */
+  up(options: UpOptions): Promise<void>
   openServices(config: Config): OpenedServices | Promise<OpenedServices>
 }
 
@@ -161,7 +174,8 @@ export function byOption(description = 'your name, for the audit log'): Option {
   return option
 }
 
-function getCurrentUser(): string {
+/** Returns the name of the person who runs the command. */
+export function getCurrentUser(): string {
   try {
     // Under sudo, use the invoking user instead of root, because two-person approval compares names.
     return process.env['SUDO_USER'] || process.env['USER'] || userInfo().username

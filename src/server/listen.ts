@@ -1,6 +1,10 @@
-/** Starts and stops the web server for `holdfast serve` and `holdfast dev`. */
+/** Starts, reloads and stops the web server for `holdfast serve` and `holdfast up`. */
+import { once } from 'node:events'
 import { readFile } from 'node:fs/promises'
-import { isIP } from 'node:net'
+import { createServer, type IncomingMessage, type ServerResponse } from 'node:http'
+import { createServer as createTlsServer } from 'node:https'
+import { type AddressInfo, isIP } from 'node:net'
+import { hostname } from 'node:os'
 import { recordPageUrl } from './sessions.ts'
 import { readTokens } from './tokens.ts'
 import { errors } from '../core/errors.ts'
@@ -9,12 +13,20 @@ import { assessHealth, type Overview } from '../status/health.ts'
 import { createRefreshingCache, type RefreshingCache } from '../status/cache.ts'
 import { createConnection } from '../temporal/connection.ts'
 import type { WebContext } from './api.ts'
-import { createWebServer, type TlsCredentials } from './server.ts'
+import { createWebServer } from './server.ts'
 
 const REFRESH_INTERVAL_MS = 10_000
 const LOOPBACK = '127.0.0.1'
+/** Longer than the usual idle timeout of load balancers, which is 60 seconds. */
+const KEEP_ALIVE_MS = 72_000
 
-export interface WebServerOptions extends Pick<WebContext, 'services' | 'config'> {
+/** The parts of the web server that a reload replaces. */
+export interface WebSettings extends Pick<WebContext, 'services' | 'config'> {
+  /** Called when no request uses `services` any more. */
+  onClose?(): Promise<void>
+}
+
+export interface WebServerOptions extends WebSettings {
   host?: string
   port: number
   /** Paths of the PEM files with the certificate chain and the private key. */
@@ -26,6 +38,12 @@ export interface RunningWebServer {
   url: string
   /** True if users can sign in and start runs. If neither a token nor a proxy is configured, the web UI is read-only. */
   canAct: boolean
+  /**
+   * Serves new requests with other settings. Requests in progress, such as downloads, finish with the old settings.
+   *
+   * @throws INPUT_INVALID if the settings would leave a non-loopback address unprotected. The old settings then stay in use.
+   */
+  reload(settings: WebSettings): Promise<void>
   stop(): Promise<void>
 }
 
@@ -35,28 +53,72 @@ export interface RunningWebServer {
  * @throws INPUT_INVALID if a non-loopback address lacks authentication or encryption, or a TLS file is unreadable.
  * @throws BUSY if the port is in use.
  */
-export async function startWebServer({ services, config, host = LOOPBACK, port, tls }: WebServerOptions): Promise<RunningWebServer> {
+export async function startWebServer({ host = LOOPBACK, port, tls, ...settings }: WebServerOptions): Promise<RunningWebServer> {
+  const server = tls ? createTlsServer(await readTls(tls)) : createServer()
+  server.keepAliveTimeout = KEEP_ALIVE_MS
+  let handler = await createRequestHandler(settings, host, tls !== undefined)
+  server.on('request', (request, response) => handler.handle(request, response))
+  try {
+    await once(server.listen({ host, port }), 'listening')
+  } catch (error) {
+    await handler.close()
+    const { code } = error as NodeJS.ErrnoException
+    const details = { object: String(port), cause: error }
+    if (code !== 'EADDRINUSE')
+      throw errors.inputInvalid(`Cannot listen on ${host}:${port}: ${code}`, { ...details, next: 'correct --host or --port' })
+    const next = `stop the program that listens there, or choose another port: --port ${port + 1}`
+    throw errors.busy(`Cannot listen on ${host}:${port}: the port is in use`, { ...details, next })
+  }
+  const url = formatUrl(server.address() as AddressInfo, tls ? 'https' : 'http')
+  await recordPageUrl(settings.config.access, url)
+  return {
+    url,
+    canAct: handler.canAct,
+    async reload(next) {
+      const previous = handler
+      handler = await createRequestHandler(next, host, tls !== undefined)
+      // Closing only releases connections, so a failure does not affect the new handler.
+      previous.close().catch(() => {})
+    },
+    async stop() {
+      server.close().closeAllConnections()
+      await handler.close()
+    },
+  }
+}
+
+/** A wildcard address cannot be opened in a browser. With TLS, the host name replaces it, because the certificate must match. */
+function formatUrl({ address, family, port }: AddressInfo, scheme: string): string {
+  if (address === '0.0.0.0' || address === '::') return `${scheme}://${scheme === 'https' ? hostname() : LOOPBACK}:${port}`
+  return `${scheme}://${family === 'IPv6' ? `[${address}]` : address}:${port}`
+}
+
+/** Creates the routes for one version of the configuration. `close` waits for the requests in progress. */
+async function createRequestHandler({ services, config, onClose }: WebSettings, host: string, hasTls: boolean) {
   const canAct = config.access.proxy !== undefined || (await readTokens(config.access.tokensFile)).length > 0
-  if (!isLoopback(host)) requireSecureListener(host, { canAct, isEncrypted: tls !== undefined || config.access.proxy !== undefined })
+  if (!isLoopback(host)) requireSecureListener(host, { canAct, isEncrypted: hasTls || config.access.proxy !== undefined })
   const client = createConnection(config.temporal)
   const state = createOverviewCache(createOverviewCollector({ config, services, client: client.connected }))
   // Warm the cache, so that the first visitor does not wait.
   state.read().catch(() => {})
-  const server = await createWebServer({ state, config, services, client: client.connected }, tls && (await readTls(tls)))
-  const stop = async () => {
-    state.close()
-    await server.close()
-    await client.close()
-  }
-  try {
-    const url = await server.listen({ host, port })
-    await recordPageUrl(config.access, url)
-    return { url, canAct, stop }
-  } catch (error) {
-    await stop()
-    if ((error as NodeJS.ErrnoException).code !== 'EADDRINUSE') throw error
-    const next = `stop the program that listens there, or choose another port: holdfast serve --port ${port + 1}`
-    throw errors.busy(`Cannot listen on ${host}:${port}: the port is in use`, { object: String(port), next, cause: error })
+  const routes = await createWebServer({ state, config, services, client: client.connected })
+  await routes.ready()
+  const responses = new Set<ServerResponse>()
+  return {
+    canAct,
+    handle(request: IncomingMessage, response: ServerResponse) {
+      responses.add(response.once('close', () => responses.delete(response)))
+      routes.routing(request, response)
+    },
+    async close() {
+      // Event streams never end by themselves. Browsers reconnect, and then reach the new handler.
+      for (const response of responses) if (response.req.headers.accept === 'text/event-stream') response.destroy()
+      await Promise.allSettled([...responses].map((response) => once(response, 'close')))
+      state.close()
+      await routes.close()
+      await client.close()
+      await onClose?.()
+    },
   }
 }
 
@@ -67,12 +129,12 @@ export function createOverviewCache(collect: () => Promise<Overview>): Refreshin
 }
 
 /** Runs the web server until the process receives SIGINT or SIGTERM. */
-export async function servePage(options: WebServerOptions, onReady: (served: RunningWebServer) => void): Promise<void> {
+export async function servePage(options: WebServerOptions, onReady: (served: RunningWebServer) => Promise<void>): Promise<void> {
   const stopped = new Promise<void>((stop) => {
     for (const signal of ['SIGINT', 'SIGTERM'] as const) process.once(signal, () => stop())
   })
   const served = await startWebServer(options)
-  onReady(served)
+  await onReady(served)
   await stopped
   await served.stop()
 }
@@ -88,7 +150,7 @@ function requireSecureListener(host: string, { canAct, isEncrypted }: { canAct: 
     throw refuse('tokens would be sent unencrypted', 'pass --tls-cert and --tls-key, or use a reverse proxy and set access.proxy')
 }
 
-async function readTls({ cert, key }: { cert: string; key: string }): Promise<TlsCredentials> {
+async function readTls({ cert, key }: { cert: string; key: string }): Promise<{ cert: Buffer; key: Buffer }> {
   const read = (file: string) =>
     readFile(file).catch((cause: unknown) => {
       throw errors.inputInvalid(`Cannot read ${file}`, { object: file, next: 'specify a PEM file that this user can read', cause })

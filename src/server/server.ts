@@ -15,11 +15,6 @@ import { sendHtml } from './pages/layout.ts'
 import { addAuthentication } from './authentication.ts'
 import { addSignInRoutes } from './sign-in.ts'
 
-export interface TlsCredentials {
-  cert: Buffer
-  key: Buffer
-}
-
 const SECURITY_HEADERS = {
   'content-security-policy':
     "default-src 'none'; style-src 'self'; script-src 'self'; img-src 'self'; connect-src 'self'; base-uri 'none'; form-action 'self'; frame-ancestors 'none'",
@@ -31,12 +26,11 @@ const MAX_BODY_BYTES = 64 * 1024
 const RATE_LIMIT = { max: 600, timeWindow: '1 minute' }
 
 /** Creates the server without starting it. */
-export async function createWebServer(context: WebContext, tls?: TlsCredentials): Promise<FastifyInstance> {
+export async function createWebServer(context: WebContext): Promise<FastifyInstance> {
   const server = fastify({
     forceCloseConnections: true,
     bodyLimit: MAX_BODY_BYTES,
     routerOptions: { maxParamLength: 500 },
-    ...(tls && { https: tls }),
   })
   server.addHook('onRequest', async (_, reply) => void reply.headers(SECURITY_HEADERS))
   server.setErrorHandler(sendError)

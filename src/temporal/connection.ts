@@ -47,7 +47,7 @@ export function createConnection(endpoint: TemporalEndpoint): { connected(): Pro
 export function temporalUnreachableError(address: string, cause: unknown): HoldfastError {
   return errors.temporalUnreachable(`Temporal at ${address} does not answer: ${messageOf(cause)}`, {
     object: address,
-    next: `check temporal.address in holdfast.yaml and that ${address} can be reached; to try Holdfast without a Temporal server: holdfast dev`,
+    next: `start it: holdfast up; with a Temporal server of your own, check temporal.address in holdfast.yaml and that ${address} can be reached`,
     cause,
   })
 }

@@ -13,7 +13,7 @@ const ENTRY = fileURLToPath(new URL('../../workers/holdfast.ts', import.meta.url
 const ANY_EXIT = Array.from({ length: 256 }, (_, code) => code)
 
 /** Long-running commands. Only the executable sets them up as in production. */
-const STANDALONE_COMMANDS = ['worker', 'dev']
+const STANDALONE_COMMANDS = ['worker', 'up']
 
 /** An environment that changes nothing, for a command that must run in its own process. */
 export const OWN_PROCESS = { HOLDFAST_LOG_LEVEL: 'warn' }
@@ -33,7 +33,7 @@ export async function holdfast(args: string[], env: Record<string, string> = {})
 async function runInProcess(args: string[]): Promise<CliResult> {
   const streams = catchStreams()
   const unsupported = () => Promise.reject(new Error('this command needs its own process'))
-  const code = await createProgram({ openServices, serve: unsupported, dev: unsupported }, streams).run(args)
+  const code = await createProgram({ openServices, serve: unsupported, up: unsupported }, streams).run(args)
   return { code, stdout: streams.stdout, stderr: streams.stderr }
 }
 

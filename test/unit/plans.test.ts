@@ -10,7 +10,7 @@ const ROOT = new URL('../../', import.meta.url)
 const at = (path: string) => new URL(path, ROOT)
 const read = (path: string) => readFileSync(at(path), 'utf8')
 const pages = readdirSync(at('docs/plans')).filter((name) => name !== 'README.md')
-const { command: program } = createProgram({ serve: async () => {}, dev: async () => {}, openServices: () => ({}) as never })
+const { command: program } = createProgram({ serve: async () => {}, up: async () => {}, openServices: () => ({}) as never })
 
 /** Matches one test reference in the third column. References are separated by "; ". */
 const TEST = /(?:; )?`(test\/[^`]+)` "([^"]+)"/g

@@ -71,7 +71,7 @@ describe('status', () => {
     await writeFile(config, configOf(limit))
     const asked = async (...options: string[]) => {
       const streams = catchStreams()
-      const program = createProgram({ serve: async () => {}, dev: async () => {}, openServices }, streams)
+      const program = createProgram({ serve: async () => {}, up: async () => {}, openServices }, streams)
       return { code: await program.run([...options, '--config', config, 'status', '--repo-only']), text: streams.stdout }
     }
     const json = await asked('--json')

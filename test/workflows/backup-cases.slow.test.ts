@@ -430,7 +430,7 @@ sources: { orders: { driver: postgres-logical, connection: "host=127.0.0.1", rep
   async function holdfast(...args: string[]) {
     const streams = catchStreams()
     const unused = async () => {}
-    const program = createProgram({ serve: unused, dev: unused, openServices }, streams)
+    const program = createProgram({ serve: unused, up: unused, openServices }, streams)
     const code = await program.run(['--config', join(dir, 'holdfast.yaml'), ...args])
     return { code, stdout: streams.stdout, stderr: streams.stderr }
   }

@@ -58,7 +58,7 @@ const services = {
 async function status(): Promise<(string | number)[]> {
   const streams = catchStreams()
   const unused = async () => {}
-  const program = createProgram({ serve: unused, dev: unused, openServices: () => services }, streams)
+  const program = createProgram({ serve: unused, up: unused, openServices: () => services }, streams)
   const exitCode = await program.run(['--config', file, '--json', 'status'])
   const { reasons = [] } = JSON.parse(streams.stdout) as { reasons?: { code: string }[] }
   return [exitCode, ...reasons.map(({ code }) => code)]

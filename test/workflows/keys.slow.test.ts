@@ -251,7 +251,7 @@ async function statusText(): Promise<string> {
   await writeFile(file, JSON.stringify({ ...configOf({ recipients: [next] }), temporal: stage.temporal }))
   const streams = catchStreams()
   const unused = async () => {}
-  await createProgram({ serve: unused, dev: unused, openServices }, streams).run(['--config', file, 'status'])
+  await createProgram({ serve: unused, up: unused, openServices }, streams).run(['--config', file, 'status'])
   return streams.stdout
 }
 

@@ -1,32 +1,48 @@
-/** Implements the long-running commands `worker`, `serve`, `mcp` and `dev`. */
+/** Implements the long-running commands `up`, `worker`, `serve` and `mcp`. */
+import { resolve } from 'node:path'
 import type { OptionValues } from 'commander'
 import { errors } from '../../core/errors.ts'
+import { plural } from '../../core/format.ts'
+import { VERSION } from '../../core/version.ts'
+import { redact } from '../../observability/redaction.ts'
+import { resolveStateDir } from '../../process/state-lock.ts'
+import { takeReadinessNotifier } from '../../process/systemd.ts'
+import { createSignInLink, findPageUrl, SIGN_IN_LINK_TERMS } from '../../server/sessions.ts'
 import { DEFAULT_WEB_PORT } from '../../server/urls.ts'
+import { planSchedules } from '../../temporal/schedules.ts'
 import type { CliCommand } from '../global-options-and-errors.ts'
-import { byOption, type CommandContext, parsePort, withServices } from '../context.ts'
+import { byOption, type CommandContext, getCurrentUser, type ListenOptions, parsePort, withServices } from '../context.ts'
 
 const READ_ONLY_NOTICE = 'Read only. To start backups and restores there: holdfast sign-in'
 
-/** Registers `worker`, `serve`, `mcp` and `dev`. */
+const toAbsolutePath = (path: string): string => resolve(path)
+
+const addListenOptions = (command: CliCommand): CliCommand =>
+  command
+    .option('--port <port>', 'port of the web UI', String(DEFAULT_WEB_PORT))
+    .option('--host <address>', 'address of the web UI (default: loopback only)')
+    .option('--tls-cert <file>', 'TLS certificate with its chain, in PEM format', toAbsolutePath)
+    .option('--tls-key <file>', 'private key of the certificate, in PEM format', toAbsolutePath)
+
+/** Adds the options of each command that can run as a service. `holdfast service install` accepts the same options. */
+export const ADD_SERVER_OPTIONS = {
+  up: (command: CliCommand) =>
+    addListenOptions(command)
+      .option('--state-dir <folder>', "folder for Temporal's state (default: state, next to the configuration)", toAbsolutePath)
+      .option('--ui-port <port>', 'also serve the Temporal UI, which has no sign-in, on this loopback port')
+      .option('--no-schedules', 'create no schedules and take no first backups, as after a total loss'),
+  worker: (command: CliCommand) => command.option('--roles <list>', 'comma-separated roles: control, data, host:<name>', 'control,data'),
+  serve: addListenOptions,
+}
+
+/** Registers `up`, `worker`, `serve` and `mcp`. */
 export function addServerCommands(program: CliCommand): void {
-  program
-    .command('worker')
-    .description('run a worker until it is stopped')
-    .option('--roles <list>', 'comma-separated roles: control, data, host:<name>', 'control,data')
-    .handle(({ wiring, options, output }, { roles }) =>
-      wiring.serve({
-        configFile: options.config,
-        roles,
-        onReady: (worker) => output.result(worker, [`Worker ${worker.roles} is connected to ${worker.address}. Ctrl-C stops it`]),
-      }),
-    )
-  program
-    .command('serve')
+  ADD_SERVER_OPTIONS.up(program.command('up'))
+    .description('run Temporal, a worker, the web UI and the schedules on this machine, until stopped')
+    .handle(runUp)
+  ADD_SERVER_OPTIONS.worker(program.command('worker')).description('run a worker until it is stopped').handle(runWorker)
+  ADD_SERVER_OPTIONS.serve(program.command('serve'))
     .description('serve the web UI, the API and the metrics until stopped')
-    .option('--port <port>', 'port to listen on', String(DEFAULT_WEB_PORT))
-    .option('--host <address>', 'address to listen on (default: loopback only)')
-    .option('--tls-cert <file>', 'TLS certificate with its chain, in PEM format')
-    .option('--tls-key <file>', 'private key of the certificate, in PEM format')
     .handle(runServer)
   program
     .command('mcp')
@@ -37,38 +53,71 @@ export function addServerCommands(program: CliCommand): void {
       const { serveStdin } = await import('../../server/mcp/server.ts')
       await withServices(context, (services, config) => serveStdin({ services, config, name, pageUrl }))
     })
-  program
-    .command('dev')
-    .description('run Temporal, a worker and the web UI together, to try Holdfast')
-    .option('--db-file <file>', "file for Temporal's state (default: in memory)")
-    .option('--ui-port <port>', "port of the Temporal UI (default: Temporal's port + 1000)")
-    .handle(runDev)
 }
 
-async function runServer(context: CommandContext, { host, port: portText, tlsCert: cert, tlsKey: key }: OptionValues): Promise<void> {
-  const port = parsePort(portText, { least: 0, next: `holdfast serve --port ${DEFAULT_WEB_PORT}` })
+/**
+ * Parses the options that say where the web UI listens.
+ *
+ * @throws INPUT_INVALID if the port is invalid, or only one of the TLS files is given.
+ */
+export function parseListenOptions({ host, port, tlsCert: cert, tlsKey: key }: OptionValues): ListenOptions {
   if ((cert === undefined) !== (key === undefined))
     throw errors.inputInvalid('--tls-cert and --tls-key must be used together', { next: 'give both, or leave both out' })
+  return { host, port: parsePort(port, { least: 0, next: `use a number, like --port ${DEFAULT_WEB_PORT}` }), tls: cert && { cert, key } }
+}
+
+function runUp({ wiring, options, output }: CommandContext, values: OptionValues): Promise<void> {
+  const notifyReady = takeReadinessNotifier()
+  // In a terminal, the JSON log would bury the messages for the user. The web UI shows failed runs.
+  process.env['HOLDFAST_LOG_LEVEL'] ||= notifyReady ? 'warn' : 'error'
+  return wiring.up({
+    configFile: options.config,
+    stateDir: resolveStateDir(options.config, values['stateDir']),
+    page: parseListenOptions(values),
+    uiPort: values['uiPort'] && parsePort(values['uiPort'], { next: 'holdfast up --ui-port 8233' }),
+    hasSchedules: values['schedules'],
+    report: (text) => process.stderr.write(`${options.json ? JSON.stringify({ message: redact(text) }) : redact(text)}\n`),
+    async onReady({ config, ...info }) {
+      const { address } = config.temporal
+      const sources = Object.keys(config.sources).length
+      const schedules = values['schedules'] ? planSchedules(config).length : 0
+      // A service prints no link, because more people can read the journal than the configuration.
+      const link = notifyReady
+        ? undefined
+        : await createSignInLink(config.access, { name: getCurrentUser(), pageUrl: await findPageUrl(config) })
+      output.result({ ...info, signInUrl: link?.url, address, sources, schedules }, [
+        `Holdfast ${VERSION} is up with ${plural(sources, 'source')} and ${plural(schedules, 'schedule')}. It reloads ${options.config} when you save it.`,
+        `Page:      ${info.pageUrl}`,
+        `Sign in:   ${link ? `${link.url} (${SIGN_IN_LINK_TERMS})` : 'holdfast sign-in prints a link'}`,
+        `Temporal:  ${address}${info.uiUrl ? ` and ${info.uiUrl}` : ''}, open to all users of this machine; state in ${info.stateFile}`,
+        notifyReady ? undefined : 'Ctrl-C stops it. To keep it running, also after a reboot: holdfast service install',
+      ])
+      await notifyReady?.()
+    },
+  })
+}
+
+function runWorker({ wiring, options, output }: CommandContext, { roles }: OptionValues): Promise<void> {
+  const notifyReady = takeReadinessNotifier()
+  return wiring.serve({
+    configFile: options.config,
+    roles,
+    async onReady(worker) {
+      output.result(worker, [`Worker ${worker.roles} is connected to ${worker.address}. Ctrl-C stops it`])
+      await notifyReady?.()
+    },
+  })
+}
+
+async function runServer(context: CommandContext, values: OptionValues): Promise<void> {
+  const listenOptions = parseListenOptions(values)
+  const notifyReady = takeReadinessNotifier()
   // Imported lazily, so that other commands do not load Fastify.
   const { servePage } = await import('../../server/listen.ts')
   await withServices(context, (services, config) =>
-    servePage({ services, config, port, host, tls: cert && key ? { cert, key } : undefined }, ({ url, canAct }) =>
-      context.output.result({ url, canAct }, [`${url}   Ctrl-C stops it`, canAct ? undefined : READ_ONLY_NOTICE]),
-    ),
+    servePage({ services, config, ...listenOptions }, async ({ url, canAct }) => {
+      context.output.result({ url, canAct }, [`${url}   Ctrl-C stops it`, canAct ? undefined : READ_ONLY_NOTICE])
+      await notifyReady?.()
+    }),
   )
-}
-
-function runDev({ wiring, options, output }: CommandContext, { dbFile, uiPort }: OptionValues): Promise<void> {
-  return wiring.dev({
-    configFile: options.config,
-    dbFile,
-    uiPort: uiPort === undefined ? undefined : parsePort(uiPort, { next: 'holdfast dev --ui-port 8233' }),
-    onReady: (info) =>
-      output.result(info, [
-        `Page:        ${info.pageUrl}`,
-        `Temporal UI: ${info.uiUrl}`,
-        info.canAct ? undefined : READ_ONLY_NOTICE,
-        `The worker is ready (${info.roles}). Ctrl-C stops everything`,
-      ]),
-  })
 }

@@ -11,7 +11,7 @@ import { UPDATES } from '../../../src/contract/updates-and-signals.ts'
 import { EXIT } from '../../../src/core/errors.ts'
 import { holdfast } from './support.ts'
 
-const { command: program } = createProgram({ serve: async () => {}, dev: async () => {}, openServices: () => ({}) as never })
+const { command: program } = createProgram({ serve: async () => {}, up: async () => {}, openServices: () => ({}) as never })
 const NOWHERE = ['--config', '/nowhere/holdfast.yaml']
 
 const listCommands = (command: Command): Command[] => command.commands.flatMap((inner) => [inner, ...listCommands(inner)])

@@ -17,7 +17,7 @@ const MENTION = /(?:(?<![\w./-])|(?<=scripts\/))holdfast(?: --config \S+)? ([a-z
 /** Names of database sessions, and SQL or Redis statements about a schema or user named `holdfast`. */
 const NOT_COMMANDS = ['watchdog', 'check', 'on', 'to']
 
-const { command: program } = createProgram({ serve: async () => {}, dev: async () => {}, openServices: () => ({}) as never })
+const { command: program } = createProgram({ serve: async () => {}, up: async () => {}, openServices: () => ({}) as never })
 
 function findUnknownCommands(text: string): string[] {
   return [...text.matchAll(MENTION)].flatMap(([mention, name = '', subcommand]) => {

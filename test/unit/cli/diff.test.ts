@@ -73,7 +73,7 @@ async function holdfast(...args: string[]): Promise<{ code: number; stdout: stri
   const unused = async () => {
     throw new Error('started')
   }
-  const code = await createProgram({ serve: unused, dev: unused, openServices }, streams).run(['--config', configFile, ...args])
+  const code = await createProgram({ serve: unused, up: unused, openServices }, streams).run(['--config', configFile, ...args])
   return { code, stdout: streams.stdout, stderr: streams.stderr }
 }
 

@@ -183,7 +183,7 @@ describe('a forged recovery point', () => {
       ['status', '--repo-only'],
     ]) {
       const streams = catchStreams()
-      const code = await createProgram({ serve: async () => {}, dev: async () => {}, openServices }, streams).run([
+      const code = await createProgram({ serve: async () => {}, up: async () => {}, openServices }, streams).run([
         ...verb,
         '--json',
         '--config',

@@ -47,7 +47,7 @@ async function run(...args: string[]) {
   const unused = async () => {
     throw new Error('started')
   }
-  const program = createProgram({ serve: unused, dev: unused, openServices: async (config) => openServices(config) }, streams)
+  const program = createProgram({ serve: unused, up: unused, openServices: async (config) => openServices(config) }, streams)
   const code = await program.run(['--config', join(dir, 'holdfast.yaml'), ...args])
   return { code, stdout: streams.stdout, stderr: streams.stderr }
 }

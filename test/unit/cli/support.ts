@@ -29,6 +29,6 @@ export async function holdfast(...args: string[]): Promise<{ code: number; stdou
   const openServices = () => {
     throw new Error('opened')
   }
-  const code = await createProgram({ serve: unused, dev: unused, openServices }, streams).run(args)
+  const code = await createProgram({ serve: unused, up: unused, openServices }, streams).run(args)
   return { code, stdout: streams.stdout, stderr: streams.stderr }
 }

@@ -60,7 +60,7 @@ archives: { shop: { repository: hot } }
 async function holdfast(...args: string[]) {
   const streams = catchStreams()
   const unused = async () => {}
-  const code = await createProgram({ serve: unused, dev: unused, openServices }, streams).run(['--config', configFile, ...args])
+  const code = await createProgram({ serve: unused, up: unused, openServices }, streams).run(['--config', configFile, ...args])
   return { code, output: streams.stdout + streams.stderr }
 }
 

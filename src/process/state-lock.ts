@@ -1,0 +1,68 @@
+/** The lock that allows one `holdfast up` per state directory. The kernel releases it when its holder exits, even after SIGKILL. */
+import { type FileHandle, mkdir, open, readFile } from 'node:fs/promises'
+import { dirname, join, resolve } from 'node:path'
+import { errors, messageOf } from '../core/errors.ts'
+import { ifMissing } from '../repository/stores/missing-files.ts'
+import { launch } from './launch.ts'
+
+const LOCK_FILE = 'up.lock'
+
+/** The process that holds the lock. */
+export interface LockHolder {
+  pid: number
+  /** The address of the web UI. Absent while the process is starting. */
+  pageUrl?: string
+}
+
+export interface StateLock {
+  /** Records the address of the web UI, for `findLockHolder`. */
+  announce(pageUrl: string): Promise<void>
+  release(): Promise<void>
+}
+
+/** Returns the absolute path of the state directory. The default is `state`, next to the configuration file. */
+export const resolveStateDir = (configFile: string, stateDir?: string): string => resolve(stateDir ?? join(dirname(configFile), 'state'))
+
+/**
+ * Creates the state directory if it is missing, and locks it.
+ *
+ * @throws BUSY if another process holds the lock.
+ * @throws PERMISSION_DENIED if the directory is not writable.
+ */
+export async function lockStateDir(dir: string): Promise<StateLock> {
+  const file = await mkdir(dir, { recursive: true, mode: 0o700 })
+    .then(() => open(join(dir, LOCK_FILE), 'a', 0o600))
+    .catch((cause: unknown) => {
+      const next = 'run holdfast up as the owner of this folder, or choose another folder with --state-dir'
+      throw errors.permissionDenied(`Cannot write to the state folder ${dir}: ${messageOf(cause)}`, { object: dir, next, cause })
+    })
+  // Wait briefly, because `findLockHolder` takes the lock for a moment.
+  if (!(await tryLock(file, ['--wait', '1']))) {
+    await file.close()
+    const { pid, pageUrl } = (await findLockHolder(dir)) ?? {}
+    throw errors.busy(`holdfast up is already running with ${dir}${pid ? `, as process ${pid}` : ''}`, {
+      object: dir,
+      next: `${pageUrl ? `open ${pageUrl}, or ` : ''}stop it first: Ctrl-C in its terminal, or sudo systemctl stop holdfast`,
+    })
+  }
+  const announce = async (pageUrl?: string) => {
+    await file.truncate()
+    await file.write(`${process.pid} ${pageUrl ?? ''}`)
+  }
+  await announce()
+  return { announce, release: () => file.close() }
+}
+
+/** Returns the process that holds the lock of a state directory, or undefined if the lock is free. */
+export async function findLockHolder(dir: string): Promise<LockHolder | undefined> {
+  const path = join(dir, LOCK_FILE)
+  const file = await open(path, 'r').catch(ifMissing(undefined))
+  if (!file || (await tryLock(file, ['--nonblock']).finally(() => file.close()))) return undefined
+  const [, pid, pageUrl] = /^([1-9]\d*) (\S+)?$/.exec(await readFile(path, 'utf8')) ?? []
+  return pid ? { pid: Number(pid), pageUrl } : undefined
+}
+
+/** Node has no flock(2). The lock that flock(1) takes on an inherited descriptor lasts until this process closes the file. */
+async function tryLock(file: FileHandle, args: string[]): Promise<boolean> {
+  return (await launch({ program: 'flock', args: [...args, '0'] }, [file.fd, 'ignore', 'ignore']).exited).code === 0
+}

@@ -1,0 +1,175 @@
+/** Runs the Temporal server of `holdfast up`: a child process on the loopback interface, with its state in a SQLite file. */
+import { readFile, rm, writeFile } from 'node:fs/promises'
+import { join } from 'node:path'
+import type { Client } from '@temporalio/client'
+import { errors, type HoldfastError } from '../core/errors.ts'
+import { quoteShellArg } from '../core/shell.ts'
+import { markerEnv, stopMarked } from '../process/find-processes.ts'
+import { run, startDaemon } from '../process/run.ts'
+import { isPortOpen, until } from '../process/wait.ts'
+import { ensureTemporal } from '../programs/required-programs.ts'
+import { pathExists } from '../repository/stores/missing-files.ts'
+import { connectClient, type TemporalEndpoint } from './connection.ts'
+import { registerSearchAttributes } from './search-attributes.ts'
+
+const STARTUP_TIMEOUT_MS = 120_000
+const DAY_SECONDS = 86_400
+/** How long finished runs are kept. The status must still show the failure of a weekly verification. */
+const RETENTION_DAYS = 14
+
+/** Temporal's dynamic configuration, with values as JSON. The defaults are made for clusters. */
+const DYNAMIC_CONFIG = {
+  'matching.numTaskqueueReadPartitions': '1',
+  'matching.numTaskqueueWritePartitions': '1',
+}
+
+export interface EmbeddedServerOptions extends TemporalEndpoint {
+  /** The directory for the state file and the log. The caller must hold its lock. */
+  stateDir: string
+  /** The port of the Temporal UI. If absent, the UI is disabled. */
+  uiPort?: number
+  signal: AbortSignal
+}
+
+export interface EmbeddedServer {
+  client: Client
+  stateFile: string
+  /** True if the state file did not exist before this start. */
+  isStateNew: boolean
+  uiUrl?: string
+  /** Resolves with an error to report when the server has exited. */
+  exited: Promise<HoldfastError>
+  /** Closes the client and stops the server. */
+  stop(): Promise<void>
+}
+
+/**
+ * Starts the server, and waits until its namespace is ready for Holdfast's workflows. The kernel stops the server if this process dies.
+ *
+ * @throws CONFIG_INVALID if the address is not a loopback address.
+ * @throws BUSY if a port is in use.
+ * @throws INTEGRITY if the state file is corrupt.
+ * @throws TEMPORAL_UNREACHABLE if the server exits during start-up.
+ */
+export async function startEmbeddedServer(options: EmbeddedServerOptions): Promise<EmbeddedServer> {
+  const { address, namespace, stateDir, uiPort, signal } = options
+  const { ip, port } = parseLoopbackAddress(address)
+  const program = await ensureTemporal({ signal })
+  const [stateFile, logFile] = [join(stateDir, 'temporal.db'), join(stateDir, 'temporal.log')]
+  // The server of a killed `holdfast up` may still be shutting down.
+  await stopMarked(stateFile)
+  await requireFreePort(ip, port, 'if it is a Temporal server, use holdfast worker; otherwise change temporal.address in holdfast.yaml')
+  if (uiPort) await requireFreePort(ip, uiPort, 'choose another port with --ui-port')
+  const isStateNew = await prepareStateFile(stateFile)
+  const args = [
+    ...['server', 'start-dev', '--ip', ip, '--port', String(port), '--namespace', namespace, '--log-level', 'error'],
+    ...['--db-filename', stateFile, '--sqlite-pragma', 'journal_mode=WAL'],
+    ...(uiPort ? ['--ui-port', String(uiPort)] : ['--headless']),
+    ...Object.entries(DYNAMIC_CONFIG).flatMap(([name, value]) => ['--dynamic-config-value', `${name}=${value}`]),
+  ]
+  await rm(logFile, { force: true })
+  const daemon = await startDaemon({ program, args, env: markerEnv(stateFile) }, { logFile })
+  const exited = daemon.exited.then(() => serverExitedError(stateFile, logFile))
+  try {
+    const client = await connectWhenReady(options, exited)
+    await rm(incompleteMarker(stateFile), { force: true })
+    const uiUrl = uiPort ? `http://${address.replace(/\d+$/, String(uiPort))}` : undefined
+    return { client, stateFile, isStateNew, uiUrl, exited, stop: () => client.connection.close().finally(() => daemon.stop()) }
+  } catch (error) {
+    await daemon.stop()
+    throw error
+  }
+}
+
+function parseLoopbackAddress(address: string): { ip: string; port: number } {
+  const [, host, port] = /^(127\.[\d.]+|localhost|\[::1\]):(\d+)$/.exec(address) ?? []
+  if (host) return { ip: host === 'localhost' ? '127.0.0.1' : host.replace(/[[\]]/g, ''), port: Number(port) }
+  throw errors.configInvalid(`Cannot start Temporal at ${address}: holdfast up starts it on the loopback interface only`, {
+    object: address,
+    next: 'set temporal.address to 127.0.0.1:7233; to use the server at that address, run holdfast worker and holdfast serve',
+  })
+}
+
+async function requireFreePort(ip: string, port: number, next: string): Promise<void> {
+  const object = `${ip}:${port}`
+  if (await isPortOpen(ip, port)) throw errors.busy(`Cannot start Temporal: another program listens on ${object}`, { object, next })
+}
+
+/** Returns the path of a file that exists while Temporal creates its schema. Temporal cannot start on a partly created schema. */
+const incompleteMarker = (stateFile: string): string => `${stateFile}.incomplete`
+
+/** Checks an existing state file, or prepares the creation of a new one. Returns true if the file will be new. */
+async function prepareStateFile(file: string): Promise<boolean> {
+  if ((await pathExists(file)) && !(await pathExists(incompleteMarker(file)))) {
+    await checkStateFile(file)
+    return false
+  }
+  await writeFile(incompleteMarker(file), '')
+  for (const suffix of ['', '-wal', '-shm']) await rm(`${file}${suffix}`, { force: true })
+  return true
+}
+
+const QUICK_CHECK = `
+  try {
+    const database = new (require('node:sqlite').DatabaseSync)(process.argv[1])
+    database.prepare('select 1 from namespaces').get()
+    console.log(database.prepare('pragma quick_check(1)').get().quick_check)
+  } catch (error) {
+    console.log(error.message)
+  }`
+
+/**
+ * Temporal starts on a partly corrupt file, and then fails only the affected workflows and schedules. The check runs in a child process,
+ * because `node:sqlite` blocks and prints a warning that it is experimental.
+ */
+async function checkStateFile(file: string): Promise<void> {
+  const { stdout } = await run({ program: process.execPath, args: ['--eval', QUICK_CHECK, file] })
+  const verdict = stdout.trim().split('\n').at(-1)
+  if (verdict === 'ok') return
+  throw errors.integrity(`Cannot use Temporal's state file ${file}: ${verdict}`, { object: file, next: describeReset(file) })
+}
+
+const describeReset = (file: string): string =>
+  `start again after mv ${quoteShellArg(file)} ${quoteShellArg(`${file}.old`)}. This loses the history of runs, but no backups`
+
+async function connectWhenReady({ address, namespace, signal }: EmbeddedServerOptions, exited: Promise<Error>): Promise<Client> {
+  const { ip, port } = parseLoopbackAddress(address)
+  let failure: Error | undefined
+  void exited.then((error) => {
+    failure = error
+  })
+  const connect = async () => {
+    if (failure) throw failure
+    const client = (await isPortOpen(ip, port)) && (await connectClient({ address, namespace }).catch(() => undefined))
+    if (!client) return undefined
+    try {
+      await prepareNamespace(client)
+      return client
+    } catch {
+      // The server accepts connections before it has loaded its namespaces.
+      await client.connection.close()
+      return undefined
+    }
+  }
+  return until(connect, { timeoutMs: STARTUP_TIMEOUT_MS, label: `Temporal on ${address}`, signal })
+}
+
+async function prepareNamespace(client: Client): Promise<void> {
+  const { namespace } = client.options
+  const { config } = await client.workflowService.describeNamespace({ namespace })
+  // Replace only Temporal's default, so that users can set their own retention.
+  const retention = config?.workflowExecutionRetentionTtl?.seconds
+  if (retention?.equals(DAY_SECONDS)) {
+    const workflowExecutionRetentionTtl = { seconds: retention.multiply(RETENTION_DAYS) }
+    await client.workflowService.updateNamespace({ namespace, config: { workflowExecutionRetentionTtl } })
+  }
+  await registerSearchAttributes(client)
+}
+
+async function serverExitedError(stateFile: string, logFile: string): Promise<HoldfastError> {
+  const lastLine = (await readFile(logFile, 'utf8').catch(() => '')).trim().split('\n').at(-1)
+  return errors.temporalUnreachable(`The Temporal server exited. The last line of its log is: ${lastLine}`, {
+    object: logFile,
+    next: `read ${logFile}. If it blames the database, ${describeReset(stateFile)}`,
+  })
+}

@@ -1,0 +1,79 @@
+/** Takes and verifies the first backup of each source that has no recovery point. */
+import { type Client, WorkflowNotFoundError } from '@temporalio/client'
+import type { Config, SourceConfig } from '../config/schema.ts'
+import type { WorkflowInput } from '../contract/inputs.ts'
+import { CONTROL_QUEUE } from '../contract/queues-and-roles.ts'
+import type { BackupResult } from '../contract/results.ts'
+import { formatBytes } from '../core/format.ts'
+import { getWindowState, parseDateRange, parseWeeklyWindow } from '../core/time-windows.ts'
+import { createSemaphore } from '../repository/stream/semaphore.ts'
+import { toFailure } from './runs/convert-failure.ts'
+
+const CONCURRENCY = 2
+
+export interface FirstBackupOptions {
+  client: Client
+  /** Returns the current configuration, which may change while sources wait for their turn. */
+  getConfig(): Config
+  hasRecoveryPoint(source: string): Promise<boolean>
+  /** Receives a message for the user when a backup starts or ends. */
+  report(message: string): void
+  /** Stops waiting for backups. Runs that have started continue in Temporal. */
+  signal: AbortSignal
+}
+
+/**
+ * Returns a function that queues the first backups of the current configuration. It is idempotent, also across restarts, because each
+ * source's run has a fixed workflow ID. A failed backup is retried at the next call.
+ */
+export function createFirstBackupQueue(options: FirstBackupOptions): () => void {
+  const { getConfig, report, signal } = options
+  const slots = createSemaphore(CONCURRENCY)
+  const queued = new Set<string>()
+  const enqueue = async (source: string) => {
+    queued.add(source)
+    try {
+      await slots.run(() => options.client.withAbortSignal(signal, () => backUpIfNew(source, options)))
+    } catch (error) {
+      const { message, next } = toFailure(error)
+      if (!signal.aborted) report(`${source}: cannot take the first backup: ${message}\n  next: ${next}`)
+    } finally {
+      queued.delete(source)
+    }
+  }
+  return () => {
+    for (const source of Object.keys(getConfig().sources)) if (!queued.has(source)) void enqueue(source)
+  }
+}
+
+async function backUpIfNew(source: string, { client, getConfig, hasRecoveryPoint, report, signal }: FirstBackupOptions): Promise<void> {
+  const settings = getConfig().sources[source]
+  if (!settings || signal.aborted) return
+  const workflowId = `backup/${source}/first`
+  // Check the run before the repository. In the opposite order, a run that finishes between the checks would be repeated.
+  if (!(await isRunning(client, workflowId))) {
+    if (await hasRecoveryPoint(source)) return
+    if (!isWindowOpen(settings)) return report(`${source}: its backup window is closed, so its schedule will take the first backup`)
+    const input: WorkflowInput<'backup'> = { source, description: 'first backup', verify: 'full' }
+    await client.workflow.start('backup', { taskQueue: CONTROL_QUEUE, workflowId, args: [input] })
+  }
+  report(`${source}: taking and verifying the first backup`)
+  const { verification, sizeBytes, warnings }: BackupResult = await client.workflow.getHandle(workflowId).result()
+  const outcome = verification?.ok ? 'verified' : 'stored, but NOT verified'
+  report([`${source}: the first backup is ${outcome} (${formatBytes(sizeBytes)})`, ...warnings].join('\n  warning: '))
+}
+
+async function isRunning(client: Client, workflowId: string): Promise<boolean> {
+  try {
+    return (await client.workflow.getHandle(workflowId).describe()).status.name === 'RUNNING'
+  } catch (error) {
+    if (error instanceof WorkflowNotFoundError) return false
+    throw error
+  }
+}
+
+function isWindowOpen({ windows }: SourceConfig): boolean {
+  if (!windows) return true
+  const { open, closed, timezone } = windows
+  return getWindowState({ open: open.map(parseWeeklyWindow), closed: closed.map(parseDateRange), timezone }, new Date()).open
+}

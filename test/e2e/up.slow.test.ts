@@ -1,0 +1,181 @@
+/** Tests `holdfast up` through one installation's life: first start, reloads, a kill, and the loss of Temporal's state. */
+import { spawn } from 'node:child_process'
+import { once } from 'node:events'
+import { mkdtemp, open, readFile, rename, rm, writeFile } from 'node:fs/promises'
+import { tmpdir } from 'node:os'
+import { join } from 'node:path'
+import { afterAll, beforeAll, describe, expect, it } from 'vitest'
+import { parse, stringify } from 'yaml'
+import { freePort } from '../../scripts/toolbox/ports.ts'
+import { listMarkedPids } from '../../src/process/find-processes.ts'
+import { isPortOpen, until } from '../../src/process/wait.ts'
+import { connectClient } from '../../src/temporal/connection.ts'
+import { answer, refusal } from '../support/cli.ts'
+
+const ENTRY = join(import.meta.dirname, '../../workers/holdfast.ts')
+const WAIT = { timeout: 120_000, interval: 200 }
+
+let dir: string
+let file: string
+let base: object
+let ports: { temporal: number; page: number; ui: number }
+let up: Awaited<ReturnType<typeof startUp>>
+
+/** A source whose backup counts its starts in `<name>.starts`, and waits while the file `<name>.hold` exists. */
+function createSource(name: string, settings: object = {}) {
+  const path = join(dir, name)
+  const commands = {
+    backup: ['sh', '-c', `echo >> ${path}.starts; while [ -e ${path}.hold ]; do sleep 0.1; done; echo data`],
+    restore: ['sh', '-c', 'cat > "$HOLDFAST_DIR/data"'],
+    verify: ['sh', '-c', 'grep -q data "$HOLDFAST_DIR/data" && echo ok contents'],
+  }
+  const schedules = { scheduled: { calendar: 'Sun 03:00' } }
+  return { [name]: { driver: 'command', commands, repository: 'hot', scratchDir: dir, schedules, ...settings } }
+}
+const countStarts = async (name: string) => (await readFile(join(dir, `${name}.starts`), 'utf8').catch(() => '')).length
+
+/** Saves the configuration as many editors do: by replacing the file. */
+async function save(sources: object, settings: object = {}): Promise<void> {
+  await writeFile(`${file}.new`, stringify({ ...base, sources, ...settings }))
+  await rename(`${file}.new`, file)
+}
+
+const upArgs = () => ['up', '--config', file, '--port', String(ports.page)]
+const pageUrl = () => `http://127.0.0.1:${ports.page}`
+const listSchedules = async () => (await answer<{ unchanged: string[] }>(['apply', '--dry-run', '--config', file])).unchanged
+
+async function startUp(...args: string[]) {
+  const child = spawn(process.execPath, [ENTRY, ...upArgs(), ...args], { env: { ...process.env, HOLDFAST_LOG_LEVEL: '' } })
+  const closed = once(child, 'close')
+  let output = ''
+  for (const stream of [child.stdout, child.stderr])
+    stream.on('data', (chunk) => {
+      output += chunk
+    })
+  const waitFor = (text: string) => expect.poll(() => output, WAIT).toContain(text)
+  await until(() => output.includes('Ctrl-C') || child.exitCode !== null, { timeoutMs: 180_000, label: 'holdfast up to be ready' })
+  expect(child.exitCode, output).toBeNull()
+  const stop = (signal: NodeJS.Signals) => {
+    child.kill(signal)
+    return closed.then(([code]) => code)
+  }
+  return { pid: child.pid, output: () => output, waitFor, stop, closed }
+}
+
+beforeAll(async () => {
+  dir = await mkdtemp(join(tmpdir(), 'holdfast-up-'))
+  file = join(dir, 'holdfast.yaml')
+  ports = { temporal: await freePort(), page: await freePort(), ui: await freePort() }
+  await answer(['init', '--no-connection', '--config', file])
+  base = { ...parse(await readFile(file, 'utf8')), temporal: { address: `127.0.0.1:${ports.temporal}` } }
+  await save(createSource('first'))
+})
+afterAll(async () => {
+  await up?.stop('SIGTERM')
+  await rm(dir, { recursive: true, force: true })
+})
+
+describe('holdfast up', { timeout: 400_000 }, () => {
+  let cookie: string
+  const listPageSources = async () => {
+    const response = await fetch(`${pageUrl()}/api/v1/status`, { headers: { cookie } })
+    return ((await response.json()) as { sources: { source: string }[] }).sources.map(({ source }) => source)
+  }
+
+  it('prints five lines, applies the schedules and verifies a first backup', async () => {
+    up = await startUp()
+    await up.waitFor('the first backup is')
+    expect(up.output().trim().split('\n')).toEqual([
+      expect.stringMatching(/^Holdfast \S+ is up with 1 source and 2 schedules\./),
+      `Page:      ${pageUrl()}`,
+      expect.stringContaining(`Sign in:   ${pageUrl()}/sign-in/link?code=`),
+      expect.stringContaining('open to all users of this machine'),
+      expect.stringContaining('holdfast service install'),
+      'first: taking and verifying the first backup',
+      expect.stringMatching(/^first: the first backup is verified/),
+    ])
+    expect(await listSchedules()).toEqual(['holdfast/first/scheduled', 'holdfast/keys'])
+    const client = await connectClient({ address: `127.0.0.1:${ports.temporal}`, namespace: 'default' })
+    const { config } = await client.workflowService.describeNamespace({ namespace: 'default' }).finally(() => client.connection.close())
+    expect(Number(config?.workflowExecutionRetentionTtl?.seconds)).toBe(14 * 86_400)
+
+    const body = new URLSearchParams({ code: /code=(\S+)/.exec(up.output())?.[1] ?? '' })
+    const signedIn = await fetch(`${pageUrl()}/sign-in/link`, { method: 'POST', body, redirect: 'manual' })
+    cookie = signedIn.headers.getSetCookie()[0]?.split(';')[0] ?? ''
+    expect(await listPageSources()).toEqual(['first'])
+  })
+
+  it('refuses a second instance, and names the first', async () => {
+    const message = expect.stringContaining(`process ${up.pid}`)
+    expect(await refusal(upArgs())).toMatchObject({ code: 'BUSY', message, next: expect.stringContaining(pageUrl()) })
+  })
+
+  it('backs up added sources two at a time, and finishes a running backup whose source is removed', async () => {
+    for (const name of ['slow', 'remote']) await writeFile(join(dir, `${name}.hold`), '')
+    const kept = { ...createSource('first'), ...createSource('remote', { host: 'here' }) }
+    await save({ ...kept, ...createSource('slow'), ...createSource('queued') })
+    await expect.poll(() => Promise.all(['slow', 'remote'].map(countStarts)), WAIT).toEqual([1, 1])
+    expect(up.output()).not.toContain('queued:')
+
+    const events = await fetch(`${pageUrl()}/events`, { headers: { cookie, accept: 'text/event-stream' } })
+    await save({ ...kept, ...createSource('queued') })
+    // The stream must end, so that the browser reconnects and follows the new configuration.
+    await expect(events.text()).rejects.toThrow()
+    await up.waitFor('3 sources, 4 schedules')
+    for (const name of ['slow', 'remote']) await rm(join(dir, `${name}.hold`))
+    for (const name of ['slow', 'remote', 'queued']) await up.waitFor(`${name}: the first backup is verified`)
+    expect(await Promise.all(['first', 'slow', 'remote', 'queued'].map(countStarts))).toEqual([1, 1, 1, 1])
+    expect(await listPageSources()).toEqual(['first', 'remote', 'queued'])
+  })
+
+  it('reports an invalid file or a changed Temporal address, and keeps the old configuration', async () => {
+    await save(createSource('first', { repository: 'missing' }))
+    await up.waitFor(`The previous configuration stays in use: ${file} has one problem`)
+    await save(createSource('first'), { temporal: { address: '127.0.0.1:1' } })
+    await up.waitFor('cannot change while holdfast up runs')
+    expect(await listPageSources()).toEqual(['first', 'remote', 'queued'])
+    await save(createSource('first'))
+    await up.waitFor('1 source, 2 schedules')
+    expect((await fetch(`${pageUrl()}/sources/first/restore`, { headers: { cookie }, redirect: 'manual' })).status).toBe(200)
+  })
+
+  it('leaves no Temporal server after SIGKILL, and continues with its state', async () => {
+    await up.stop('SIGKILL')
+    await expect.poll(() => isPortOpen('127.0.0.1', ports.temporal), WAIT).toBe(false)
+    up = await startUp('--no-schedules', '--ui-port', String(ports.ui))
+    expect(await listSchedules()).toEqual(['holdfast/first/scheduled', 'holdfast/keys'])
+    expect((await fetch(`http://127.0.0.1:${ports.ui}`)).status).toBe(200)
+    expect(await up.stop('SIGINT'), up.output()).toBe(0)
+    expect(up.output().trim().split('\n')).toHaveLength(5)
+    for (const port of Object.values(ports)) expect(await isPortOpen('127.0.0.1', port)).toBe(false)
+  })
+
+  it('refuses a corrupt state file, and continues from the repository without it', async () => {
+    const stateFile = join(dir, 'state/temporal.db')
+    await rm(`${stateFile}-wal`, { force: true })
+    const handle = await open(stateFile, 'r+')
+    await handle.write(Buffer.alloc(100_000, 1), 0, 100_000, 8192).finally(() => handle.close())
+    expect(await refusal(upArgs())).toMatchObject({ code: 'INTEGRITY', object: stateFile, next: expect.stringContaining('mv ') })
+
+    await rename(stateFile, `${stateFile}.old`)
+    await save({ ...createSource('first'), ...createSource('last') })
+    up = await startUp()
+    await up.waitFor('Lost: the list of runs')
+    await up.waitFor('last: the first backup is verified')
+    expect(await countStarts('first')).toBe(1)
+    expect(await listSchedules()).toContain('holdfast/first/scheduled')
+    expect(await answer(['verify', 'first', '--config', file])).toMatchObject({ ok: true })
+  })
+
+  it('exits with an error if Temporal dies', async () => {
+    const [temporalPid] = await listMarkedPids(join(dir, 'state/temporal.db'))
+    process.kill(Number(temporalPid), 'SIGKILL')
+    expect(await up.closed).toEqual([8, null])
+    expect(up.output()).toContain('The Temporal server exited')
+  })
+
+  it('refuses a Temporal address on another machine', async () => {
+    await save(createSource('first'), { temporal: { address: 'temporal.example.com:7233' } })
+    expect(await refusal(upArgs())).toMatchObject({ code: 'CONFIG_INVALID', exitCode: 2, next: expect.stringContaining('holdfast worker') })
+  })
+})

@@ -1,0 +1,152 @@
+/** Implements `holdfast up`: an embedded Temporal server, a worker with all roles, the web UI and the schedules, in one process tree. */
+import { once } from 'node:events'
+import type { UpOptions } from '../src/cli/context.ts'
+import { loadConfig } from '../src/config/load.ts'
+import type { Config } from '../src/config/schema.ts'
+import { watchConfigFile } from '../src/config/watch.ts'
+import { errors } from '../src/core/errors.ts'
+import { plural } from '../src/core/format.ts'
+import { lockStateDir } from '../src/process/state-lock.ts'
+import { ensureBackupPrograms } from '../src/programs/required-programs.ts'
+import { type RunningWebServer, startWebServer } from '../src/server/listen.ts'
+import { listRecoveryPoints } from '../src/status/list-points.ts'
+import { listRequiredQueues } from '../src/status/task-queues.ts'
+import { type EmbeddedServer, startEmbeddedServer } from '../src/temporal/embedded-server.ts'
+import { createFirstBackupQueue } from '../src/temporal/first-backups.ts'
+import { toFailure } from '../src/temporal/runs/convert-failure.ts'
+import { planSchedules, reconcileSchedules } from '../src/temporal/schedules.ts'
+import { openServices } from './services.ts'
+import { installRuntime, parseRoles, type RunningWorker, startWorker, type WorkerRoles } from './worker.ts'
+
+/** The running parts, and the configuration that they currently use. */
+interface Installation {
+  config: Config
+  temporal: EmbeddedServer
+  worker: RunningWorker
+  page: RunningWebServer
+}
+
+/**
+ * Runs until SIGINT or SIGTERM, and applies each change of the configuration file.
+ *
+ * @throws BUSY if another `holdfast up` uses the state directory, or a port is in use.
+ * @throws TEMPORAL_UNREACHABLE if the Temporal server exits.
+ */
+export async function up(options: UpOptions): Promise<void> {
+  const stopping = new AbortController()
+  const stop = () => stopping.abort()
+  for (const signal of ['SIGINT', 'SIGTERM'] as const) process.on(signal, stop)
+  const cleanups: (() => Promise<void>)[] = []
+  try {
+    await runUntilStopped(options, stopping.signal, cleanups)
+  } catch (error) {
+    if (!stopping.signal.aborted) throw error
+  } finally {
+    stop()
+    for (const cleanUp of cleanups.toReversed())
+      await cleanUp().catch((error: unknown) => options.report(describeFailure('Cannot shut down cleanly', error)))
+    for (const signal of ['SIGINT', 'SIGTERM'] as const) process.off(signal, stop)
+  }
+}
+
+/** Starts all parts, and appends a function to `cleanups` for each. */
+async function runUntilStopped(options: UpOptions, signal: AbortSignal, cleanups: (() => Promise<void>)[]): Promise<void> {
+  const { configFile, stateDir, uiPort, report } = options
+  const stopped = once(signal, 'abort')
+  // Watch before loading, so that a change during start-up is not missed.
+  const changes = await watchConfigFile(configFile, signal)
+  const config = await loadConfig(configFile)
+  const lock = await lockStateDir(stateDir)
+  cleanups.push(lock.release)
+  await ensureBackupPrograms({ signal })
+  const temporal = await startEmbeddedServer({ ...config.temporal, stateDir, uiPort, signal })
+  cleanups.push(temporal.stop)
+  const { client, stateFile, uiUrl } = temporal
+  if (options.hasSchedules) await reconcileSchedules(client, config, { dryRun: false })
+  installRuntime()
+  const worker = await startWorker(config, listAllRoles(config))
+  cleanups.push(worker.stop)
+  const page = await startWebServer({ ...options.page, ...openPageContext(config, uiUrl) })
+  cleanups.push(page.stop)
+  await lock.announce(page.url)
+  await options.onReady({ config, pageUrl: page.url, stateFile, uiUrl })
+
+  const installation = { config, temporal, worker, page }
+  const getConfig = () => installation.config
+  const hasRecoveryPoint = async (source: string) => (await countRecoveryPoints(getConfig(), source)) > 0
+  const queueFirstBackups = createFirstBackupQueue({ client, getConfig, hasRecoveryPoint, report, signal })
+  const backUpNewSources = () => options.hasSchedules && queueFirstBackups()
+  // Not awaited, because an unreachable repository must not delay a reload.
+  void Promise.resolve(temporal.isStateNew && reportLostState(installation, report)).then(backUpNewSources)
+  const applying = (async () => {
+    for await (const _ of changes) if (await reload(installation, options)) backUpNewSources()
+  })()
+  cleanups.push(() => applying)
+  await Promise.race([stopped, applying, worker.ended, temporal.exited.then((error) => Promise.reject(error))])
+}
+
+/** Applies the configuration file to the running parts, and reports the outcome. Returns false if the old configuration stays. */
+async function reload(installation: Installation, { configFile, hasSchedules, report }: UpOptions): Promise<boolean> {
+  const { temporal, worker, page } = installation
+  try {
+    const config = await loadConfig(configFile)
+    requireSameServer(installation.config, config)
+    // The web server goes first, because it can refuse a configuration.
+    await page.reload(openPageContext(config, temporal.uiUrl))
+    await worker.reload(config, listAllRoles(config))
+    installation.config = config
+  } catch (error) {
+    report(describeFailure('The previous configuration stays in use', error))
+    return false
+  }
+  const { config } = installation
+  try {
+    if (hasSchedules) await reconcileSchedules(temporal.client, config, { dryRun: false })
+    const schedules = hasSchedules ? `, ${plural(planSchedules(config).length, 'schedule')}` : ''
+    report(`Reloaded ${configFile}: ${plural(Object.keys(config.sources).length, 'source')}${schedules}`)
+  } catch (error) {
+    report(`Reloaded ${configFile}, but cannot update the schedules: ${toFailure(error).message}\n  next: holdfast apply`)
+  }
+  return true
+}
+
+function requireSameServer({ temporal: before }: Config, { temporal: after }: Config): void {
+  if (before.address === after.address && before.namespace === after.namespace) return
+  throw errors.configInvalid('temporal.address and temporal.namespace cannot change while holdfast up runs', {
+    object: 'temporal',
+    next: 'undo that change, or restart holdfast up',
+  })
+}
+
+function describeFailure(consequence: string, error: unknown): string {
+  const { message, next } = toFailure(error)
+  return `${consequence}: ${message}\n  next: ${next}`
+}
+
+function openPageContext(config: Config, uiUrl: string | undefined) {
+  const services = openServices(config)
+  return { services, config: { ...config, temporal: { ui: uiUrl, ...config.temporal } }, onClose: services.close }
+}
+
+const listAllRoles = (config: Config): WorkerRoles => parseRoles(['data', ...listRequiredQueues(config).map(({ roles }) => roles)].join())
+
+async function countRecoveryPoints(config: Config, source?: string): Promise<number> {
+  const services = openServices(config)
+  try {
+    return (await listRecoveryPoints(services, config, source)).points.length
+  } finally {
+    await services.close()
+  }
+}
+
+/** Tells the user what is missing if Temporal starts empty although backups exist. */
+async function reportLostState({ config, temporal }: Installation, report: UpOptions['report']): Promise<void> {
+  // The first backups and the web UI report an unreachable repository.
+  const count = await countRecoveryPoints(config).catch(() => 0)
+  if (count === 0) return
+  report(
+    `${temporal.stateFile} was missing, so Temporal started empty. The repositories have ${plural(count, 'recovery point')}.\n` +
+      '  Kept: recovery points, verifications, holds and the audit log.\n' +
+      '  Lost: the list of runs, runs in progress, open approvals, and pauses of schedules. Repeat any restore that was running.',
+  )
+}
