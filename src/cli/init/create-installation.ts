@@ -86,7 +86,7 @@ function nextSteps(config: string, source: string | undefined): string[] {
   if (source === undefined) return [`Next: fill in ${config}, then run ${holdfast} doctor${configFlag}`]
   return [
     'Next:',
-    `  ${holdfast} dev${configFlag}   # leave it running, and open a second terminal`,
+    `  ${holdfast} up${configFlag}   # leave it running, and open a second terminal`,
     `  ${holdfast} backup ${source} --verify full${configFlag}`,
   ]
 }
@@ -191,7 +191,7 @@ function renderConfigTemplate(values: TemplateValues): string {
 # Write secrets as references: \${env:NAME} or \${file:/path}.
 
 temporal:
-  address: 127.0.0.1:7233        # holdfast dev starts a server here
+  address: 127.0.0.1:7233        # holdfast up starts a server here
   namespace: default
 
 repositories:

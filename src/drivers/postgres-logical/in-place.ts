@@ -109,7 +109,7 @@ async function requirePrimarySuperuser(client: Client, { connection, manifest: {
   const reason = 'its role is not a superuser, and so cannot restore the ownership of tables'
   throw errors.sourceUnfit(`Cannot restore ${object} in place: ${reason}`, {
     object,
-    next: `put a superuser into sources.${source}.connection, restart the worker (or holdfast dev, then holdfast apply), and repeat this command; or restore to a new instance: holdfast restore ${source}`,
+    next: `put a superuser into sources.${source}.connection, restart the worker (holdfast up reloads by itself), and repeat this command; or restore to a new instance: holdfast restore ${source}`,
   })
 }
 
