@@ -3,6 +3,7 @@ import { mkdtemp, rm } from 'node:fs/promises'
 import { tmpdir } from 'node:os'
 import { join } from 'node:path'
 import type { FastifyInstance } from 'fastify'
+import { parse, stringify } from 'yaml'
 import { createToken } from '../src/server/tokens.ts'
 import { parseConfig } from '../src/config/load.ts'
 import type { Role } from '../src/contract/queues-and-roles.ts'
@@ -19,12 +20,12 @@ export interface SamplePage {
   /** Creates an access token. Once a token exists, the server requires authentication. */
   token(name: string, role: Role): Promise<string>
   tokensFile: string
-  access: WebContext['config']['access']
+  config: WebContext['config']
   close(): Promise<void>
 }
 
 export interface SamplePageOptions {
-  /** Additional lines of YAML for the configuration. */
+  /** Top-level sections of the configuration, in YAML. The server starts runs only for configured sources and groups. */
   config?: string
   client?: WebContext['client']
 }
@@ -34,6 +35,12 @@ repositories: {}
 encryption: { recipients: [age1x] }
 signing: { keyId: a, publicKeys: { a: QQ== } }
 sources: {}
+`
+
+/** The configuration sections for a source named `orders`. */
+export const ORDERS_CONFIG = `
+repositories: { hot: { type: folder, path: /var/backups } }
+sources: { orders: { driver: postgres-logical, connection: "host=db", repository: hot } }
 `
 
 /** Returns status data without any sources, runs or problems. Callers override the fields that they need. */
@@ -60,8 +67,8 @@ export async function openSamplePage(
 ): Promise<SamplePage> {
   const dir = await mkdtemp(join(tmpdir(), 'holdfast-web-'))
   const tokensFile = join(dir, 'tokens.json')
-  const config = parseConfig(MINIMAL_CONFIG + more, 'test')
-  const access = { ...config.access, tokensFile, sessionsDir: join(dir, 'sessions') }
+  const config = parseConfig(stringify({ ...parse(MINIMAL_CONFIG), ...parse(more) }), 'test')
+  Object.assign(config.access, { tokensFile, sessionsDir: join(dir, 'sessions') })
   const state = createRefreshingCache(async () => assessHealth({ ...emptyObservations(), ...observe() }), 20)
   const unreachable = async () => {
     throw new HoldfastError('TEMPORAL_UNREACHABLE', 'the sample page has no Temporal server')
@@ -69,7 +76,7 @@ export async function openSamplePage(
   const services = { catalog: unreachable, repositoryDriver: unreachable }
   const server = await createWebServer({
     state,
-    config: { ...config, access },
+    config,
     services,
     client: client ?? unreachable,
   })
@@ -77,7 +84,7 @@ export async function openSamplePage(
     server,
     state,
     tokensFile,
-    access,
+    config,
     token: (name, role) => createToken(tokensFile, { name, role }),
     async close() {
       state.close()

@@ -2,7 +2,7 @@
 import { setTimeout as sleep } from 'node:timers/promises'
 import type { Client } from '@temporalio/client'
 import type { FastifyInstance, FastifyReply } from 'fastify'
-import { jsonSchemaTransform, serializerCompiler, validatorCompiler, type ZodTypeProvider } from 'fastify-type-provider-zod'
+import type { ZodTypeProvider } from 'fastify-type-provider-zod'
 import { z } from 'zod'
 import { requireRole, roleToStart, roleToUpdate, type UpdateName, type Principal } from './roles.ts'
 import { authenticateToken, readTokens } from './tokens.ts'
@@ -13,9 +13,8 @@ import { SEARCH_ATTRIBUTES } from '../contract/search-attributes.ts'
 import { POINT_KINDS } from '../contract/queues-and-roles.ts'
 import { errors } from '../core/errors.ts'
 import { newestFirst } from '../core/select-point.ts'
-import { VERSION } from '../core/version.ts'
 import { describeRun, type RunListing } from '../temporal/runs/describe.ts'
-import { cancelRun, startRun, updateRun } from '../temporal/runs/control.ts'
+import { cancelRun, updateRun } from '../temporal/runs/control.ts'
 import { openPoint, listRecoveryPoints } from '../status/list-points.ts'
 import { listRuns, VISIBLE_RUNS_QUERY } from '../status/read-temporal.ts'
 import { runApiPath, toKebabCase } from './urls.ts'
@@ -25,8 +24,9 @@ import type { Config } from '../config/schema.ts'
 import type { CollectorOptions } from '../status/collect.ts'
 import type { Overview } from '../status/health.ts'
 import type { RefreshingCache } from '../status/cache.ts'
-import swagger from '@fastify/swagger'
-import swaggerUi from '@fastify/swagger-ui'
+import * as responses from './api-responses.ts'
+import { addOpenApi, describeStream } from './openapi.ts'
+import { ACTOR_FIELDS, startRunAs } from './start-run.ts'
 
 /** The dependencies of the route handlers. */
 export interface WebContext {
@@ -39,22 +39,10 @@ export interface WebContext {
 
 /** Registers all API routes, the OpenAPI document and the interactive documentation at /api/docs. */
 export async function addApi(server: FastifyInstance, context: WebContext): Promise<void> {
-  server.setValidatorCompiler(validatorCompiler)
-  server.setSerializerCompiler(serializerCompiler)
-  await server.register(swagger, {
-    openapi: {
-      openapi: '3.1.0',
-      info: { title: 'Holdfast', version: VERSION, description: 'Errors are `application/problem+json` with a code and the next step.' },
-      components: { securitySchemes: { token: { type: 'http', scheme: 'bearer' } } },
-      security: [{ token: [] }],
-    },
-    transform: jsonSchemaTransform,
-  })
+  await addOpenApi(server)
   addBackupRoutes(server, context)
   addStartRoutes(server, context)
   addRunRoutes(server, context)
-  server.get('/api/v1/openapi.json', { schema: { hide: true } }, async () => server.swagger())
-  await server.register(swaggerUi, { routePrefix: '/api/docs', staticCSP: true })
 }
 
 const POINT_TAGS = ['Recovery points']
@@ -72,14 +60,18 @@ const pointFilterSchema = z.object({
 function addBackupRoutes(server: FastifyInstance, { state, services, config }: Omit<WebContext, 'client'>): void {
   const api = server.withTypeProvider<ZodTypeProvider>()
 
-  api.get('/api/v1/status', { schema: { tags: POINT_TAGS, summary: 'Show the state of all sources and failover groups' } }, () =>
-    state.read(),
-  )
+  const overview = {
+    tags: POINT_TAGS,
+    summary: 'Show the state of all sources and failover groups',
+    response: { 200: responses.statusResponse },
+  }
+  api.get('/api/v1/status', { schema: overview }, () => state.read())
 
   const status = {
     tags: POINT_TAGS,
     summary: 'Show the backup status and the last backup run of each source',
     querystring: z.object({ source: z.string().optional() }),
+    response: { 200: responses.backupStatusResponse },
   }
   api.get('/api/v1/admin/backup/status', { schema: status }, async ({ query: { source } }) => {
     if (source !== undefined) getConfigEntry('source', config.sources, source)
@@ -91,7 +83,12 @@ function addBackupRoutes(server: FastifyInstance, { state, services, config }: O
     return { at, health, reasons, sources: selected }
   })
 
-  const list = { tags: POINT_TAGS, summary: 'List recovery points, newest first', querystring: pointFilterSchema }
+  const list = {
+    tags: POINT_TAGS,
+    summary: 'List recovery points, newest first',
+    querystring: pointFilterSchema,
+    response: { 200: responses.pointListResponse },
+  }
   api.get('/api/v1/admin/backups', { schema: list }, async ({ query }) => {
     const { source, kind, tag, verified, after, limit } = query
     if (source !== undefined) getConfigEntry('source', config.sources, source)
@@ -108,8 +105,14 @@ function addBackupRoutes(server: FastifyInstance, { state, services, config }: O
   })
 
   const point = z.object({ source: nameSchema, id: nameSchema })
-  const show = { tags: POINT_TAGS, summary: 'Show the manifest, verifications and holds of a recovery point', params: point }
+  const show = {
+    tags: POINT_TAGS,
+    summary: 'Show the manifest, verifications and holds of a recovery point',
+    params: point,
+    response: { 200: responses.pointResponse },
+  }
   api.get('/api/v1/admin/backups/:source/:id', { schema: show }, async ({ params: { source, id } }) => {
+    getConfigEntry('source', config.sources, source)
     const { catalog, manifest, digest, repository, others } = await openPoint(services, config, { source, id })
     const [verifications, holds] = await Promise.all([catalog.listVerifications(source, id), catalog.listHolds(source, id)])
     return { manifest, digest, repository, replicas: others, verifications, holds }
@@ -131,19 +134,43 @@ const runFilterSchema = z.object({
 function addRunRoutes(server: FastifyInstance, { client, config }: Pick<WebContext, 'client' | 'config'>): void {
   const api = server.withTypeProvider<ZodTypeProvider>()
 
-  const list = { tags: RUN_TAGS, summary: 'List runs, newest first', querystring: runFilterSchema }
+  const list = {
+    tags: RUN_TAGS,
+    summary: 'List runs, newest first',
+    querystring: runFilterSchema,
+    response: { 200: responses.runListResponse },
+  }
   api.get('/api/v1/runs', { schema: list }, async ({ query }) => {
     const runs = await findRuns(await client(), query)
     return { runs, before: runs.length === query.limit ? runs.at(-1)?.startedAt : undefined }
   })
 
-  const show = { tags: RUN_TAGS, summary: 'Show a run: its steps, what it waits for, and how it ended', params: runParamsSchema }
+  const show = {
+    tags: RUN_TAGS,
+    summary: 'Show a run: its steps, what it waits for, and how it ended',
+    params: runParamsSchema,
+    response: { 200: responses.runResponse },
+  }
   api.get('/api/v1/runs/:run', { schema: show }, async ({ params: { run } }) => describeRun(await client(), run))
 
-  const events = { tags: RUN_TAGS, summary: 'Follow a run: server-sent events "progress", then "end"', params: runParamsSchema }
-  api.get('/api/v1/runs/:run/events', { schema: events }, async ({ params: { run } }, reply) => streamRunEvents(await client(), run, reply))
+  const events = {
+    tags: RUN_TAGS,
+    summary: 'Follow a run: server-sent events "progress", then "end"',
+    params: runParamsSchema,
+    response: {
+      200: describeStream('text/event-stream', 'The data of "progress" and "end" is the run, and that of "problem" is an error'),
+    },
+  }
+  api.get('/api/v1/runs/:run/events', { schema: events }, async ({ params: { run } }, reply) => {
+    await streamRunEvents(await client(), run, reply)
+  })
 
-  const cancel = { tags: RUN_TAGS, summary: 'Cancel a run, which rolls back its steps', params: runParamsSchema }
+  const cancel = {
+    tags: RUN_TAGS,
+    summary: 'Cancel a run, which rolls back its steps',
+    params: runParamsSchema,
+    response: { 202: responses.cancelResponse },
+  }
   api.post('/api/v1/runs/:run/cancel', { schema: cancel, config: { role: 'operator' } }, async ({ params: { run } }, reply) => {
     await cancelRun(await client(), run)
     return reply.code(202).send({ run, cancelRequested: true })
@@ -151,7 +178,8 @@ function addRunRoutes(server: FastifyInstance, { client, config }: Pick<WebConte
 
   for (const update of Object.keys(UPDATES) as UpdateName[]) {
     const body = updateBodySchemas[update] ?? reasonBodySchema
-    const schema = { tags: RUN_TAGS, summary: UPDATES[update].description, operationId: update, params: runParamsSchema, body }
+    const response = { 200: responses.updateResponse }
+    const schema = { tags: RUN_TAGS, summary: UPDATES[update].description, operationId: update, params: runParamsSchema, body, response }
     api.post(`/api/v1/runs/:run/${toKebabCase(update)}`, { schema, config: { role: roleToUpdate(update) } }, async (request) => {
       const input = await buildUpdateInput(request.body as object, request.person, config.access.tokensFile)
       return updateRun(await client(), request.params.run, update, input)
@@ -227,32 +255,21 @@ async function streamRunEvents(client: Client, run: string, reply: FastifyReply)
   }
 }
 
-const startedRunSchema = z.object({
-  run: z.string().describe('the ID of the run in this API, the Temporal UI and the command line'),
-  status: z.string().describe('the URL path of the state of the run'),
-  events: z.string().describe('the URL path of the progress of the run, as server-sent events'),
-})
 const startHeadersSchema = z.object({
   'idempotency-key': z.string().min(1).max(200).optional().describe('a repeated request with the same key returns the same run'),
 })
 
-/** Input fields that the server fills in from the authenticated user. */
-const ACTOR_FIELDS = ['requestedBy', 'actor']
-
 /** Registers one POST route per workflow type. Each route starts the workflow, and accepts the same input as the Temporal UI. */
-function addStartRoutes(server: FastifyInstance, { client }: Pick<WebContext, 'client'>): void {
+function addStartRoutes(server: FastifyInstance, context: WebContext): void {
   const api = server.withTypeProvider<ZodTypeProvider>()
   for (const type of Object.keys(WORKFLOWS) as WorkflowType[]) {
     const { description, example } = WORKFLOWS[type]
     const body = schemaWithoutActor(type).meta({ example: omitActorFields<unknown>(example) })
-    const response = { 202: startedRunSchema }
+    const response = { 202: responses.startedRunResponse }
     const schema = { tags: ['Start'], operationId: type, summary: description, headers: startHeadersSchema, body, response }
     api.post(`/api/v1/admin/${toKebabCase(type)}`, { schema, config: { role: roleToStart(type) } }, async (request, reply) => {
-      const key = request.headers['idempotency-key']
-      const input = withActor(type, request.body as Record<string, unknown>, request.person)
-      // Scope the key to the user, so that the keys of different users cannot collide.
-      const idempotencyKey = key && JSON.stringify([request.person.name, key])
-      const { workflowId } = await startRun(await client(), type, input, { idempotencyKey })
+      const { person, body, headers } = request
+      const { workflowId } = await startRunAs(context, person, type, body as Record<string, unknown>, headers['idempotency-key'])
       const status = runApiPath(workflowId)
       reply.code(202).header('location', status)
       return { run: workflowId, status, events: `${status}/events` }
@@ -262,15 +279,8 @@ function addStartRoutes(server: FastifyInstance, { client }: Pick<WebContext, 'c
 
 const omitActorFields = <T>(fields: Record<string, T>) =>
   Object.fromEntries(Object.entries(fields).filter(([key]) => !ACTOR_FIELDS.includes(key)))
-const listActorFields = (type: WorkflowType) => ACTOR_FIELDS.filter((key) => key in WORKFLOWS[type].schema.shape)
-
-/** Sets the actor fields of a workflow input to the authenticated user, which prevents impersonation. */
-export const withActor = (type: WorkflowType, input: Record<string, unknown>, { name }: Principal): Record<string, unknown> => ({
-  ...input,
-  ...Object.fromEntries(listActorFields(type).map((key) => [key, name])),
-})
 
 function schemaWithoutActor(type: WorkflowType): z.ZodObject {
   const schema: z.ZodObject = WORKFLOWS[type].schema
-  return listActorFields(type).length === 0 ? schema : z.strictObject(omitActorFields(schema.shape))
+  return ACTOR_FIELDS.some((field) => field in schema.shape) ? z.strictObject(omitActorFields(schema.shape)) : schema
 }

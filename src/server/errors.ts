@@ -2,26 +2,31 @@
 import type { FastifyError } from 'fastify'
 import { hasZodFastifySchemaValidationErrors } from 'fastify-type-provider-zod'
 import { html } from 'ghtml'
+import { z } from 'zod'
 import type { Principal } from './roles.ts'
 import { errors, EXIT } from '../core/errors.ts'
-import { type Failure, toFailure } from '../temporal/runs/convert-failure.ts'
+import { toFailure } from '../temporal/runs/convert-failure.ts'
 import { renderNextStep } from './pages/components.ts'
 import { renderPage } from './pages/layout.ts'
 
 /** An RFC 9457 problem document, extended with Holdfast's error code and hint. */
-export interface HttpProblem extends Omit<Failure, 'exitCode'> {
-  type: string
-  title: string
-  status: number
-  /** The same text as `message`, under the name that RFC 9457 defines. */
-  detail: string
-}
+export const problemSchema = z.object({
+  type: z.string().describe('urn:holdfast:error: followed by the code'),
+  title: z.string(),
+  status: z.number().int(),
+  detail: z.string().describe('what failed, and why'),
+  code: z.string().describe('a stable error code from docs/errors.md, such as NOT_FOUND'),
+  message: z.string().describe('the same text as detail'),
+  next: z.string().describe('what to do next'),
+  object: z.string().nullable().describe('the name of the affected object'),
+})
+export type HttpProblem = z.infer<typeof problemSchema>
 
 /** Converts any error to a problem document with a suitable HTTP status. */
 export function toHttpProblem(error: unknown): HttpProblem {
   const { exitCode, ...failure } = toFailure(convertFastifyError(error))
   const status = selectHttpStatus(failure.code, exitCode, error)
-  return { type: `urn:holdfast:error:${failure.code}`, title: TITLES[status] ?? 'Failed', status, detail: failure.message, ...failure }
+  return { type: `urn:holdfast:error:${failure.code}`, title: PROBLEM_TITLES[status], status, detail: failure.message, ...failure }
 }
 
 /** Converts Fastify's client errors, such as an oversized, malformed or invalid body, to INPUT_INVALID. */
@@ -36,8 +41,8 @@ function convertFastifyError(error: unknown): unknown {
   return statusCode !== undefined && statusCode < 500 ? errors.inputInvalid(message) : error
 }
 
-const STATUS_BY_ERROR_CODE: Record<string, number> = { UNAUTHENTICATED: 401, PERMISSION_DENIED: 403 }
-const STATUS_BY_EXIT_CODE: Record<number, number> = {
+const STATUS_BY_ERROR_CODE: Record<string, ProblemStatus> = { UNAUTHENTICATED: 401, PERMISSION_DENIED: 403 }
+const STATUS_BY_EXIT_CODE: Record<number, ProblemStatus> = {
   [EXIT.usage]: 400,
   [EXIT.notFound]: 404,
   [EXIT.refused]: 409,
@@ -45,24 +50,29 @@ const STATUS_BY_EXIT_CODE: Record<number, number> = {
   [EXIT.unreachable]: 503,
 }
 
-function selectHttpStatus(code: string, exitCode: number, error: unknown): number {
+function selectHttpStatus(code: string, exitCode: number, error: unknown): ProblemStatus {
   const { statusCode } = error as FastifyError
-  if (statusCode !== undefined && statusCode >= 400 && statusCode < 500) return statusCode
+  if (statusCode !== undefined && statusCode >= 400 && statusCode < 500)
+    return statusCode in PROBLEM_TITLES ? (statusCode as ProblemStatus) : 400
   // A configuration error is a server error, because the client cannot fix it by changing the request.
   if (code === 'CONFIG_INVALID' || code === 'SECRET_MISSING') return 500
   return STATUS_BY_ERROR_CODE[code] ?? STATUS_BY_EXIT_CODE[exitCode] ?? 500
 }
 
-const TITLES: Record<number, string> = {
+/** Every status that an error response can have, with its title. The OpenAPI document lists the same statuses. */
+export const PROBLEM_TITLES = {
   400: 'The request is not valid',
   401: 'Sign in first',
   403: 'Permission denied',
   404: 'Not found',
   409: 'The request conflicts with the current state',
   413: 'The request is too large',
+  415: 'The content type is not supported',
   429: 'Too many requests',
+  500: 'The request failed',
   503: 'A server cannot be reached',
 }
+type ProblemStatus = keyof typeof PROBLEM_TITLES
 
 /** Renders an error as an HTML page. */
 export function problemPage({ title, message, next, code }: HttpProblem, person: Principal | undefined): string {

@@ -30,6 +30,7 @@ export async function createWebServer(context: WebContext): Promise<FastifyInsta
   const server = fastify({
     forceCloseConnections: true,
     bodyLimit: MAX_BODY_BYTES,
+    frameworkErrors: (error, request, reply) => sendError(error, request, reply.headers(SECURITY_HEADERS)),
     routerOptions: { maxParamLength: 500 },
   })
   server.addHook('onRequest', async (_, reply) => void reply.headers(SECURITY_HEADERS))

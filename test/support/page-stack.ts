@@ -1,4 +1,5 @@
 /** The web page with a real PostgreSQL source named `shop`, a Temporal server and a worker. */
+import { expect } from 'vitest'
 import type { OpenSample } from '../../scripts/sources/sample.ts'
 import { createCluster } from '../../scripts/toolbox/postgres.ts'
 import { createToken } from '../../src/server/tokens.ts'
@@ -6,6 +7,7 @@ import { loadConfig } from '../../src/config/load.ts'
 import { reconcileSchedules } from '../../src/temporal/schedules.ts'
 import { startWebServer } from '../../src/server/listen.ts'
 import { openServices } from '../../workers/services.ts'
+import { watchApi } from './api-contract.ts'
 import { openSourceStack } from './source-stack.ts'
 
 export type PageStack = Awaited<ReturnType<typeof openPageStack>>
@@ -36,7 +38,12 @@ export async function openPageStack() {
     bot: await createToken(tokensFile, { name: 'bot', role: 'operator', agent: true }),
   }
   await reconcileSchedules(stack.client, config, { dryRun: false })
+  const api = watchApi()
   const page = await startWebServer({ services: openServices(config), config, port: 0 })
-  const close = () => page.stop().finally(() => stack.close())
+  const close = async () => {
+    api.stop()
+    await page.stop().finally(() => stack.close())
+    expect(api.violations, 'responses that differ from the OpenAPI document').toEqual([])
+  }
   return { cluster, stack, page, tokens, close }
 }

@@ -16,6 +16,8 @@ beforeAll(async () => {
   ;[stage, browser] = await Promise.all([openStage(), openBrowser()])
   const look = () => ({ at: new Date().toISOString(), sources: [], groups: [group], waiting: [], runs: [], problems: [] })
   page = await openSamplePage(look, { client: async () => stage.client })
+  // The activities are fakes, so only the name of the group matters.
+  page.config.failoverGroups['shop'] = { sites: {} } as never
   url = await page.server.listen({ port: 0, host: '127.0.0.1' })
 })
 afterAll(async () => {

@@ -11,9 +11,11 @@ import { listRecoveryPoints, readOmissions } from '../../status/list-points.ts'
 import { computeSourceStats } from '../../status/growth-stats.ts'
 import {
   type AddTool,
+  backupSourceParameter,
   MAX_WAIT_MS,
   type McpContext,
   READ_ONLY,
+  resolveBackupSource,
   resolveSourceName,
   sourceParameter,
   startAndWait,
@@ -61,7 +63,7 @@ export function addBackupTools(addTool: AddTool, context: McpContext): void {
   })
   addTool('backup.verify', {
     description: 'Verify a backup by restoring it to a private instance and comparing it with the source',
-    input: { source: sourceParameter, backup_id: z.string() },
+    input: { source: backupSourceParameter, backup_id: z.string() },
     output: z.object({
       ...runFields,
       verified: z.boolean().optional(),
@@ -70,7 +72,7 @@ export function addBackupTools(addTool: AddTool, context: McpContext): void {
       failures: z.array(z.string()).optional(),
     }),
     operatorAction: 'verify a backup',
-    handle: ({ source, backup_id }) => verifyBackup(context, resolveSourceName(context.config, source), backup_id),
+    handle: async ({ source, backup_id }) => verifyBackup(context, await resolveBackupSource(context, source, backup_id), backup_id),
   })
 }
 

@@ -7,8 +7,8 @@ import { runPagePath } from '../urls.ts'
 import {
   type AddTool,
   type McpContext,
-  resolveSourceName,
-  sourceParameter,
+  resolveBackupSource,
+  backupSourceParameter,
   startAndWait,
   type ToolRun,
   unwrapRunResult,
@@ -26,7 +26,7 @@ const requestFields = {
 
 /** Registers `backup.restore` and `backup.delete`. */
 export function addDestructiveTools(addTool: AddTool, context: McpContext): void {
-  const { config, person, pageUrl } = context
+  const { person, pageUrl } = context
 
   /**
    * If a workflow failed because it needs a person's confirmation, returns an MCP tool result with the web page and the command for
@@ -42,7 +42,7 @@ export function addDestructiveTools(addTool: AddTool, context: McpContext): void
     description:
       'Restore a backup. With new_instance or target_path, it restores to a new instance immediately. Otherwise it replaces the live system, after a person has confirmed it and a safety backup was taken',
     input: {
-      source: sourceParameter,
+      source: backupSourceParameter,
       backup_id: z.string(),
       new_instance: z.boolean().default(false).describe('restore to a new instance, and leave the live system unchanged'),
       target_path: z.string().optional().describe('restore to a new instance in this folder, if the source supports it'),
@@ -56,7 +56,7 @@ export function addDestructiveTools(addTool: AddTool, context: McpContext): void
     annotations: { destructiveHint: true },
     operatorAction: 'restore',
     async handle({ source: name, backup_id: recoveryPoint, new_instance, target_path: into }) {
-      const source = resolveSourceName(config, name)
+      const source = await resolveBackupSource(context, name, recoveryPoint)
       const target = new_instance || into !== undefined ? 'new-instance' : 'in-place'
       const run = await startAndWait(context, 'restore', { source, recoveryPoint, requestedBy: person.name, target, into })
       const pending = toPendingRequest(run)
@@ -70,12 +70,12 @@ export function addDestructiveTools(addTool: AddTool, context: McpContext): void
 
   addTool('backup.delete', {
     description: 'Request the deletion of a backup. A person must confirm it',
-    input: { source: sourceParameter, backup_id: z.string() },
+    input: { source: backupSourceParameter, backup_id: z.string() },
     output: z.object({ ...requestFields, deleted_backup_id: z.string().optional() }),
     annotations: { destructiveHint: true },
     operatorAction: 'ask for a deletion',
     async handle({ source: name, backup_id: recoveryPoint }) {
-      const source = resolveSourceName(config, name)
+      const source = await resolveBackupSource(context, name, recoveryPoint)
       // The empty `confirm` makes the run fail with CONFIRM_MISMATCH, which creates the pending request.
       const run = await startAndWait(context, 'deleteRecoveryPoint', { source, recoveryPoint, confirm: '', requestedBy: person.name })
       const id = quoteShellArg(recoveryPoint)

@@ -1,14 +1,15 @@
 /** The read-only MCP tools that report status, plan a recovery, compare backups and check failover readiness. */
 import { z } from 'zod'
-import { getConfigEntry } from '../../config/lookup.ts'
 import { errors } from '../../core/errors.ts'
 import { describeRun } from '../../temporal/runs/describe.ts'
 import { diffRecoveryPoints, listRecoveryPoints } from '../../status/list-points.ts'
 import { planRecoveryToTime } from '../../status/estimate-recovery.ts'
 import {
   type AddTool,
+  backupSourceParameter,
   type McpContext,
   READ_ONLY,
+  resolveBackupSource,
   resolveSourceName,
   sourceParameter,
   startAndWait,
@@ -52,10 +53,12 @@ export function addRecoveryTools(addTool: AddTool, context: McpContext): void {
 
   addTool('backup.diff', {
     description: 'Compare two backups of a source: files, sizes and row counts that changed',
-    input: { source: sourceParameter, backup_id_a: z.string(), backup_id_b: z.string() },
+    input: { source: backupSourceParameter, backup_id_a: z.string(), backup_id_b: z.string() },
     annotations: READ_ONLY,
-    handle: ({ source, backup_id_a, backup_id_b }) =>
-      diffRecoveryPoints(services, config, { source: resolveSourceName(config, source) }, [backup_id_a, backup_id_b]),
+    async handle({ source: name, backup_id_a, backup_id_b }) {
+      const source = await resolveBackupSource(context, name, backup_id_a, backup_id_b)
+      return diffRecoveryPoints(services, config, { source }, [backup_id_a, backup_id_b])
+    },
   })
 
   addTool('failover.readiness', {
@@ -64,7 +67,6 @@ export function addRecoveryTools(addTool: AddTool, context: McpContext): void {
     annotations: READ_ONLY,
     operatorAction: 'run the checks',
     async handle({ group }) {
-      getConfigEntry('failover group', config.failoverGroups, group)
       const run = await startAndWait(context, 'evaluateReadiness', { group })
       return { run: run.run, ...(unwrapRunResult(run) ?? { running: true }) }
     },

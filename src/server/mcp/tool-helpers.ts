@@ -6,7 +6,8 @@ import type { WorkflowInput, WorkflowType } from '../../contract/inputs.ts'
 import type { WorkflowResult } from '../../contract/results.ts'
 import { errors, HoldfastError } from '../../core/errors.ts'
 import { type Failure, toFailure } from '../../temporal/runs/convert-failure.ts'
-import { startRun } from '../../temporal/runs/control.ts'
+import { listRecoveryPoints } from '../../status/list-points.ts'
+import { startRunAs } from '../start-run.ts'
 import { requireRole, type Principal } from '../roles.ts'
 import type { WebContext } from '../api.ts'
 import type { Overview } from '../../status/health.ts'
@@ -71,6 +72,29 @@ export function resolveSourceName({ sources }: Config, source: string | undefine
   throw errors.notFound(problem, { next: `set "source" to one of ${names.join(', ') || 'none, because none is configured'}` })
 }
 
+/** The schema of the `source` parameter of MCP tools that take the ID of a backup. {@link resolveBackupSource} supplies the default. */
+export const backupSourceParameter = z
+  .string()
+  .optional()
+  .describe('the source; required only if several sources have a backup with this ID')
+
+/**
+ * Returns the name of the given source, or of the only source that has recovery points with all these IDs.
+ *
+ * @throws NOT_FOUND if the source is unknown, or no source has the recovery points.
+ * @throws INPUT_INVALID if several sources have them. An ID is a time, so backups that start in the same second share it.
+ */
+export async function resolveBackupSource({ config, services }: McpContext, source: string | undefined, ...ids: string[]): Promise<string> {
+  const names = Object.keys(config.sources)
+  if (source !== undefined || names.length <= 1) return resolveSourceName(config, source)
+  const { points } = await listRecoveryPoints(services, config)
+  const [owner, ...others] = names.filter((name) => ids.every((id) => points.some((point) => point.source === name && point.id === id)))
+  const backups = `the backup ${ids.join(' and ')}`
+  if (owner === undefined) throw errors.notFound(`No source has ${backups}`, { next: 'backup.list shows the IDs and their sources' })
+  if (others.length === 0) return owner
+  throw errors.inputInvalid(`Several sources have ${backups}`, { next: `set "source" to one of ${[owner, ...others].join(', ')}` })
+}
+
 /** The longest time that a tool waits for a run. MCP clients time out after one minute, so tools must respond earlier. */
 export const MAX_WAIT_MS = 45_000
 
@@ -83,12 +107,12 @@ export interface ToolRun<T> {
 
 /** Starts a workflow and waits for its result. If the `timeout` signal fires first, returns only the run ID, and the run continues. */
 export async function startAndWait<T extends WorkflowType>(
-  { client }: McpContext,
+  context: McpContext,
   type: T,
   input: WorkflowInput<T>,
   timeout = AbortSignal.timeout(MAX_WAIT_MS),
 ): Promise<ToolRun<WorkflowResult<T>>> {
-  const handle = await startRun(await client(), type, input)
+  const handle = await startRunAs(context, context.person, type, input)
   const run = handle.workflowId
   try {
     return { run, result: await handle.client.connection.withAbortSignal(timeout, () => handle.result()) }

@@ -8,9 +8,10 @@ import { UPDATES } from '../../contract/updates-and-signals.ts'
 import { errors, messageOf } from '../../core/errors.ts'
 import { newestFirst } from '../../core/select-point.ts'
 import { describeRun } from '../../temporal/runs/describe.ts'
-import { startRun, updateRun } from '../../temporal/runs/control.ts'
+import { updateRun } from '../../temporal/runs/control.ts'
 import { readOmissions, listRecoveryPoints } from '../../status/list-points.ts'
-import { buildUpdateInput, withActor, type WebContext } from '../api.ts'
+import { buildUpdateInput, type WebContext } from '../api.ts'
+import { startRunAs } from '../start-run.ts'
 import { addEventsRoute } from '../live-updates.ts'
 import { sendHtml } from './layout.ts'
 import { groupPage } from './failover-group.ts'
@@ -88,9 +89,7 @@ export function addFormRoutes(server: FastifyInstance, { client, config }: Pick<
   for (const type of Object.keys(WORKFLOWS) as WorkflowType[])
     server.post<FormRequest>(`/start/${toKebabCase(type)}`, { config: { role: roleToStart(type) } }, async ({ body, person }, reply) => {
       const { once, ...fields } = body ?? {}
-      const idempotencyKey = once && JSON.stringify([person.name, once, fields])
-      const input = withActor(type, parseFormInput(fields), person)
-      const run = await startRun(await client(), type, input, { idempotencyKey })
+      const run = await startRunAs({ client, config }, person, type, parseFormInput(fields), once && JSON.stringify([once, fields]))
       return reply.redirect(runPagePath(run.workflowId), 303)
     })
 

@@ -25,7 +25,11 @@ function callVerifyTool(checkChecksums: () => void): Promise<object> | undefined
   })
   const client = async () => ({ workflow: { start } }) as unknown as Client
   const handlers = new Map<string, (input: never) => Promise<object>>()
-  addBackupTools((name, { handle }) => handlers.set(name, handle), { config: parseConfig(CONFIG, 'test'), client } as McpContext)
+  addBackupTools((name, { handle }) => handlers.set(name, handle), {
+    config: parseConfig(CONFIG, 'test'),
+    client,
+    person: { name: 'bot' },
+  } as McpContext)
   return handlers.get('backup.verify')?.({ backup_id: POINT } as never)
 }
 

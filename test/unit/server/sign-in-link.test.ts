@@ -8,7 +8,6 @@ import { type RunningWebServer, startWebServer } from '../../../src/server/liste
 import { holdfast } from '../cli/support.ts'
 
 const CONFIG = `
-temporal: { address: "127.0.0.1:1" }
 repositories: {}
 encryption: { recipients: [age1x] }
 signing: { keyId: a, publicKeys: { a: QQ== } }
@@ -22,12 +21,15 @@ const start = async () => startWebServer({ config: await loadConfig(join(dir, 'h
 beforeEach(async () => {
   dir = await mkdtemp(join(tmpdir(), 'holdfast-link-'))
   await writeFile(join(dir, 'holdfast.yaml'), CONFIG)
+  // A missing profile makes connections to Temporal fail immediately, instead of after a timeout.
+  vi.stubEnv('TEMPORAL_CONFIG_FILE', join(dir, 'missing.toml'))
   server = await start()
   await run('token', 'create', '--name', 'prometheus', '--role', 'viewer')
 })
 afterEach(async () => {
   vi.useRealTimers()
   await server.stop()
+  vi.unstubAllEnvs()
   await rm(dir, { recursive: true })
 })
 

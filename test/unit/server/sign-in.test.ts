@@ -1,6 +1,6 @@
 import { readFile, stat } from 'node:fs/promises'
 import { afterEach, beforeEach, describe, expect, it } from 'vitest'
-import { openSamplePage, type SamplePage } from '../../../scripts/sample-page.ts'
+import { ORDERS_CONFIG, openSamplePage, type SamplePage } from '../../../scripts/sample-page.ts'
 import { createToken, revokeToken } from '../../../src/server/tokens.ts'
 import { buildSourceFacts } from '../../../src/status/overview.ts'
 
@@ -10,7 +10,7 @@ const observe = () => ({ at: AT, sources: [source], groups: [], waiting: [], run
 
 let page: SamplePage
 beforeEach(async () => {
-  page = await openSamplePage(observe)
+  page = await openSamplePage(observe, { config: ORDERS_CONFIG })
 })
 afterEach(() => page.close())
 

@@ -1,0 +1,42 @@
+/** Starts runs on behalf of an authenticated user. The API, the forms of the web UI and the MCP tools all start runs through this module. */
+import type { Client, WorkflowHandle } from '@temporalio/client'
+import { getConfigEntry } from '../config/lookup.ts'
+import type { Config } from '../config/schema.ts'
+import { WORKFLOWS, type WorkflowType } from '../contract/inputs.ts'
+import { startRun, validateWorkflowInput } from '../temporal/runs/control.ts'
+import type { Principal } from './roles.ts'
+
+/** Input fields that the server fills in from the authenticated user, which prevents impersonation. */
+export const ACTOR_FIELDS = ['requestedBy', 'actor']
+
+/**
+ * Validates the input against its schema and the configuration, and starts the workflow in the name of `person`.
+ *
+ * @param idempotencyKey - A repeated request by the same user with the same key returns the first run.
+ * @throws INPUT_INVALID if the input does not match the schema.
+ * @throws NOT_FOUND if the input names a source, failover group, set, projection or repository that is not configured.
+ */
+export async function startRunAs(
+  { config, client }: { config: Config; client(): Promise<Client> },
+  person: Principal,
+  type: WorkflowType,
+  fields: Record<string, unknown>,
+  idempotencyKey?: string,
+): Promise<WorkflowHandle> {
+  const actors = ACTOR_FIELDS.filter((field) => field in WORKFLOWS[type].schema.shape).map((field) => [field, person.name])
+  const input = { ...fields, ...Object.fromEntries(actors) }
+  validateWorkflowInput(type, input)
+  requireConfiguredNames(config, type, input)
+  return startRun(await client(), type, input, { idempotencyKey: idempotencyKey && JSON.stringify([person.name, idempotencyKey]) })
+}
+
+function requireConfiguredNames(config: Config, type: WorkflowType, input: Record<string, unknown>): void {
+  const references: [noun: string, section: Record<string, unknown>, name: unknown][] = [
+    ['source', config.sources, input['source']],
+    ['failover group', config.failoverGroups, input['group']],
+    ['set', config.sets, input['set']],
+    ['projection', config.projections, input['projection']],
+    ['repository', config.repositories, input[type === 'replicate' ? 'to' : 'repository']],
+  ]
+  for (const [noun, section, name] of references) if (typeof name === 'string') getConfigEntry(noun, section, name)
+}
