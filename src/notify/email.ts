@@ -44,7 +44,7 @@ export async function sendEmail(channel: EmailConfig, message: NotificationMessa
     })
     return rejected.length === 0 ? undefined : `${server} rejected the recipients ${rejected.join(', ')}`
   } catch (error) {
-    throw toSmtpError(error, server)
+    throw toSmtpError(error, channel)
   } finally {
     transport.close()
   }
@@ -63,10 +63,19 @@ function getThreadHeaders(from: string, message: NotificationMessage) {
   return { subject: `Re: ${subject}`, messageId: `<${message.key}.${part}@${domain}>`, inReplyTo: first, references: first }
 }
 
-function toSmtpError(error: unknown, server: string): HoldfastError {
+function toSmtpError(error: unknown, { server, tls }: EmailConfig): HoldfastError {
   const { responseCode = 0, code } = error as { responseCode?: number; code?: string }
   // SMTP codes from 500, authentication errors and TLS errors are permanent.
   const isFinal = responseCode >= 500 || code === 'EAUTH' || code === 'ETLS'
   const message = `${server} did not accept the email: ${messageOf(error)}`
-  return new HoldfastError(isFinal ? 'MESSAGE_REFUSED' : 'RECEIVER_UNREACHABLE', message, { object: server, cause: error })
+  const next = responseCode > 0 ? explainTlsMismatch(error, tls) : undefined
+  return new HoldfastError(isFinal ? 'MESSAGE_REFUSED' : 'RECEIVER_UNREACHABLE', message, { object: server, cause: error, next })
+}
+
+/** Returns advice if the server's reply shows that it disagrees with the channel's `tls` setting. */
+function explainTlsMismatch(error: unknown, tls: boolean): string | undefined {
+  if (!/STARTTLS/i.test(messageOf(error))) return undefined
+  return tls
+    ? 'the server does not offer STARTTLS. If it is a relay on a trusted network, set tls: false in the channel'
+    : 'the server requires STARTTLS: remove tls: false from the channel'
 }

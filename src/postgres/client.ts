@@ -1,10 +1,14 @@
-/** Opens PostgreSQL sessions from a libpq connection string, and turns connection failures into errors that name the server. */
+/** Opens PostgreSQL sessions from a libpq connection string, and runs queries. */
 import { readFile } from 'node:fs/promises'
 import pg from 'pg'
-import { errors, type HoldfastError, messageOf } from '../core/errors.ts'
+import { messageOf } from '../core/errors.ts'
 import { currentWatchdog, watchRequest } from '../process/watchdog.ts'
-import { type ConnectionParams, describeConnection, parseConnection } from './conninfo.ts'
+import { authenticate } from './authentication.ts'
+import { classifyConnectionError } from './connection-errors.ts'
+import { type ConnectionParams, resolveParameters } from './connection-parameters.ts'
+import { describeConnection, parseConnection } from './conninfo.ts'
 import { beginSession, sessionName, setSessionQuery, startupOptions } from './session-settings.ts'
+import { listTlsOptions, throwUnreadable } from './tls-options.ts'
 
 export { describeConnection, formatConnection, parseConnection, pgEnvironment, withDatabase, type ConnectionParams } from './conninfo.ts'
 
@@ -29,35 +33,42 @@ export interface ConnectOptions {
  * Opens a session with the fixed settings and safe search path of session-settings.ts. The caller must close it with `closeSession`. If the
  * connection is lost later, the running query rejects and the process does not crash.
  *
- * @throws SOURCE_UNREACHABLE if connecting fails. Not retryable for rejected credentials or an unknown database.
+ * @throws CONFIG_INVALID if the connection string is invalid.
+ * @throws SOURCE_UNREACHABLE if connecting fails. Not retryable if a setting must change first, such as a password.
  * @throws SOURCE_UNFIT if the connection goes through a pooler such as PgBouncer.
  */
 export async function connect(connection: string, options: ConnectOptions = {}): Promise<Client> {
-  const params = parseConnection(connection)
-  const server = describeConnection(connection)
-  const modes = await listTlsOptions(params)
-  for (const [index, ssl] of modes.entries()) {
-    const config = { ...(await buildClientConfig(params, options)), application_name: sessionName(connection, options) }
-    const client = new pg.Client({ ...config, ssl })
+  const params = resolveParameters({ ...parseConnection(connection), ...(options.database !== undefined && { dbname: options.database }) })
+  const config = { ...(await buildClientConfig(params, options)), application_name: sessionName(connection, options) }
+  let failure: unknown
+  for (const ssl of await listTlsOptions(params)) {
+    const sslnegotiation = ssl && params['sslnegotiation'] === 'direct' ? 'direct' : 'postgres'
+    const client = new pg.Client({
+      ...config,
+      ssl,
+      sslnegotiation,
+      enableChannelBinding: Boolean(ssl) && params['channel_binding'] !== 'disable',
+    })
     client.on('error', () => {})
     const stop = () => client.connection.stream.destroy()
     options.signal?.addEventListener('abort', stop, { once: true })
     client.on('end', () => options.signal?.removeEventListener('abort', stop))
-    watchClient(client, server)
+    watchClient(client, describeConnection(connection))
     try {
       options.signal?.throwIfAborted()
-      await client.connect()
+      await authenticate(client, params)
       if (await beginSession(client, config.connectionTimeoutMillis)) return client
       throw new Error('the session options did not reach the server')
     } catch (error) {
       // Destroy the socket. `end()` would wait for the server, which may be unresponsive.
       stop()
-      // With `sslmode=prefer`, fall back to an unencrypted connection only if the server reports that it has no TLS.
-      if (index + 1 < modes.length && /does not support SSL/.test(messageOf(error))) continue
-      throw connectionError(server, error)
+      const lacksTls = /does not support SSL/.test(messageOf(error))
+      if (!lacksTls || !failure) failure = classifyConnectionError({ user: client.user ?? '', ...params }, error)
+      // `sslmode=prefer` falls back only if the server has no TLS, and `allow` only if the server rejects an unencrypted session.
+      if (!(ssl ? lacksTls : /pg_hba\.conf/.test(messageOf(error)))) break
     }
   }
-  throw connectionError(server, new Error('no TLS mode to try'))
+  throw failure
 }
 
 /**
@@ -121,83 +132,28 @@ export async function closeSession(client: Client): Promise<void> {
 
 async function buildClientConfig(params: ConnectionParams, options: ConnectOptions) {
   const seconds = Number(params['connect_timeout'] ?? '15')
-  const password =
-    params['password'] ?? (params['passfile'] ? await readPasswordFile(params['passfile'], params, options.database) : undefined)
+  const password = params['password'] ?? (params['passfile'] ? await readPasswordFile(params['passfile'], params) : undefined)
   return {
     connectionTimeoutMillis: options.timeoutMs ?? (seconds > 0 ? seconds * 1000 : 15_000),
-    keepAlive: true,
+    keepAlive: params['keepalives'] !== '0',
+    keepAliveInitialDelayMillis: Number(params['keepalives_idle'] ?? 0) * 1000,
     // node-postgres uses its default for an undefined or empty value.
     host: params['hostaddr'] ?? params['host'],
     port: params['port'] ? Number(params['port']) : undefined,
     user: params['user'],
     password,
-    database: options.database ?? params['dbname'],
+    database: params['dbname'],
     options: startupOptions(params),
   } satisfies pg.ClientConfig
 }
 
-type TlsOptions = Exclude<pg.ClientConfig['ssl'], undefined>
-
-/** Translates libpq's `sslmode` into the TLS options to try, in order. Unix sockets are never encrypted. */
-async function listTlsOptions(params: ConnectionParams): Promise<TlsOptions[]> {
-  const mode = params['sslmode'] ?? process.env['PGSSLMODE'] ?? 'prefer'
-  const host = params['hostaddr'] ?? params['host'] ?? process.env['PGHOST'] ?? 'localhost'
-  if (mode === 'disable' || mode === 'allow' || host.startsWith('/')) return [false]
-  const file = async (word: string) => (params[word] ? await readFile(params[word], 'utf8') : undefined)
-  const [ca, cert, key] = await Promise.all([file('sslrootcert'), file('sslcert'), file('sslkey')])
-  const base = { ca, cert, key, servername: params['hostaddr'] && params['host'] }
-  const verifyFull = { ...base, rejectUnauthorized: true }
-  const verifyCa = { ...verifyFull, checkServerIdentity: () => undefined }
-  if (mode === 'verify-full') return [verifyFull]
-  if (mode === 'verify-ca') return [verifyCa]
-  const any = ca ? verifyCa : { ...base, rejectUnauthorized: false }
-  return mode === 'require' ? [any] : [any, false]
-}
-
 /** Returns the password from the first matching line of a libpq password file. */
-async function readPasswordFile(path: string, params: ConnectionParams, database: string | undefined): Promise<string | undefined> {
+async function readPasswordFile(path: string, params: ConnectionParams): Promise<string | undefined> {
   const { host = 'localhost', port = '5432', user = '', dbname = user } = params
-  const expected = [host, port, database ?? dbname, user]
-  for (const line of (await readFile(path, 'utf8')).split('\n')) {
+  const expected = [host, port, dbname, user]
+  for (const line of (await readFile(path, 'utf8').catch(throwUnreadable('passfile', path))).split('\n')) {
     const fields = [...line.matchAll(/((?:[^:\\]|\\.)*)(?::|$)/g)].map((found) => (found[1] ?? '').replace(/\\(.)/g, '$1'))
     if (!line.startsWith('#') && expected.every((value, index) => fields[index] === '*' || fields[index] === value)) return fields[4]
   }
   return undefined
-}
-
-function connectionError(server: string, cause: unknown): HoldfastError {
-  if (POOLER_MESSAGE.test(messageOf(cause))) return poolerError(server, cause)
-  const noPassword = /client password must be a string/.test(messageOf(cause))
-  const code = noPassword ? '28P01' : ((cause as { code?: string }).code ?? '')
-  const reason = noPassword ? 'the server needs a password, and the connection has none' : messageOf(cause) || code
-  // SQLSTATE class 28 is an authorization failure and 3D000 is an unknown database. A retry fixes neither.
-  const isPermanent = code.startsWith('28') || code === '3D000'
-  return errors.sourceUnreachable(`Cannot connect to ${server}: ${reason}`, {
-    object: server,
-    cause,
-    retryable: !isPermanent,
-    details: code ? { sqlstate: code } : {},
-    next: isPermanent
-      ? 'check the user, password and database name in the connection'
-      : 'check that the server is running and that this machine can reach it',
-  })
-}
-
-/**
- * Matches the connection errors caused by a connection pooler such as PgBouncer. A pooler either rejects or drops the startup parameter
- * `options`, and the error message contains the word "options" in both cases.
- */
-const POOLER_MESSAGE = /\boptions\b/
-
-/**
- * Builds the SOURCE_UNFIT error for a connection through a pooler such as PgBouncer. Poolers are unsafe, because Holdfast's session
- * settings may leak to the next application on the same server connection. With Holdfast's search path, that application would not find its
- * tables.
- */
-function poolerError(server: string, cause: unknown): HoldfastError {
-  return errors.sourceUnfit(`${server} is reached through a connection pooler such as PgBouncer: ${messageOf(cause)}`, {
-    object: server,
-    cause,
-    next: "connect directly to PostgreSQL: put the server's host and port in the connection string",
-  })
 }

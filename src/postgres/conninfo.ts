@@ -1,45 +1,22 @@
 /** Parses and formats libpq connection strings, and converts them to environment variables so that no password appears in argv. */
-import { errors, type HoldfastError } from '../core/errors.ts'
+import {
+  type ConnectionParams,
+  invalidConnectionError,
+  resolveParameters,
+  toEnvironment,
+  validateParameters,
+} from './connection-parameters.ts'
 
-/** Connection parameters by libpq keyword, such as `host` and `dbname`. */
-export type ConnectionParams = Readonly<Record<string, string>>
-
-/** Maps each supported connection keyword to its libpq environment variable. */
-const ENV_BY_KEYWORD: Record<string, string> = {
-  host: 'PGHOST',
-  hostaddr: 'PGHOSTADDR',
-  port: 'PGPORT',
-  dbname: 'PGDATABASE',
-  user: 'PGUSER',
-  password: 'PGPASSWORD',
-  passfile: 'PGPASSFILE',
-  sslmode: 'PGSSLMODE',
-  sslrootcert: 'PGSSLROOTCERT',
-  sslcert: 'PGSSLCERT',
-  sslkey: 'PGSSLKEY',
-  sslcrl: 'PGSSLCRL',
-  channel_binding: 'PGCHANNELBINDING',
-  connect_timeout: 'PGCONNECT_TIMEOUT',
-  options: 'PGOPTIONS',
-  application_name: 'PGAPPNAME',
-  target_session_attrs: 'PGTARGETSESSIONATTRS',
-  gssencmode: 'PGGSSENCMODE',
-  krbsrvname: 'PGKRBSRVNAME',
-  client_encoding: 'PGCLIENTENCODING',
-}
+export type { ConnectionParams }
 
 /**
  * Parses a connection string of the form `host=… dbname=…` or `postgresql://…`.
  *
- * @throws CONFIG_INVALID if it is malformed, has an unsupported keyword or lists several hosts. The message never contains a value.
+ * @throws CONFIG_INVALID if it is malformed, or has an unsupported parameter. The message never contains a value.
  */
 export function parseConnection(connection: string): ConnectionParams {
   const params = /^postgres(ql)?:\/\//.test(connection) ? parseUrl(connection) : parseKeywordValues(connection)
-  const unknown = Object.keys(params).find((keyword) => !ENV_BY_KEYWORD[keyword])
-  const supported = Object.keys(ENV_BY_KEYWORD).join(', ')
-  if (unknown !== undefined)
-    throw invalidConnectionError(`the connection has "${unknown}", which is not supported`, `use only ${supported}`)
-  if (params['host']?.includes(',')) throw invalidConnectionError('a connection can have only one host', 'create a source for each host')
+  validateParameters(params)
   return params
 }
 
@@ -70,24 +47,37 @@ export function describeConnection(connection: string): string {
 
 /** Returns the connection as `PG*` environment variables for libpq programs such as pg_dump. */
 export function pgEnvironment(connection: string): Record<string, string> {
-  const params = { application_name: 'holdfast', connect_timeout: '15', ...parseConnection(connection) }
-  return Object.fromEntries(Object.entries(params).map(([word, value]) => [ENV_BY_KEYWORD[word] as string, value]))
+  return toEnvironment(resolveParameters({ application_name: 'holdfast', connect_timeout: '15', ...parseConnection(connection) }))
 }
 
+/** libpq's URL syntax. Unlike a web URL, it allows an empty host after the user, and has no fragment. */
+const URL_PATTERN =
+  /^\w+:\/\/(?:(?<user>[^:/?]*)(?::(?<password>[^/]*))?@)?(?:\[(?<ipv6>[^\]]*)\]|(?<host>[^:/?]*))(?::(?<port>\d*))?(?:\/(?<dbname>[^?]*))?(?:\?(?<query>.*))?$/
+
 function parseUrl(connection: string): Record<string, string> {
-  const url = URL.parse(connection)
-  if (!url) throw invalidConnectionError('the connection URL is not valid', 'write it as postgresql://user:password@host:port/database')
-  const host = url.hostname.replace(/^\[(.*)\]$/, '$1')
-  const parts = { host, port: url.port, dbname: url.pathname.slice(1), user: url.username, password: url.password }
+  const refuse = (): never => {
+    const next = 'write it as postgresql://user:password@host:port/database, with one host. In a password, write / as %2F and % as %25'
+    throw invalidConnectionError('the connection URL is not valid', next)
+  }
+  const { ipv6, host = ipv6, query = '', ...parts } = URL_PATTERN.exec(connection)?.groups ?? refuse()
+  const pairs = query.split('&').flatMap((pair) => (pair ? [/^(\w+)=(.*)$/.exec(pair)?.slice(1) ?? refuse()] : []))
   const params: Record<string, string> = {}
-  for (const [keyword, value] of Object.entries(parts)) if (value) params[keyword] = decodeURIComponent(value)
-  for (const [keyword, value] of url.searchParams) params[keyword] = value
+  for (const [keyword = '', value] of [...Object.entries({ host, ...parts }), ...pairs]) {
+    try {
+      // libpq accepts `ssl=true` for compatibility with JDBC.
+      if (keyword === 'ssl' && value === 'true') params['sslmode'] = 'require'
+      else if (value) params[keyword] = decodeURIComponent(value)
+    } catch {
+      refuse()
+    }
+  }
   return params
 }
 
-function parseKeywordValues(connection: string): Record<string, string> {
+/** Parses `keyword=value` pairs in libpq's syntax, without checking the keywords. Throws CONFIG_INVALID if the text is malformed. */
+export function parseKeywordValues(connection: string): Record<string, string> {
   const params: Record<string, string> = {}
-  const pair = /\s*([a-z_]+)\s*=\s*(?:'((?:[^'\\]|\\.)*)'|((?:[^\s'\\]|\\.)*))(?=\s|$)/gy
+  const pair = /\s*([A-Za-z_]+)\s*=\s*(?:'((?:[^'\\]|\\.)*)'|((?:[^\s'\\]|\\.)*))(?=\s|$)/gy
   let end = 0
   for (let found = pair.exec(connection); found; found = pair.exec(connection)) {
     params[found[1] as string] = (found[2] ?? found[3] ?? '').replace(/\\(.)/g, '$1')
@@ -98,8 +88,4 @@ function parseKeywordValues(connection: string): Record<string, string> {
     'the connection string is not valid',
     'write it as host=… port=… dbname=… user=…, and quote values with spaces',
   )
-}
-
-function invalidConnectionError(message: string, next: string): HoldfastError {
-  return errors.configInvalid(message, { object: 'connection', next })
 }

@@ -77,9 +77,15 @@ const BEGIN_SESSION_SQL = `select pg_catalog.set_config('holdfast.schemas', pg_c
 /** SQL statement that disables triggers, including event triggers, which could reject or audit Holdfast's own DDL. Needs a superuser. */
 export const NO_EVENT_TRIGGERS = 'set session_replication_role = replica'
 
-/** Returns the connection's `options` value with `settings` appended, so that they override the user's. */
-function appendSettings({ options }: ConnectionParams, settings: Readonly<Record<string, string>>): string {
-  return [...(options ? [options] : []), ...Object.entries(settings).map(([name, value]) => `-c ${name}=${value}`)].join(' ')
+/**
+ * Returns the connection's `options` value with `settings` appended, so that they override the user's. Also asks the server to send the
+ * connection's keepalives, because programs cannot receive those parameters through the environment.
+ */
+function appendSettings(params: ConnectionParams, settings: Readonly<Record<string, string>>): string {
+  const all = { ...settings }
+  for (const name of ['keepalives_idle', 'keepalives_interval', 'keepalives_count'])
+    if (Number(params[name]) > 0 && params['keepalives'] !== '0') all[`tcp_${name}`] = String(params[name])
+  return [params['options'], ...Object.entries(all).map(([name, value]) => `-c ${name}=${value}`)].filter(Boolean).join(' ')
 }
 
 /** Returns the `options` connection parameter with the startup settings of a Holdfast session. */

@@ -5,6 +5,7 @@ import type { Readable } from 'node:stream'
 import { text } from 'node:stream/consumers'
 import { Agent, type Dispatcher, interceptors, request } from 'undici'
 import { type ErrorCode, errors, HoldfastError, messageOf } from '../core/errors.ts'
+import { explainNetworkError } from './network-errors.ts'
 
 /** The options of one request. Without `timeoutMs` and `idleMs`, only `signal` limits its duration. */
 export interface HttpRequest {
@@ -137,8 +138,9 @@ export function startRequest(options: HttpRequest & { peer: string }) {
       const next = timeoutKey && `check the server's load, or raise ${timeoutKey} of the source`
       return new HoldfastError(errorCode, `${peer} did not answer within ${expiredMs / 1000} s${detail}`, { object: peer, cause, next })
     }
+    const next = errorCode === 'SOURCE_UNREACHABLE' ? explainNetworkError(code, 'tls.caFile')?.next : undefined
     // If all addresses of a host fail, the error has only a code.
-    return new HoldfastError(errorCode, `Cannot connect to ${peer}${detail}: ${messageOf(reason) || code}`, { object: peer, cause })
+    return new HoldfastError(errorCode, `Cannot connect to ${peer}${detail}: ${messageOf(reason) || code}`, { object: peer, cause, next })
   }
   return { signal: AbortSignal.any([options.signal, timeout].filter((signal) => signal !== undefined)), toError }
 }

@@ -6,6 +6,7 @@
 import { readFile } from 'node:fs/promises'
 import { connect, type ConnectionOptions, credsAuthenticator, ErrorCode, type NatsConnection, NatsError, nkeyAuthenticator } from 'nats'
 import { errors, HoldfastError, messageOf } from '../../core/errors.ts'
+import { explainNetworkError } from '../../process/network-errors.ts'
 import { run } from '../../process/run.ts'
 import { until } from '../../process/wait.ts'
 import type { Job } from '../job.ts'
@@ -113,7 +114,9 @@ function connectionError(cause: unknown, object: string, subject = 'JetStream re
     const next = 'check that JetStream is enabled for the account, that jsDomain is right, and that the cluster has a leader'
     return errors.sourceUnreachable(`${object} does not respond to ${subject}`, { object, cause, next })
   }
-  return errors.sourceUnreachable(`Cannot connect to ${object}: ${messageOf(cause)}`, { object, cause })
+  const networkError = (cause instanceof NatsError && cause.chainedError) || cause
+  const next = explainNetworkError((networkError as NodeJS.ErrnoException).code, 'tls.caFile')?.next
+  return errors.sourceUnreachable(`Cannot connect to ${object}: ${messageOf(cause)}`, { object, cause, next })
 }
 
 export const streamInfo = (js: JetStream, stream: string, body?: object): Promise<StreamInfo> => js.request(`STREAM.INFO.${stream}`, body)

@@ -3,6 +3,7 @@ import { readFile } from 'node:fs/promises'
 import { isIP } from 'node:net'
 import { Redis, type RedisOptions } from 'ioredis'
 import { errors, HoldfastError, messageOf } from '../../core/errors.ts'
+import { explainNetworkError } from '../../process/network-errors.ts'
 import { run } from '../../process/run.ts'
 import { currentWatchdog } from '../../process/watchdog.ts'
 import type { LiveTarget } from '../driver.ts'
@@ -164,11 +165,13 @@ function toRedisError(address: string, error: unknown, connectionError: unknown)
       cause,
       next: 'grant the command to the ACL user of the source: ACL SETUSER <user> +<command>; src/drivers/redis/README.md lists the required commands',
     })
-  if (CONNECTION_ERROR.test(message) || CONNECTION_ERROR.test(String((cause as { code?: string }).code ?? '')))
-    return errors.sourceUnreachable(`Cannot connect to ${address}: ${message || String((cause as { code?: string }).code)}`, {
+  const { code = '' } = cause as { code?: string }
+  const advice = cause === connectionError ? explainNetworkError(code, 'tls.caFile') : undefined
+  if (advice || CONNECTION_ERROR.test(message) || CONNECTION_ERROR.test(code))
+    return errors.sourceUnreachable(`Cannot connect to ${address}: ${message || code}`, {
       object: address,
       cause,
-      next: 'check that the server is running, and that this worker can reach it',
+      next: advice?.next ?? 'check that the server is running, and that this worker can reach it',
     })
   return error
 }

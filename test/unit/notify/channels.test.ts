@@ -80,6 +80,7 @@ describe('e-mail', () => {
   it('is not sent without TLS unless the configuration allows it', async () => {
     await expect(through(channel().replace('tls: false', 'tls: true'))).rejects.toMatchObject({
       code: 'MESSAGE_REFUSED',
+      next: expect.stringContaining('set tls: false'),
     })
     expect(mail.mails).toEqual([])
   })
