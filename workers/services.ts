@@ -14,6 +14,7 @@ import { createCatalog } from '../src/repository/catalog/catalog.ts'
 import { createVerifier, type Signer } from '../src/repository/catalog/signing.ts'
 import { openSigner } from '../src/config/keys.ts'
 import { getConfigEntry } from '../src/config/lookup.ts'
+import { applyRestoreLogin, type RestoreAccess, type SourceLogin } from '../src/config/restore-credentials.ts'
 import { type Config, isPostgres, type RepositoryConfig, type SiteConfig, type SourceConfig } from '../src/config/schema.ts'
 import type { BandwidthConfig } from '../src/config/schema/windows-and-bandwidth.ts'
 import { resolveSecret } from '../src/config/secrets.ts'
@@ -66,9 +67,10 @@ export function openServices(config: Config): Omit<WiredServices, 'client'> {
       const key = await signingKey()
       return createCatalog({ store: await store(repository), ...key, verifier: createVerifier(config.signing.publicKeys) })
     },
-    driver: (source, host) => createDriver(config, source, host),
+    driver: (source, host, restore) => createDriver(config, source, host, restore),
     repositoryDriver: (source, host) => createRepositoryDriver(config, source, host),
-    liveConnection: (source) => resolveLiveConnection(config, source),
+    liveConnection: async (source, restore) =>
+      resolveLiveConnection(config, source, await selectLogin(config, source, getSourceConfig(config, source), restore)),
     limits: createLimits(config.repositories),
     scratchRoot: (source) => source.scratchDir ?? tmpdir(),
     async close() {
@@ -78,12 +80,18 @@ export function openServices(config: Config): Omit<WiredServices, 'client'> {
 }
 
 /** Opens the driver of a source. In a failover group, the driver connects to the site on `host`, or else to the current primary. */
-async function createDriver(config: Config, name: string, host: string | undefined): Promise<Source> {
+async function createDriver(config: Config, name: string, host: string | undefined, restore?: RestoreAccess): Promise<Source> {
   const site = findSiteOnHost(config, name, host)
   const source = getSourceConfigOnHost(config, name, site?.host ?? (await resolveLiveHost(config, name)))
-  const connection = await (site ? resolveSiteConnection(site, source) : resolveLiveConnection(config, name))
-  return openConfiguredSource(config, name, source, connection)
+  const login = await selectLogin(config, name, source, restore)
+  const connection = await (site ? resolveSiteConnection(site, login) : resolveLiveConnection(config, name, login))
+  return openConfiguredSource(config, name, login, connection)
 }
+
+const selectLogin = async ({ access }: Config, name: string, source: SourceConfig, restore?: RestoreAccess): Promise<SourceLogin> =>
+  restore
+    ? applyRestoreLogin(access, source, { source: name, credentials: restore.credentials })
+    : { config: source, secret: resolveSecret }
 
 /**
  * Opens a source's driver for operations that read only the backup repository, and so work while the source's server is down. The
@@ -91,32 +99,31 @@ async function createDriver(config: Config, name: string, host: string | undefin
  */
 export async function createRepositoryDriver(config: Config, name: string, host: string | undefined): Promise<RepositoryDriver> {
   const source = getSourceConfigOnHost(config, name, host ?? (await resolveRepositoryHost(config, name)))
-  return openConfiguredSource(config, name, source, await resolveConfiguredConnection(source))
+  const login = await selectLogin(config, name, source)
+  return openConfiguredSource(config, name, login, await resolveConfiguredConnection(login))
 }
 
-async function openConfiguredSource(config: Config, name: string, source: SourceConfig, connection: string): Promise<Source> {
-  return openSource(await loadDriver(source), {
+async function openConfiguredSource(config: Config, name: string, login: SourceLogin, connection: string): Promise<Source> {
+  return openSource(await loadDriver(login.config), {
+    ...login,
     source: name,
-    config: source,
     connection,
-    secret: resolveSecret,
     archive: (archive, options) => openWalArchive(config, archive, options),
     orchestrator: config.temporal,
   })
 }
 
-const resolveConfiguredConnection = async (source: SourceConfig): Promise<string> =>
-  isPostgres(source) ? resolveSecret(source.connection) : ''
+const resolveConfiguredConnection = async ({ config, secret }: SourceLogin): Promise<string> =>
+  isPostgres(config) ? secret(config.connection) : ''
 
-async function resolveLiveConnection(config: Config, name: string): Promise<string> {
-  const source = getSourceConfig(config, name)
+async function resolveLiveConnection(config: Config, name: string, login: SourceLogin): Promise<string> {
   const group = findGroupOfSource(config, name)?.[1]
   const site = group?.sites[await findPrimarySite(group)]
-  return site ? resolveSiteConnection(site, source) : resolveConfiguredConnection(source)
+  return site ? resolveSiteConnection(site, login) : resolveConfiguredConnection(login)
 }
 
-const resolveSiteConnection = async ({ address, port }: SiteConfig, source: SourceConfig): Promise<string> =>
-  formatConnection({ ...parseConnection(await resolveConfiguredConnection(source)), host: address, port: String(port) })
+const resolveSiteConnection = async ({ address, port }: SiteConfig, login: SourceLogin): Promise<string> =>
+  formatConnection({ ...parseConnection(await resolveConfiguredConnection(login)), host: address, port: String(port) })
 
 /**
  * Extra slots, beyond a repository's `concurrentBackups` limit, for the safety backup that is taken before a restore overwrites live data.

@@ -60,7 +60,7 @@ async function restoreToNewInstance(job: RestoreJob): Promise<RestoreReport> {
 
 async function restoreInPlace(job: RestoreJob): Promise<RestoreReport> {
   const { run, input, options, host, group } = job
-  const { source, confirm = '' } = input
+  const { source, credentials, confirm = '' } = input
   const worker = dataWorker(host, 'restore')
   const { point, fingerprint, dependents, postChecks = [] } = await selectAndCheckPoint(job)
   const standby = group === undefined ? undefined : await prepareStandbyForRestore(run, group, host)
@@ -72,7 +72,7 @@ async function restoreInPlace(job: RestoreJob): Promise<RestoreReport> {
 
   await standby?.fence()
   run.phase('commit')
-  const commit = { source, id: point.id, repository: report.repository, instance, options, confirm, staged }
+  const commit = { source, id: point.id, repository: report.repository, instance, options, credentials, confirm, staged }
   const committed = await worker.commitRestore(commit, fingerprint)
   standby?.markCommitted()
   run.warn(...(committed.warnings ?? []))
@@ -82,7 +82,7 @@ async function restoreInPlace(job: RestoreJob): Promise<RestoreReport> {
     run.phase('applications')
     await restartApplications()
   }
-  for (const name of postChecks) await runStepAfterCommit(run, name, () => worker.runPostCheck({ source, name }, name))
+  for (const name of postChecks) await runStepAfterCommit(run, name, () => worker.runPostCheck({ source, credentials, name }, name))
   await standby?.rebuild(input.requestedBy)
   return { ...report, ...committed, safetyBackup }
 }
@@ -104,7 +104,7 @@ async function selectAndCheckPoint({ run, input, options, host }: RestoreJob) {
 
   run.phase('check')
   const checked = await withReplicaFallback(run, { ...point, repository: selected.repository }, (repository) =>
-    worker.checkRestore({ source, id, repository, target, confirm, options }, id),
+    worker.checkRestore({ source, id, repository, target, confirm, options, credentials: input.credentials }, id),
   )
 
   run.phase('verify')
@@ -127,10 +127,10 @@ async function selectAndCheckPoint({ run, input, options, host }: RestoreJob) {
  * Restores a backup to a new instance, or to a staging location for a later restore in place. Verifies checksums and does not change the
  * live data. If reading from one repository fails, falls back to the other repositories that have a copy of the backup.
  */
-async function stageRestore({ run, input: { source, target }, options, host }: RestoreJob, point: PointLocation) {
+async function stageRestore({ run, input: { source, target, credentials }, options, host }: RestoreJob, point: PointLocation) {
   const { id } = point
   const name = `restore-${workflowInfo().runId.slice(-12)}`
-  const step = { source, id, options, repository: point.repository, instance: name }
+  const step = { source, id, options, credentials, repository: point.repository, instance: name }
   const cleanup = target === 'in-place' ? 'rollBackRestore' : 'discardInstance'
   run.phase('restore')
   run.onRollback(cleanup, () => cleanupWorker(host)[cleanup](step))

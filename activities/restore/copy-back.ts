@@ -28,7 +28,7 @@ const getTableSuffix = (instance: string): string => instance.replace(/^(?:pitr|
 /** Creates the activity that copies tables from a restored database into the live database. */
 export function createCopyBackActivities(services: Services) {
   return {
-    async copyBack({ source, instance, tables, into, triggers }: CopyBackInput): Promise<CopyBackResult> {
+    async copyBack({ source, instance, tables, into, triggers, credentials }: CopyBackInput): Promise<CopyBackResult> {
       return withProgress(async ({ signal, runId, requireCurrent, onProgress }) => {
         const dir = instanceDir(services, source, instance)
         const config = getSourceConfig(services.config, source)
@@ -42,7 +42,7 @@ export function createCopyBackActivities(services: Services) {
         const copied = await copyTablesBack({
           restored: metadata.connection,
           restoredTables: metadata.restoredTables,
-          live: () => services.liveConnection(source),
+          live: () => services.liveConnection(source, { credentials }),
           binDir: config.binDir,
           tables,
           into,
@@ -83,7 +83,7 @@ export async function prepareCopyBack(
   const { source, instance, connection, signal } = restored
   const config = getSourceConfig(services.config, source)
   if (!isPostgres(config)) return { tables: [], warnings: [] }
-  const databases = { restored: connection, suffix: getTableSuffix(instance), signal }
+  const databases = { restored: connection, suffix: getTableSuffix(instance), hasRestoreLogin: config.restore !== undefined, signal }
   const { tables, unknown } = restored.tables
     ? await previewTables({ ...databases, live: () => services.liveConnection(source) }, restored.tables)
     : { tables: [], unknown: [] }

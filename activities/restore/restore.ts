@@ -1,4 +1,5 @@
 /** Activities that restore a recovery point to a new instance, or in place by staging and committing it. */
+import type { RestoreAccess } from '../../src/config/restore-credentials.ts'
 import { type Config, isPostgres, type SourceConfig } from '../../src/config/schema.ts'
 import type { RestoreReport } from '../../src/contract/results.ts'
 import { errors } from '../../src/core/errors.ts'
@@ -13,7 +14,7 @@ import { markPointIfDamaged } from './mark-damaged-point.ts'
 import { trySwitchWal } from './point-in-time.ts'
 import { getSourceConfig, openRecoveryPoint, type RecoveryPointRef, type Services } from '../runtime/services.ts'
 
-interface RestorePointRef extends RecoveryPointRef {
+interface RestorePointRef extends RecoveryPointRef, RestoreAccess {
   options?: DriverRestoreOptions
 }
 interface RestoreStepInput extends RestorePointRef {
@@ -36,7 +37,7 @@ export function createRestoreActivities(services: Services) {
   /** Opens the driver and the recovery point for one step of a restore in place. */
   const openInPlace = async (context: AttemptContext, step: RestoreStepInput) => {
     const request = { ...(await openPoint(services, context, step)), dir: instanceDir(services, step.source, step.instance) }
-    return { inPlace: await requireInPlaceSupport(services, step.source), request }
+    return { inPlace: await requireInPlaceSupport(services, step), request }
   }
   return {
     /**
@@ -48,7 +49,7 @@ export function createRestoreActivities(services: Services) {
         const { source, target, confirm = '', options = {} } = input
         if (options.tables) requireTableRestoreSupport(getSourceConfig(config, source), source, target)
         // Runs before the manifest is read, so that an unsupported restore is refused even if the repository is unreachable.
-        const inPlace = target === 'in-place' ? await requireInPlaceSupport(services, source) : undefined
+        const inPlace = target === 'in-place' ? await requireInPlaceSupport(services, input) : undefined
         const request = await openPoint(services, context, input)
         if (!inPlace) {
           // Opening the driver probes the sites of a failover group, which is slow during an outage.
@@ -73,7 +74,7 @@ export function createRestoreActivities(services: Services) {
         const request = { ...(await openPoint(services, context, step)), dir: instanceDir(services, source, instance) }
         try {
           if (target === 'new-instance') return await restoreToNewInstance(services, step, request)
-          const staged = await (await requireInPlaceSupport(services, source)).stage(request)
+          const staged = await (await requireInPlaceSupport(services, step)).stage(request)
           await context.requireCurrent()
           return { source, id, target, instance, ...staged }
         } catch (error) {
@@ -98,8 +99,8 @@ export function createRestoreActivities(services: Services) {
     }),
 
     /** Runs one of the driver's checks after a restore in place. Throws if the check fails. */
-    runPostCheck: withContext(async ({ source, name }: { source: string; name: string }, context) => {
-      const { postChecks } = await requireInPlaceSupport(services, source)
+    runPostCheck: withContext(async ({ name, ...access }: RestoreAccess & { source: string; name: string }, context) => {
+      const { postChecks } = await requireInPlaceSupport(services, access)
       await postChecks.find((check) => check.name === name)?.run(context)
     }),
   }
@@ -110,9 +111,9 @@ async function openPoint(services: Services, context: AttemptContext, { options 
   return { context, manifest, artifacts, options }
 }
 
-async function requireInPlaceSupport(services: Services, source: string) {
+async function requireInPlaceSupport(services: Services, { source, credentials }: RestoreAccess & { source: string }) {
   refuseSelfRestore(services.config, source)
-  const { inPlace, inPlaceHint, kind } = await services.driver(source, getActivityHost())
+  const { inPlace, inPlaceHint, kind } = await services.driver(source, getActivityHost(), { credentials })
   if (inPlace) return inPlace
   throw errors.inputInvalid(`Cannot restore ${source} in place: the driver ${kind} does not support it`, {
     object: source,

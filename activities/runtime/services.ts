@@ -2,6 +2,7 @@
 import type { Client } from '@temporalio/client'
 import type { Catalog } from '../../src/repository/catalog/catalog.ts'
 import { getSourceConfig, selectRepositories } from '../../src/config/lookup.ts'
+import type { RestoreAccess } from '../../src/config/restore-credentials.ts'
 import type { Config, SourceConfig } from '../../src/config/schema.ts'
 import type { Source } from '../../src/drivers/source.ts'
 import type { BandwidthLimiter } from '../../src/repository/stream/multipart-upload.ts'
@@ -24,8 +25,11 @@ export interface Services {
   client: Client
   store(repository: string): Promise<Store>
   catalog(repository: string): Promise<Catalog>
-  /** Opens the driver of a source. In a failover group, the driver uses the site on `host`, or else the current primary. */
-  driver(source: string, host?: string): Promise<Source>
+  /**
+   * Opens the driver of a source. In a failover group, the driver uses the site on `host`, or else the current primary. With `restore`, it
+   * uses the privileged login for restores.
+   */
+  driver(source: string, host?: string, restore?: RestoreAccess): Promise<Source>
   /**
    * Opens a source's driver for operations that use only the repository and not the live source. Uses the source's settings for `host`.
    * Works even while a failover group has no primary.
@@ -33,8 +37,9 @@ export interface Services {
   repositoryDriver(source: string, host?: string): Promise<RepositoryDriver>
   /**
    * Returns the connection string of a PostgreSQL source, including the password. In a failover group, the string points to the primary.
+   * With `restore`, it has the privileged login for restores.
    */
-  liveConnection(source: string): Promise<string>
+  liveConnection(source: string, restore?: RestoreAccess): Promise<string>
   limits(repository: string): RepositoryLimits
   /** Returns this worker's directory for scratch instances. */
   scratchRoot(source: SourceConfig): string

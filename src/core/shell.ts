@@ -36,3 +36,8 @@ export function formatInPlaceCommand(request: InPlaceCommandOptions): string {
 /** Returns the command that copies tables from a restored instance into the live database. */
 export const formatCopyBackCommand = (source: string, instance: string, tables: readonly string[]): string =>
   ['holdfast instance copy-back', source, instance, ...tables.map((name) => `--table ${quoteShellArg(name)}`)].join(' ')
+
+/** Returns the advice for a restore whose PostgreSQL role lacks privileges. `role` describes a sufficient role, like `a superuser`. */
+export const formatRestoreLoginHint = (role: string, source = 'SOURCE'): string =>
+  `set sources.${source}.restore.connection in holdfast.yaml to the login of ${role}, like "user=NAME password=\${file:/path}". ` +
+  `For one run, write user=NAME password=… to the file credentials/${source} next to holdfast.yaml, and pass the credentials '\${file:${source}}'`

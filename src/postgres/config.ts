@@ -1,12 +1,13 @@
 /** Configuration fields shared by all PostgreSQL sources. */
 import { z } from 'zod'
-import { buildVerifySchema, checkNameSchema, commonSourceFields } from '../config/schema/source-common.ts'
+import { buildRestoreSchema, buildVerifySchema, checkNameSchema, commonSourceFields } from '../config/schema/source-common.ts'
 import { binDir, name, osUser, secret } from '../config/schema/values.ts'
 
 /** Zod schemas of the configuration fields that all PostgreSQL sources share. */
 export const postgresSourceFields = {
   ...commonSourceFields,
   connection: secret.describe('connection string (libpq) of a role that can read all data'),
+  restore: buildRestoreSchema('user=postgres password=${file:/path}'),
   temporalPersistence: z
     .boolean()
     .default(false)

@@ -1,5 +1,6 @@
 /** Decides whether a restored table is recreated, merged or written to a new table. No strategy changes or deletes a live row. */
 import { errors } from '../core/errors.ts'
+import { formatRestoreLoginHint } from '../core/shell.ts'
 import { type Client, queryColumn, queryRow } from '../postgres/client.ts'
 import { withTablesOnly } from '../postgres/session-settings.ts'
 import { appendIdentifierSuffix } from '../postgres/sql.ts'
@@ -87,7 +88,7 @@ export async function compareRows({ restored, live }: TableRestoreSessions, { ta
 /** Returns the role whose privileges are used to write the rows. */
 export const getTargetOwner = (plan: TableRestorePlan): string => (plan.way === 'merge' ? plan.existing : plan.table).bareOwner
 
-/** Throws SOURCE_UNFIT, naming the missing grant, if the source's role cannot act as the table's owner. */
+/** Throws SOURCE_UNFIT, if the session's role cannot act as the table's owner. */
 export async function requireOwnerPrivileges(live: Client, plan: TableRestorePlan): Promise<void> {
   const { role, owner, isMember } = await queryRow<{ role: string; owner: string; isMember: boolean | null }>(
     live,
@@ -95,9 +96,9 @@ export async function requireOwnerPrivileges(live: Client, plan: TableRestorePla
        (select pg_has_role(oid, 'usage') from pg_roles where rolname = $1::text) as "isMember"`,
     getTargetOwner(plan),
   )
-  const unfit = (reason: string, sql: string) =>
-    errors.sourceUnfit(`Cannot write ${plan.target}: ${reason}`, { object: plan.target, next: `run as a superuser: ${sql}` })
-  if (isMember === null) throw unfit(`its owner ${owner} no longer exists`, `create role ${owner}`)
-  const grant = `grant ${owner} to ${role}; (afterwards: revoke ${owner} from ${role};)`
-  if (!isMember) throw unfit(`the role ${role} lacks the privileges of its owner ${owner}`, grant)
+  const unfit = (reason: string, next: string) =>
+    errors.sourceUnfit(`Cannot write ${plan.target}: ${reason}`, { object: plan.target, next })
+  if (isMember === null) throw unfit(`its owner ${owner} no longer exists`, `run as a superuser: create role ${owner}`)
+  if (!isMember)
+    throw unfit(`the role ${role} lacks the privileges of its owner ${owner}`, formatRestoreLoginHint('the owner or a superuser'))
 }

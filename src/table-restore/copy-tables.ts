@@ -2,7 +2,7 @@
 import pg from 'pg'
 import { errors, hasErrorCode, messageOf } from '../core/errors.ts'
 import { plural } from '../core/format.ts'
-import { doubleQuote } from '../core/shell.ts'
+import { doubleQuote, formatRestoreLoginHint } from '../core/shell.ts'
 import { type Client, queryValue } from '../postgres/client.ts'
 import { NO_EVENT_TRIGGERS } from '../postgres/session-settings.ts'
 import { addForeignKeys, validateCheckConstraints } from './constraints.ts'
@@ -120,7 +120,7 @@ const HINTS_BY_SQLSTATE: Record<string, string> = {
   '23514': `restored rows violate the check constraint, or their partition was dropped. In the latter case, restore the partition by name. ${INTO_HINT}`,
   '57014': 'attaching a large partition would block other tables for too long. Add --into NAME, and attach that table at a quiet time',
   '42P07': 'choose an unused table name: --into NAME',
-  '42501': `grant the missing privilege to the table's owner. If a superuser is required, use one in the source's connection and restart the worker`,
+  '42501': `grant the missing privilege to the table's owner. If a superuser is required, ${formatRestoreLoginHint('a superuser')}`,
 }
 
 function rethrowDatabaseError(error: unknown, tables: readonly string[]): never {
@@ -139,6 +139,8 @@ export interface TableRestoreDatabases {
   live(): Promise<string>
   /** Used in the name `<table>_recovered_<suffix>` if the restored rows are copied into a new table. */
   suffix: string
+  /** True if the copy will use another login than `live()`, so that a preview cannot check its privileges. */
+  hasRestoreLogin?: boolean
   signal: AbortSignal
 }
 
@@ -169,13 +171,16 @@ export async function previewTables(input: TableRestoreDatabases, names: readonl
  * Describes the changes that copying one table would make in the live database. Errors are returned as messages and not thrown, because a
  * restore must succeed while the live database is down.
  */
-async function previewChanges({ signal, suffix, ...connections }: TableRestoreDatabases, table: TableInfo): Promise<string[]> {
+async function previewChanges(
+  { signal, suffix, hasRestoreLogin, ...connections }: TableRestoreDatabases,
+  table: TableInfo,
+): Promise<string[]> {
   const changes: string[] = []
   try {
     await withLiveSession(await connections.live(), signal, async (live) => {
       const plan = await planTableRestore(live, table, { suffix })
       changes.push(...(await withRestoredSession(connections.restored, signal, (restored) => describePlan({ restored, live }, plan))))
-      await requireOwnerPrivileges(live, plan)
+      if (!hasRestoreLogin) await requireOwnerPrivileges(live, plan)
     })
   } catch (error) {
     if (signal.aborted) throw error

@@ -73,14 +73,14 @@ describe('privileges in a copy-back', () => {
   })
 
   it.each(['drop table t', 'truncate t restart identity'])(
-    'names the grant that the backup role lacks, and succeeds with that grant (%s)',
+    'advises a restore login if the backup role lacks privileges, and succeeds with the privileges of the owner (%s)',
     async (sql) => {
       await mistake(`${T}; grant create on schema public to app`, sql)
       const asBackup = { live: async () => `${cluster.connection('live')} user=backup` }
-      const grant = 'grant app to backup;'
-      expect(await preview('t', asBackup)).toContain(grant)
-      await expect(copyBack('t', asBackup)).rejects.toMatchObject({ code: 'SOURCE_UNFIT', next: expect.stringContaining(grant) })
-      await live(grant)
+      const advice = 'restore.connection in holdfast.yaml'
+      expect(await preview('t', asBackup)).toContain(advice)
+      await expect(copyBack('t', asBackup)).rejects.toMatchObject({ code: 'SOURCE_UNFIT', next: expect.stringContaining(advice) })
+      await live('grant app to backup')
       await copyBack('t', asBackup).finally(() => live('revoke app from backup'))
       expect(await values('insert into t default values returning id, (select count(*) from t)')).toEqual(['3 2'])
     },

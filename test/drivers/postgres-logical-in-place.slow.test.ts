@@ -73,7 +73,7 @@ describe('the preflight check of a restore in place', () => {
     const weak = inPlaceOf(openLogicalSource(config, `${cluster.connection('shop')} user=weak password=weak`), repository)
     await expect(weak.check(manifest, '')).rejects.toMatchObject({
       code: 'SOURCE_UNFIT',
-      next: expect.stringContaining('restart the worker'),
+      next: expect.stringContaining('restore.connection in holdfast.yaml'),
     })
   })
 

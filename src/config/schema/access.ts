@@ -15,5 +15,6 @@ export const accessSchema = z.strictObject({
   tokensFile: z.string().default('tokens.json').describe('file for the names, roles and hashes of tokens'),
   sessionsDir: z.string().default('sessions').describe('folder for the hashes of sessions and sign-in links; the server writes to it'),
   sessionLifetime: duration.default('12h').describe('how long a sign-in by link or OIDC lasts'),
+  credentialsDir: z.string().default('credentials').describe('folder on the workers with the files that a restore may name as credentials'),
   proxy: proxySchema.optional().describe('a reverse proxy that authenticates users'),
 })

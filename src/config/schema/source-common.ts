@@ -3,7 +3,7 @@ import { z } from 'zod'
 import { POINT_KINDS } from '../../core/ids.ts'
 import { windowsSchema } from './windows-and-bandwidth.ts'
 import { retention, scheduleRules } from './retention.ts'
-import { command, duration, name, size, taskHost } from './values.ts'
+import { command, duration, name, secret, size, taskHost } from './values.ts'
 
 const timezone = z
   .string()
@@ -55,6 +55,12 @@ export const buildVerifySchema = <C extends z.ZodType>(check: C) =>
       checks: z.array(check).default([]).describe('custom checks of the restored data'),
     })
     .prefault({})
+
+/** Builds the schema of `restore`, for a driver that logs in to a server. `example` shows the driver's login settings as `name=value`. */
+export const buildRestoreSchema = (example: string) =>
+  z
+    .strictObject({ connection: secret.describe(`privileged login that only restores into the live system use, like ${example}`) })
+    .optional()
 
 /** The optional `name` of a user-defined check, which reports show. */
 export const checkNameSchema = z.string().optional().describe('name of the check in reports')

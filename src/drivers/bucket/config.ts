@@ -1,6 +1,12 @@
 /** Configuration schema of the `bucket` driver. */
 import { z } from 'zod'
-import { checkNameSchema, commonSourceFields, buildSchedulesSchema, buildVerifySchema } from '../../config/schema/source-common.ts'
+import {
+  checkNameSchema,
+  commonSourceFields,
+  buildSchedulesSchema,
+  buildRestoreSchema,
+  buildVerifySchema,
+} from '../../config/schema/source-common.ts'
 import { retention, getDefaultRetention } from '../../config/schema/retention.ts'
 import { awsKey, duration, secret, size } from '../../config/schema/values.ts'
 
@@ -49,6 +55,7 @@ export const bucketSource = z.strictObject({
   caFile: z.string().optional().describe('CA certificate for verifying the endpoint, in PEM format'),
   accessKeyId: awsKey,
   secretAccessKey: awsKey,
+  restore: buildRestoreSchema('accessKeyId=${env:ID} secretAccessKey=${env:KEY}'),
   prefix: z.string().default('').describe('back up only keys with this prefix'),
   include: z.array(z.string()).default([]).describe('keys, prefixes that end in "/", or globs to back up; by default all objects'),
   exclude: z.array(z.string()).default([]).describe('objects to exclude, in the same syntax as include'),

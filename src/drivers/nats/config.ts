@@ -1,6 +1,12 @@
 /** Configuration schema for NATS JetStream sources. */
 import { z } from 'zod'
-import { checkNameSchema, commonSourceFields, buildSchedulesSchema, buildVerifySchema } from '../../config/schema/source-common.ts'
+import {
+  checkNameSchema,
+  commonSourceFields,
+  buildSchedulesSchema,
+  buildRestoreSchema,
+  buildVerifySchema,
+} from '../../config/schema/source-common.ts'
 import { secret, size } from '../../config/schema/values.ts'
 
 const userCheckSchema = z.strictObject({
@@ -24,6 +30,7 @@ export const natsSource = z.strictObject({
   password: secret.optional(),
   nkeySeed: secret.optional(),
   credentials: secret.optional().describe('contents of a .creds file: ${file:/path}'),
+  restore: buildRestoreSchema('user=admin password=${file:/path}'),
   tls: z
     .strictObject({
       caFile: z.string().optional().describe('CA certificate for verifying the server, in PEM format'),

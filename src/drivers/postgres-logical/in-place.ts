@@ -5,6 +5,7 @@ import { join } from 'node:path'
 import { errors, type HoldfastError } from '../../core/errors.ts'
 import { formatKeyTimestamp } from '../../core/ids.ts'
 import type { Manifest, VerificationCheck } from '../../core/records.ts'
+import { formatRestoreLoginHint } from '../../core/shell.ts'
 import { type Client, queryValue, withClient } from '../../postgres/client.ts'
 import { describeConnection, withDatabase } from '../../postgres/conninfo.ts'
 import { requireServerSpace } from '../../postgres/server-space.ts'
@@ -109,7 +110,7 @@ async function requirePrimarySuperuser(client: Client, { connection, manifest: {
   const reason = 'its role is not a superuser, and so cannot restore the ownership of tables'
   throw errors.sourceUnfit(`Cannot restore ${object} in place: ${reason}`, {
     object,
-    next: `put a superuser into sources.${source}.connection, restart the worker (holdfast up reloads by itself), and repeat this command; or restore to a new instance: holdfast restore ${source}`,
+    next: formatRestoreLoginHint('a superuser', source),
   })
 }
 

@@ -1,6 +1,12 @@
 /** Configuration schema for Qdrant sources: a single server or the nodes of a cluster. */
 import { z } from 'zod'
-import { checkNameSchema, commonSourceFields, buildSchedulesSchema, buildVerifySchema } from '../../config/schema/source-common.ts'
+import {
+  checkNameSchema,
+  commonSourceFields,
+  buildSchedulesSchema,
+  buildRestoreSchema,
+  buildVerifySchema,
+} from '../../config/schema/source-common.ts'
 import { duration, secret } from '../../config/schema/values.ts'
 
 const serverUrl = z
@@ -32,6 +38,7 @@ const shape = z.strictObject({
   url: serverUrl.optional().describe('address of a single server'),
   nodes: z.array(serverUrl).min(1).optional().describe('addresses of all nodes of a cluster'),
   apiKey: secret.optional().describe('API key with write access; a secret reference'),
+  restore: buildRestoreSchema('apiKey=${file:/path}'),
   tls: z
     .strictObject({
       caFile: z.string().optional().describe('CA certificate that signed the server certificates, in PEM format'),

@@ -1,6 +1,12 @@
 /** Configuration schema for Redis sources, including FalkorDB, which is Redis with a graph module. */
 import { z } from 'zod'
-import { checkNameSchema, commonSourceFields, buildSchedulesSchema, buildVerifySchema } from '../../config/schema/source-common.ts'
+import {
+  checkNameSchema,
+  commonSourceFields,
+  buildSchedulesSchema,
+  buildRestoreSchema,
+  buildVerifySchema,
+} from '../../config/schema/source-common.ts'
 import { secret } from '../../config/schema/values.ts'
 
 const db = z.number().int().nonnegative().default(0).describe('database number')
@@ -28,6 +34,7 @@ const shape = z.strictObject({
   url: secret.describe('redis://host:port, or rediss:// for TLS'),
   username: secret.optional().describe('ACL user; a secret reference'),
   password: secret.optional().describe('password of the user; a secret reference'),
+  restore: buildRestoreSchema('username=admin password=${file:/path}'),
   tls: z
     .strictObject({
       caFile: z.string().optional().describe('CA certificate for verifying the server, in PEM format'),

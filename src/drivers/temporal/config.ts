@@ -1,6 +1,12 @@
 /** The configuration schema of a Temporal namespace source. */
 import { z } from 'zod'
-import { checkNameSchema, commonSourceFields, buildSchedulesSchema, buildVerifySchema } from '../../config/schema/source-common.ts'
+import {
+  checkNameSchema,
+  commonSourceFields,
+  buildSchedulesSchema,
+  buildRestoreSchema,
+  buildVerifySchema,
+} from '../../config/schema/source-common.ts'
 import { duration, secret } from '../../config/schema/values.ts'
 
 const WORKFLOW_STATUS = ['Running', 'Completed', 'Failed', 'Canceled', 'Terminated', 'ContinuedAsNew', 'TimedOut'] as const
@@ -41,6 +47,7 @@ export const temporalSource = z.strictObject({
     .optional()
     .describe('use TLS; may be empty: {}'),
   apiKey: secret.optional(),
+  restore: buildRestoreSchema('apiKey=${file:/path}'),
   namespace: z.string().min(1).default('default'),
   histories: z
     .strictObject({ open: z.boolean().default(true), closed: z.boolean().default(true) })

@@ -1,6 +1,12 @@
 /** Configuration of a Vault or OpenBao source with Raft storage, and of the scratch server that verifies its backups. */
 import { z } from 'zod'
-import { checkNameSchema, commonSourceFields, buildSchedulesSchema, buildVerifySchema } from '../../config/schema/source-common.ts'
+import {
+  checkNameSchema,
+  commonSourceFields,
+  buildSchedulesSchema,
+  buildRestoreSchema,
+  buildVerifySchema,
+} from '../../config/schema/source-common.ts'
 import { duration, secret } from '../../config/schema/values.ts'
 
 const serverUrl = z
@@ -25,6 +31,7 @@ export const vaultSource = z.strictObject({
   ),
   url: serverUrl,
   token: secret.describe('token with the policy from src/drivers/vault/README.md; a secret reference'),
+  restore: buildRestoreSchema('token=${file:/path}'),
   tls,
   namespace: z.string().optional().describe('namespace whose mounts and keys are listed; a snapshot has all namespaces'),
   sealKeys: z
