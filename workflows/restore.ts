@@ -127,7 +127,10 @@ async function selectAndCheckPoint({ run, input, options, host }: RestoreJob) {
  * Restores a backup to a new instance, or to a staging location for a later restore in place. Verifies checksums and does not change the
  * live data. If reading from one repository fails, falls back to the other repositories that have a copy of the backup.
  */
-async function stageRestore({ run, input: { source, target, credentials }, options, host }: RestoreJob, point: PointLocation) {
+async function stageRestore(
+  { run, input: { source, target, credentials, relatedTables }, options, host }: RestoreJob,
+  point: PointLocation,
+) {
   const { id } = point
   const name = `restore-${workflowInfo().runId.slice(-12)}`
   const step = { source, id, options, credentials, repository: point.repository, instance: name }
@@ -141,7 +144,7 @@ async function stageRestore({ run, input: { source, target, credentials }, optio
     if (attempts > 0) await cleanupWorker(host)[cleanup](step)
     // Uses a new instance name per repository, so that a stale attempt cannot delete the new instance.
     step.instance = `${name}${attempts++ || ''}`
-    return dataWorker(host, 'restore').stageRestore({ ...step, target }, `${id} ${target}`)
+    return dataWorker(host, 'restore').stageRestore({ ...step, target, relatedTables }, `${id} ${target}`)
   })
   const { staged, warnings = [], notes = [], ...report } = result
   run.warn(...warnings)

@@ -1,10 +1,14 @@
 /** Previews and copies tables from a restored instance back into the live database. */
 import { readFile, writeFile } from 'node:fs/promises'
 import { join } from 'node:path'
-import { isPostgres } from '../../src/config/schema.ts'
+import { isPostgres, type SourceConfig } from '../../src/config/schema.ts'
 import type { CopyBackInput } from '../../src/contract/inputs.ts'
-import type { CopyBackResult, RestoredTable } from '../../src/contract/results.ts'
-import { copyTablesBack, previewTables } from '../../src/table-restore/copy-tables.ts'
+import type { CopyBackResult, LostDependents, RestoredTable } from '../../src/contract/results.ts'
+import type { Manifest } from '../../src/core/records.ts'
+import { copyTablesBack } from '../../src/table-restore/copy-tables.ts'
+import { previewTables, type TablesPreview } from '../../src/table-restore/preview.ts'
+import { listReferencingTables } from '../../src/table-restore/related-tables.ts'
+import { withLiveSession } from '../../src/table-restore/sessions.ts'
 import { formatCopyBackCommand } from '../../src/core/shell.ts'
 import { errors } from '../../src/core/errors.ts'
 import { withProgress } from '../runtime/heartbeat-context.ts'
@@ -28,7 +32,7 @@ const getTableSuffix = (instance: string): string => instance.replace(/^(?:pitr|
 /** Creates the activity that copies tables from a restored database into the live database. */
 export function createCopyBackActivities(services: Services) {
   return {
-    async copyBack({ source, instance, tables, into, triggers, credentials }: CopyBackInput): Promise<CopyBackResult> {
+    async copyBack({ source, instance, tables, into, dependents, triggers, credentials }: CopyBackInput): Promise<CopyBackResult> {
       return withProgress(async ({ signal, runId, requireCurrent, onProgress }) => {
         const dir = instanceDir(services, source, instance)
         const config = getSourceConfig(services.config, source)
@@ -46,6 +50,7 @@ export function createCopyBackActivities(services: Services) {
           binDir: config.binDir,
           tables,
           into,
+          dependents,
           triggers,
           suffix: getTableSuffix(instance),
           receipt: join(dir, `copy-back-${runId}.json`),
@@ -69,7 +74,26 @@ interface RestoredInstance {
    * preview is made.
    */
   tables: readonly string[] | undefined
+  /** The tables that were restored in addition to `tables`. See {@link listRelatedTables}. */
+  relatedTables?: readonly string[]
   signal: AbortSignal
+}
+
+/** Returns true if a restore of selected tables leaves the other tables empty. Works while a failover group has no primary. */
+const isPartial = (config: SourceConfig): boolean => config.driver === 'postgres-logical' && !config.events
+
+/**
+ * Returns the tables of a recovery point that must be restored with `tables`, because they may have lost rows together with them. Returns
+ * an empty list if the live database is unreachable. A later copy-back then warns about the tables that it cannot check.
+ */
+export async function listRelatedTables(services: Services, { source, content }: Manifest, tables: readonly string[], signal: AbortSignal) {
+  if (!content || !isPartial(getSourceConfig(services.config, source))) return []
+  const backedUp = new Set([...Object.keys(content.tables), ...Object.values(content.partitionParents ?? {})])
+  const referencing = await services
+    .liveConnection(source)
+    .then((connection) => withLiveSession(connection, signal, (live) => listReferencingTables(live, tables)))
+    .catch(() => [])
+  return referencing.filter((name) => backedUp.has(name))
 }
 
 /**
@@ -79,19 +103,22 @@ interface RestoredInstance {
 export async function prepareCopyBack(
   services: Services,
   restored: RestoredInstance,
-): Promise<{ tables: RestoredTable[]; warnings: string[] }> {
+): Promise<LostDependents & { tables: RestoredTable[]; warnings: string[] }> {
   const { source, instance, connection, signal } = restored
   const config = getSourceConfig(services.config, source)
   if (!isPostgres(config)) return { tables: [], warnings: [] }
-  const databases = { restored: connection, suffix: getTableSuffix(instance), hasRestoreLogin: config.restore !== undefined, signal }
-  const { tables, unknown } = restored.tables
-    ? await previewTables({ ...databases, live: () => services.liveConnection(source) }, restored.tables)
+  const related = isPartial(config) ? (restored.relatedTables ?? []) : undefined
+  const databases = { restored: connection, restoredTables: related, binDir: config.binDir, suffix: getTableSuffix(instance), signal }
+  const { tables, unknown, restoredTables, ...dependents }: TablesPreview = restored.tables
+    ? await previewTables(
+        { ...databases, live: () => services.liveConnection(source), hasRestoreLogin: config.restore !== undefined },
+        restored.tables,
+      )
     : { tables: [], unknown: [] }
-  // Decided from the configuration, because opening the live source fails while a failover group has no primary.
-  const isPartial = restored.tables && config.driver === 'postgres-logical' && !config.events
-  const metadata: InstanceMetadata = { source, connection, restoredTables: isPartial ? tables.map(({ name }) => name) : undefined }
+  const metadata: InstanceMetadata = { source, connection, restoredTables }
   await writeFile(join(instanceDir(services, source, instance), METADATA_FILE), JSON.stringify(metadata))
   return {
+    ...dependents,
     tables: tables.map((table) => ({ ...table, copyBack: formatCopyBackCommand(source, instance, [table.name]) })),
     warnings: unknown.map(describeUnknownTable),
   }

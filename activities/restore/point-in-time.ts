@@ -72,7 +72,7 @@ async function recoverToPoint(services: Services, context: AttemptContext, input
     const preview = await prepareCopyBack(services, { source, instance, connection, tables: input.tables, signal })
     const warnings = [...base.warnings, ...(restored.warnings ?? []), ...preview.warnings]
     const recovery = { source, base: base.id, target, stoppedAt, walSwitched: base.walSwitched, seconds: (Date.now() - started) / 1000 }
-    return { ...recovery, instance, host, connection, database, tables: preview.tables, notes, warnings }
+    return { ...recovery, ...preview, instance, host, connection, database, notes, warnings }
   })
 }
 

@@ -8,7 +8,7 @@ import type { InPlaceCommitResult } from '../../src/drivers/driver.ts'
 import type { DriverRestoreOptions } from '../../src/drivers/job.ts'
 import { type SourceDependents, listSourceDependents } from './applications.ts'
 import { getActivityHost, type AttemptContext, withContext } from '../runtime/heartbeat-context.ts'
-import { prepareCopyBack } from './copy-back.ts'
+import { listRelatedTables, prepareCopyBack } from './copy-back.ts'
 import { instanceDir, withAttemptInstance } from './instance-dirs.ts'
 import { markPointIfDamaged } from './mark-damaged-point.ts'
 import { trySwitchWal } from './point-in-time.ts'
@@ -19,6 +19,8 @@ interface RestorePointRef extends RecoveryPointRef, RestoreAccess {
 }
 interface RestoreStepInput extends RestorePointRef {
   instance: string
+  /** If false, the tables that refer to the requested tables are not restored. */
+  relatedTables?: boolean
 }
 
 type RestoreTarget = RestoreReport['target']
@@ -130,13 +132,15 @@ async function restoreToNewInstance(
   const { source, id } = step
   const { host, signal } = context
   const driver = await services.repositoryDriver(source, host)
+  const { tables } = options
+  const relatedTables = tables && step.relatedTables !== false ? await listRelatedTables(services, manifest, tables, signal) : []
   return withAttemptInstance(context, driver, { dir: baseDir, instance: step.instance }, async ({ dir, instance }) => {
-    const { target, bytes, notes, warnings = [] } = await driver.restore(context, manifest, artifacts, { dir, promote: true, options })
+    const request = { dir, promote: true, options: tables ? { ...options, tables: [...tables, ...relatedTables] } : options }
+    const { target, bytes, notes, warnings = [] } = await driver.restore(context, manifest, artifacts, request)
     const { connection, database, connect } = target
-    const preview = await prepareCopyBack(services, { source, instance, connection, tables: options.tables, signal })
-    const tables = options.tables && preview.tables
-    const report = { source, id, instance, host, connection, connect, database, bytes, tables, notes }
-    return { ...report, target: 'new-instance', warnings: [...warnings, ...preview.warnings] }
+    const preview = await prepareCopyBack(services, { source, instance, connection, tables, relatedTables, signal })
+    const report = { ...preview, source, id, instance, host, connection, connect, database, bytes, notes }
+    return { ...report, target: 'new-instance', tables: tables && preview.tables, warnings: [...warnings, ...preview.warnings] }
   })
 }
 

@@ -122,6 +122,7 @@ export const WORKFLOWS = {
         .min(1)
         .optional()
         .describe('PostgreSQL: restore these tables, and show what copyBack would change'),
+      relatedTables: z.boolean().optional().describe('false: do not also restore the tables that refer to `tables` by foreign keys'),
       into: z.string().min(1).optional().describe('restore to this destination instead of the original location'),
       mode: z.enum(['empty', 'replace', 'upsert']).optional().describe('how to handle existing data'),
       to: z
@@ -149,6 +150,10 @@ export const WORKFLOWS = {
       .extend({
         tables: z.array(z.string().min(1)).min(1, 'name a table, like public.orders'),
         into: z.string().min(1).optional().describe('create a table of this name with all rows, and leave the live table unchanged'),
+        dependents: z
+          .enum(['with', 'only'])
+          .optional()
+          .describe('recreate the views, foreign keys and other objects that were dropped with the tables; only: do not copy the tables'),
         triggers: z.boolean().default(true).describe('false: fire no triggers and check no foreign keys; needs a superuser'),
         credentials,
         requestedBy: person,

@@ -76,8 +76,16 @@ export interface VerificationResult {
   warnings?: string[]
 }
 
+/** The views, foreign keys and other objects that were dropped with restored tables, and that the live database lacks. */
+export interface LostDependents {
+  /** Their names in dependency order, such as `view public.totals`. */
+  dependents?: string[]
+  /** The script that creates them with their owners and privileges. It is not stored in the audit log, which is not encrypted. */
+  dependentsSql?: string
+}
+
 /** The fields that the reports of a restore and of a point-in-time recovery share. */
-interface InstanceReport {
+interface InstanceReport extends LostDependents {
   source: string
   instance: string
   /** The replica repository that the recovery point was read from. Absent for the source's own repository. */
@@ -122,6 +130,8 @@ export interface RestoredTable {
   copyBack: string
   /** A preview of the changes that copying this table back would make in the live database. Only set for tables that the user requested. */
   changes?: string[]
+  /** True if the user did not request the table, but it lost rows together with a requested table. */
+  isRelated?: true
 }
 
 export interface CopiedTable {
@@ -134,10 +144,14 @@ export interface CopiedTable {
 }
 
 /** The result of copying tables from a restored instance into the live database. */
-export interface CopyBackResult {
+export interface CopyBackResult extends LostDependents {
   source: string
   instance: string
   tables: CopiedTable[]
+  /** The tables that lost rows together with the copied tables, and were not copied. */
+  relatedTables?: string[]
+  /** The names of the dependent objects that were recreated. */
+  createdDependents?: string[]
   /** Warnings about data that was not copied back. */
   warnings: string[]
 }

@@ -69,6 +69,8 @@ const contentSchema = z.object({
       columns: z.string().optional(),
     }),
   ),
+  /** The parent table of each partition, by `schema.table`. Recorded only for logical backups of databases that have partitions. */
+  partitionParents: z.record(z.string(), z.string()).optional(),
   /**
    * The state of each sequence, by name. `value` is the next result of `nextval`. Sequences ignore snapshots, so `endValue` is set if the
    * sequence advanced during the dump.

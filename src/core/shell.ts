@@ -34,8 +34,8 @@ export function formatInPlaceCommand(request: InPlaceCommandOptions): string {
 }
 
 /** Returns the command that copies tables from a restored instance into the live database. */
-export const formatCopyBackCommand = (source: string, instance: string, tables: readonly string[]): string =>
-  ['holdfast instance copy-back', source, instance, ...tables.map((name) => `--table ${quoteShellArg(name)}`)].join(' ')
+export const formatCopyBackCommand = (source: string, instance: string, tables: readonly string[], ...flags: string[]): string =>
+  ['holdfast instance copy-back', source, instance, ...tables.map((name) => `--table ${quoteShellArg(name)}`), ...flags].join(' ')
 
 /** Returns the advice for a restore whose PostgreSQL role lacks privileges. `role` describes a sufficient role, like `a superuser`. */
 export const formatRestoreLoginHint = (role: string, source = 'SOURCE'): string =>

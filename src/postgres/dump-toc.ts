@@ -16,6 +16,8 @@ export interface TocEntry {
   id: number
   /** The object's OID in the source database. For table data, the OID of the table. */
   oid: number
+  /** The OID of the system catalog that `oid` refers to. Absent if the dump is a plain SQL script. */
+  catalog?: number
   /** The type of the entry, such as `TABLE`, `TABLE DATA`, `SEQUENCE SET` or `ACL`. */
   kind: string
   /** Unquoted object name. */
@@ -189,7 +191,7 @@ function readArchiveHeader(cursor: Cursor): ArchiveHeader {
 function readEntry(cursor: Cursor, { minor, format }: ArchiveHeader, patch: PatchSql, findDataOffset: DataOffsetLookup): TocEntry {
   const id = cursor.number()
   cursor.number()
-  cursor.text()
+  const catalog = Number(cursor.text())
   const oid = Number(cursor.text())
   const name = cursor.text()
   const kind = cursor.text()
@@ -207,7 +209,7 @@ function readEntry(cursor: Cursor, { minor, format }: ArchiveHeader, patch: Patc
   for (let other = cursor.text(); other !== ''; other = cursor.text()) needs.push(Number(other))
   const file = format === FORMATS.directory ? cursor.text() : ''
   if (format === FORMATS.custom) cursor.dataOffset(findDataOffset(id))
-  return { id, oid, kind, name, schema, owner, sql, copy, file, needs, drop, tablespace, ...(section && { section }) }
+  return { id, oid, catalog, kind, name, schema, owner, sql, copy, file, needs, drop, tablespace, ...(section && { section }) }
 }
 
 const OFFSET_BYTES = 8

@@ -1,17 +1,19 @@
-/** Entry points that preview and perform the copy of tables from a restored instance into the live database. */
+/** Copies tables from a restored instance into the live database, and reports what is still lost afterwards. */
 import pg from 'pg'
-import { errors, hasErrorCode, messageOf } from '../core/errors.ts'
-import { plural } from '../core/format.ts'
-import { doubleQuote, formatRestoreLoginHint } from '../core/shell.ts'
+import { errors, messageOf } from '../core/errors.ts'
+import { formatRestoreLoginHint } from '../core/shell.ts'
 import { type Client, queryValue } from '../postgres/client.ts'
 import { NO_EVENT_TRIGGERS } from '../postgres/session-settings.ts'
 import { addForeignKeys, validateCheckConstraints } from './constraints.ts'
-import { buildTableDdl, type SchemaDumpOptions } from './ddl.ts'
-import { compareRows, type NewTableNaming, planTableRestore, requireOwnerPrivileges, type TableRestorePlan } from './choose-strategy.ts'
-import { advanceSequences, requireNoReusedKeys } from './sequences.ts'
-import { countRows, type TableRestoreSessions, toSuperuserConnection, withLiveSession, withRestoredSession } from './sessions.ts'
+import { buildTableDdl } from './ddl.ts'
+import { type NewTableNaming, planTableRestore, requireOwnerPrivileges } from './choose-strategy.ts'
+import { createDependents } from './create-dependents.ts'
+import { describeDependents, findLostDependents } from './find-dependents.ts'
+import { findRelatedLosses } from './related-tables.ts'
+import { advanceSequences } from './sequences.ts'
+import { type TableRestoreDatabases, type TableRestoreSessions, toSuperuserConnection, withSessions } from './sessions.ts'
 import { requireLiveDiskSpace, type RowsToCopy, selectRowsToCopy, stageRows } from './stage-rows.ts'
-import { findTable, listUserTables, type TableInfo } from './table-info.ts'
+import { findTable, type TableInfo } from './table-info.ts'
 import {
   type CopiedTables,
   findCommittedResult,
@@ -21,17 +23,16 @@ import {
   writeTables,
 } from './transaction.ts'
 
-export interface CopyTablesOptions extends TableRestoreDatabases, NewTableNaming, SchemaDumpOptions, TransactionOptions {
+export interface CopyTablesOptions extends TableRestoreDatabases, NewTableNaming, TransactionOptions {
   /** Table names as the user typed them. */
   tables: readonly string[]
-  /**
-   * The tables whose rows were restored, if the restore was limited to some tables. All other tables are empty in the restored instance.
-   */
-  restoredTables?: readonly string[] | undefined
+  /** Whether to recreate the objects that were dropped with the tables. With `only`, the tables themselves are not copied. */
+  dependents?: 'with' | 'only' | undefined
 }
 
 /**
- * Copies the rows of all given tables into the live database in one transaction. A retry after a commit does not insert them again.
+ * Copies the rows of all given tables into the live database in one transaction. A retry after a commit does not insert them again. The
+ * result has a warning if related rows or dependent objects are still lost.
  *
  * @throws NOT_FOUND if a table was not restored.
  * @throws SOURCE_LOCKED if a lock is unavailable or an earlier attempt is still running.
@@ -40,21 +41,29 @@ export interface CopyTablesOptions extends TableRestoreDatabases, NewTableNaming
  */
 export async function copyTablesBack(input: CopyTablesOptions): Promise<CopiedTables> {
   const options = { ...input, restored: await toSuperuserConnection(input.restored) }
-  return withRestoredSession(options.restored, options.signal, async (restored) =>
-    withLiveSession(await options.live(), options.signal, (live) => copyTables({ restored, live }, options)),
-  )
+  return withSessions(options, (sessions) => copyTables(sessions, options))
 }
 
 async function copyTables(sessions: TableRestoreSessions, options: CopyTablesOptions): Promise<CopiedTables> {
   const { restored, live } = sessions
   const tables = await resolveTables(restored, options)
-  const committed = await findCommittedResult(live, options.receipt)
-  const copied = committed ?? (await planAndWrite(sessions, tables, options).catch((error) => rethrowDatabaseError(error, options.tables)))
+  const committed = options.dependents === 'only' ? { tables: [], warnings: [] } : await findCommittedResult(live, options.receipt)
+  const copied: CopiedTables =
+    committed ?? (await planAndWrite(sessions, tables, options).catch((error) => rethrowDatabaseError(error, options.tables)))
   const recreated = tables.filter(({ name }) => copied.tables.some((result) => result.name === name && result.method === 'recreate'))
   for (const table of recreated)
     copied.warnings.push(...(await addForeignKeys(sessions, table)), ...(await validateCheckConstraints(live, table)))
-  for (const table of recreated) copied.warnings.push(...(await warnAboutLostDependents(live, table, options.restored)))
-  return copied
+
+  let lost = await findLostDependents(sessions, options.dependents ? tables : recreated, options)
+  if (options.dependents) {
+    await options.beforeCommit()
+    const { created, remaining, warnings } = await createDependents(live, lost)
+    copied.createdDependents = created
+    copied.warnings.push(...warnings)
+    lost = remaining
+  }
+  if (lost.length > 0) copied.warnings.push(`these dependent objects are not restored: ${lost.map(({ name }) => name).join(', ')}`)
+  return { ...copied, ...describeDependents(lost, options) }
 }
 
 /** Resolves the table names, removes duplicates, and sorts each table after the tables that it references. */
@@ -82,6 +91,8 @@ async function planAndWrite(sessions: TableRestoreSessions, tables: readonly Tab
   const { live } = sessions
   const { triggers } = options
   const isSuperuser = (await queryValue(live, 'show is_superuser')) === 'on'
+  // The related rows are found through the missing rows, so this check must precede the copy.
+  const related = await findRelatedLosses(options, options.into === undefined ? tables : [])
   const planned: (Omit<PreparedTable, 'rows'> & { selections: RowsToCopy[] })[] = []
   for (const table of tables) {
     const plan = await planTableRestore(live, table, options)
@@ -101,17 +112,9 @@ async function planAndWrite(sessions: TableRestoreSessions, tables: readonly Tab
   for (const { selections, ...table } of planned)
     all.push({ ...table, rows: await Array.fromAsync(selections, (rows) => stageRows(sessions, rows)) })
   for (const { plan } of all) await advanceSequences(sessions, plan)
-  return writeTables(live, all, { ...options, isSuperuser })
-}
-
-async function warnAboutLostDependents(live: Client, { name, dependents }: TableInfo, restored: string): Promise<string[]> {
-  const present = (await findTable(live, name))?.dependents ?? []
-  const lost = dependents.filter((dependent) => !present.includes(dependent))
-  if (lost.length === 0) return []
-  const print = `pg_dump --schema-only ${doubleQuote(restored)}`
-  return [
-    `${name} was restored without these dependent objects: ${lost.join(', ')}. Before you discard the instance, print their SQL: ${print}`,
-  ]
+  const warnings = [...related.tables.map(({ loss }) => `${loss}, and was not copied back`), ...related.warnings]
+  const relatedTables = related.tables.length > 0 ? related.tables.map(({ table }) => table.name) : undefined
+  return writeTables(live, all, { ...options, isSuperuser, losses: { warnings, relatedTables } })
 }
 
 /** The next step to suggest if the live database rejects the restored rows, keyed by SQLSTATE. */
@@ -131,81 +134,4 @@ function rethrowDatabaseError(error: unknown, tables: readonly string[]): never 
   const message = `Cannot copy ${object} back, and no row was written: ${messageOf(error)}`
   if (['55P03', '40P01'].includes(code)) throw errors.sourceLocked(message, { object })
   throw errors.sourceUnfit(message, { object, next: HINTS_BY_SQLSTATE[code] ?? `fix the cause in the live database. ${INTO_HINT}` })
-}
-
-export interface TableRestoreDatabases {
-  /** Connection string of the restored instance. `live()` resolves to the connection string of the live database. */
-  restored: string
-  live(): Promise<string>
-  /** Used in the name `<table>_recovered_<suffix>` if the restored rows are copied into a new table. */
-  suffix: string
-  /** True if the copy will use another login than `live()`, so that a preview cannot check its privileges. */
-  hasRestoreLogin?: boolean
-  signal: AbortSignal
-}
-
-/**
- * Previews the changes that copying the tables would make, without writing to the live database. If `names` is empty, only counts the rows
- * of all tables.
- *
- * @returns The previews, and in `unknown` the names that match no restored table.
- */
-export async function previewTables(input: TableRestoreDatabases, names: readonly string[]) {
-  const databases = { ...input, restored: await toSuperuserConnection(input.restored) }
-  return withRestoredSession(databases.restored, input.signal, async (restored) => {
-    const tables: { name: string; rows: number; changes: string[] }[] = []
-    const unknown: string[] = []
-    if (names.length === 0)
-      for (const name of await listUserTables(restored)) tables.push({ name, rows: await countRows(restored, name), changes: [] })
-    for (const typed of names) {
-      const table = await findTable(restored, typed)
-      if (!table) unknown.push(typed)
-      else if (!tables.some(({ name }) => name === table.name))
-        tables.push({ name: table.name, rows: await countRows(restored, table.name), changes: await previewChanges(databases, table) })
-    }
-    return { tables, unknown }
-  })
-}
-
-/**
- * Describes the changes that copying one table would make in the live database. Errors are returned as messages and not thrown, because a
- * restore must succeed while the live database is down.
- */
-async function previewChanges(
-  { signal, suffix, hasRestoreLogin, ...connections }: TableRestoreDatabases,
-  table: TableInfo,
-): Promise<string[]> {
-  const changes: string[] = []
-  try {
-    await withLiveSession(await connections.live(), signal, async (live) => {
-      const plan = await planTableRestore(live, table, { suffix })
-      changes.push(...(await withRestoredSession(connections.restored, signal, (restored) => describePlan({ restored, live }, plan))))
-      if (!hasRestoreLogin) await requireOwnerPrivileges(live, plan)
-    })
-  } catch (error) {
-    if (signal.aborted) throw error
-    const isUnfit = hasErrorCode(error, 'SOURCE_UNFIT')
-    changes.push(isUnfit ? `${error.message}. First ${error.next}` : `Cannot compare it with the live table: ${messageOf(error)}`)
-  }
-  return changes
-}
-
-async function describePlan(sessions: TableRestoreSessions, plan: TableRestorePlan): Promise<string[]> {
-  if (plan.way === 'new table') return [`Copying it back creates ${plan.target} and does not change the live table, because ${plan.reason}`]
-  if (plan.way === 'recreate') {
-    const { dependents } = plan.table
-    return [
-      'The table is missing from the live database. Copying it back recreates it with its indexes, triggers, privileges and policies',
-      ...(dependents.length > 0 ? [`These dependent objects are not restored: ${dependents.join(', ')}`] : []),
-    ]
-  }
-  const rows = await compareRows(sessions, plan)
-  await requireNoReusedKeys(sessions, plan, rows.changed)
-  const [missing, changed] = [await countRows(sessions.restored, rows.missing), await countRows(sessions.restored, rows.changed)]
-  const { triggers } = plan.existing
-  return [
-    `Copying it back inserts ${plural(missing, 'row')} that the live table lacks, matched by the key (${plan.key.join(', ')})`,
-    ...(changed > 0 ? [`It skips ${plural(changed, 'changed row')}. To get the old values in a new table, add --into NAME`] : []),
-    ...(triggers.length > 0 ? [`These triggers fire, unless you add --no-triggers: ${triggers.join(', ')}`] : []),
-  ]
 }

@@ -12,7 +12,8 @@ import { blankAttverOptions, quoteIdentifier } from '../postgres/sql.ts'
 import { startChain } from '../process/pipeline.ts'
 import { buildInheritedCheckSql } from './constraints.ts'
 import type { TableRestorePlan } from './choose-strategy.ts'
-import type { TableRestoreSessions } from './sessions.ts'
+import { buildGrantSql, GRANT_TARGET_SQL } from './privileges.ts'
+import type { TableRestoreDatabases, TableRestoreSessions } from './sessions.ts'
 import { findTable, type TableInfo } from './table-info.ts'
 
 export interface TableDdl {
@@ -30,12 +31,7 @@ export interface TableDdl {
 
 const EMPTY_DDL: TableDdl = { relations: [], schema: [], beforeRows: [], afterRows: [], grants: [], attach: [], warnings: [] }
 
-export interface SchemaDumpOptions {
-  /** Superuser connection string of the restored instance. */
-  restored: string
-  binDir?: string | undefined
-  signal: AbortSignal
-}
+export type SchemaDumpOptions = Pick<TableRestoreDatabases, 'restored' | 'binDir' | 'signal'>
 
 const KINDS_BEFORE_ROWS = new Set(['TABLE', 'TABLE ATTACH', 'SEQUENCE', 'SEQUENCE OWNED BY', 'DEFAULT'])
 /** Matches the kinds of dump entries that are unrelated to a table: pg_restore's session settings and the database itself. */
@@ -104,41 +100,24 @@ async function buildRecreateDdl(sessions: TableRestoreSessions, table: TableInfo
   }
 }
 
-async function dumpSchemaEntries({ tree }: TableInfo, { restored, binDir, signal }: SchemaDumpOptions): Promise<TocEntry[]> {
+/** Returns the definitions of `tables` in the restored instance, without privileges. If `tables` is empty, returns all definitions. */
+export async function dumpSchema(tables: readonly string[], { restored, binDir, signal }: SchemaDumpOptions): Promise<TocEntry[]> {
   const { binDir: folder } = await resolveDumpPrograms({ binDir }, restored)
-  const args = ['--format=custom', '--schema-only', '--no-privileges', '--no-publications', '--no-subscriptions', '--encoding=UTF8']
-  const tables = tree.map((name) => `--table=${name}`)
+  const args = ['--format=custom', '--schema-only', '--no-privileges', '--no-subscriptions', '--encoding=UTF8']
+  if (tables.length > 0) args.push('--no-publications', ...tables.map((name) => `--table=${name}`))
   const env = programEnvironment(restored, { role: 'none' })
   const head = createTocParser(blankAttverOptions)
-  head.take(await buffer(startChain([{ program: join(folder, 'pg_dump'), args: [...args, ...tables], env }], { signal }).stdout))
+  head.take(await buffer(startChain([{ program: join(folder, 'pg_dump'), args, env }], { signal }).stdout))
+  return head.entries
+}
+
+async function dumpSchemaEntries({ tree }: TableInfo, options: SchemaDumpOptions): Promise<TocEntry[]> {
+  const entries = await dumpSchema(tree, options)
   const isOmitted = ({ kind }: TocEntry) => UNRELATED_KINDS.test(kind) || ['FK CONSTRAINT', 'STATISTICS'].includes(kind)
-  const omitted = new Set(head.entries.filter(isOmitted).map(({ id }) => id))
+  const omitted = new Set(entries.filter(isOmitted).map(({ id }) => id))
   // Also omit entries that depend on an omitted entry, such as comments.
-  return head.entries.filter(({ id, needs }) => ![id, ...needs].some((needed) => omitted.has(needed)))
+  return entries.filter(({ id, needs }) => ![id, ...needs].some((needed) => omitted.has(needed)))
 }
-
-const GRANTEE_SQL = `case a.grantee when 0 then 'public' else a.grantee::regrole::text end`
-const GRANT_TARGET_SQL = `${GRANTEE_SQL} || case when a.is_grantable then ' with grant option' else '' end`
-const ACL_ENTRIES_SQL = `aclexplode(coalesce(c.relacl, acldefault(case c.relkind when 'S' then 's' else 'r' end::"char", c.relowner))) a`
-
-/** Revokes all privileges on a new relation, because default privileges may grant access that was revoked from the original. */
-export async function revokeAllPrivileges(live: Client, name: string): Promise<void> {
-  const sql = `select distinct ${GRANTEE_SQL} from pg_class c, ${ACL_ENTRIES_SQL} where c.oid = $1::regclass`
-  const roles = await queryColumn(live, sql, name)
-  if (roles.length > 0) await live.query(`revoke all on ${name} from ${roles.join(', ')} cascade`)
-}
-
-/** Returns statements that give `target` the privileges of the table or sequence `name`, including column privileges. */
-const buildGrantSql = (restored: Client, name: string, target = name): Promise<string[]> =>
-  queryColumn(
-    restored,
-    `select format('grant %s on %s to %s', string_agg(what, ', '), $2::text, whom) from (
-       select a.privilege_type as what, ${GRANT_TARGET_SQL} as whom from pg_class c, ${ACL_ENTRIES_SQL} where c.oid = $1::regclass
-       union all select format('%s (%I)', a.privilege_type, attname), ${GRANT_TARGET_SQL} from pg_attribute, aclexplode(attacl) a
-         where attrelid = $1::regclass and not attisdropped) rights group by whom`,
-    name,
-    target,
-  )
 
 /** Returns statements that create a schema with its original owner and privileges. */
 const buildSchemaSql = (restored: Client, schema: string): Promise<string[]> =>

@@ -10,6 +10,22 @@ export interface TableRestoreSessions {
   live: Client
 }
 
+/** The two databases of a table restore. */
+export interface TableRestoreDatabases {
+  /** Connection string of the restored instance. `live()` resolves to the connection string of the live database. */
+  restored: string
+  live(): Promise<string>
+  /** The tables whose rows were restored, if the restore was limited to some tables. All other tables are empty in the restored instance. */
+  restoredTables?: readonly string[] | undefined
+  /** Used in the name `<table>_recovered_<suffix>` if the restored rows are copied into a new table. */
+  suffix: string
+  /** True if the copy will use another login than `live()`, so that a preview cannot check its privileges. */
+  hasRestoreLogin?: boolean
+  /** The directory of pg_dump. By default, it is selected by the version of the restored instance. */
+  binDir?: string | undefined
+  signal: AbortSignal
+}
+
 /**
  * Settings for the sessions on the restored and the live database. Most of them make both sessions format values identically. In addition:
  * - `client_connection_check_interval` makes the server release a query's locks soon after the worker dies.
@@ -41,6 +57,12 @@ export async function withLiveSession<T>(connection: string, signal: AbortSignal
   const options = { signal, applicationName: 'holdfast-copy-back', timeoutMs: 5_000 }
   return withClient(connection, options, (client) => client.query(settings).then(() => use(client)))
 }
+
+/** Runs `use` with a new session on each database. `restored` must be a superuser's connection string. */
+export const withSessions = <T>(databases: TableRestoreDatabases, use: (sessions: TableRestoreSessions) => Promise<T>): Promise<T> =>
+  withRestoredSession(databases.restored, databases.signal, async (restored) =>
+    withLiveSession(await databases.live(), databases.signal, (live) => use({ restored, live })),
+  )
 
 /**
  * Streams a query result from one session into a table of another session, and returns the row count. After a failure, both sessions are

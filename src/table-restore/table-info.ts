@@ -34,11 +34,6 @@ export interface TableInfo {
   rules: string[]
   /** The tables that this table's foreign keys refer to. */
   references: string[]
-  /**
-   * The dependent objects that dropping the table with CASCADE would also remove, such as views, foreign keys, policies and publication
-   * memberships.
-   */
-  dependents: string[]
 }
 
 export interface TableColumn {
@@ -91,27 +86,8 @@ const MERGE_KEYS_SQL = `select array_agg(quote_ident(a.attname) order by a.attna
   having bool_and(a.attnotnull) or to_jsonb(i) ->> 'indnullsnotdistinct' = 'true'
   order by i.indisprimary desc, i.indexrelid`
 
-/**
- * Query for the objects, other than views and foreign keys, that dropping a table with CASCADE would remove. Includes indirect dependents,
- * such as a function that uses the row type of a view on the table. The returned names are not localized.
- */
-const OTHER_DEPENDENTS_SQL = `with dropped (classid, objid) as (
-    select 'pg_class'::regclass, oid from views
-    union select 'pg_type'::regclass, unnest(array[oid, typarray]) from pg_type where oid in (select reltype from pg_class where oid in (table views))
-    union select classid, objid from pg_depend where refclassid = 'pg_class'::regclass and refobjid in (table views) and deptype in ('a', 'i')
-  )
-  select concat_ws(' ', named.type, named.identity)
-  from dropped join pg_depend d on (d.refclassid, d.refobjid) = (dropped.classid, dropped.objid) and d.deptype = 'n',
-    pg_identify_object(d.classid, d.objid, d.objsubid) named
-  where (d.classid, d.objid) not in (table dropped)
-    and not exists (select from pg_constraint k where d.classid = 'pg_constraint'::regclass and k.oid = d.objid and k.contype = 'f')`
-
 const TABLE_INFO_SQL = `with recursive tree (oid) as (
     select $1::regclass::oid union select h.inhrelid from tree join pg_inherits h on h.inhparent = tree.oid
-  ), views (oid) as (
-    select oid from tree union select w.ev_class from views
-      join pg_depend d on d.refclassid = 'pg_class'::regclass and d.refobjid = views.oid and d.classid = 'pg_rewrite'::regclass
-      join pg_rewrite w on w.oid = d.objid join pg_class v on v.oid = w.ev_class and v.relkind in ('v', 'm')
   )
   select c.oid::regclass::text as name, c.relnamespace::regnamespace::text as schema, c.relname as "bareName",
     pg_get_userbyid(c.relowner) as "bareOwner", c.relkind = 'p' as "isPartitioned", c.relrowsecurity and c.relforcerowsecurity as "forcesPolicies",
@@ -134,12 +110,5 @@ const TABLE_INFO_SQL = `with recursive tree (oid) as (
       where t.tgrelid in (table tree) and not t.tgisinternal and t.tgenabled in ('O', 'A') and t.tgtype & 4 <> 0 order by 1) as triggers,
     array(select quote_ident(w.rulename) from pg_rewrite w
       where w.ev_class = c.oid and (w.ev_type = '2' or w.ev_type = '3' and w.ev_enabled in ('O', 'A')) order by 1) as rules,
-    array(select distinct k.confrelid::regclass::text from pg_constraint k where k.contype = 'f' and k.conrelid in (table tree)) as references,
-    array(select format('foreign key %I of %s', k.conname, k.conrelid::regclass) from pg_constraint k
-        where k.contype = 'f' and k.conparentid = 0 and k.confrelid in (table tree) and k.conrelid not in (table tree)
-      union select 'view ' || oid::regclass::text from views where oid not in (table tree)
-      union select format('membership in the publication %I', p.pubname) from pg_publication_rel r join pg_publication p on p.oid = r.prpubid
-        where r.prrelid in (table tree)
-      union (${OTHER_DEPENDENTS_SQL})
-      order by 1) as dependents
+    array(select distinct k.confrelid::regclass::text from pg_constraint k where k.contype = 'f' and k.conrelid in (table tree)) as references
   from pg_class c where c.oid = $1::regclass`

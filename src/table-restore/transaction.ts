@@ -4,17 +4,18 @@
  */
 import { rename, writeFile } from 'node:fs/promises'
 import type { CopyBackResult } from '../contract/results.ts'
-import { errors, messageOf } from '../core/errors.ts'
+import { errors } from '../core/errors.ts'
 import { plural } from '../core/format.ts'
 import { type Client, queryColumn } from '../postgres/client.ts'
 import { readJson } from '../repository/stores/durable-files.ts'
-import { revokeAllPrivileges, type TableDdl } from './ddl.ts'
+import type { TableDdl } from './ddl.ts'
 import { getTargetOwner, type TableRestorePlan } from './choose-strategy.ts'
+import { applyGrants } from './privileges.ts'
 import { fireDeferredTriggers, grantTemporarySchemaAccess, runAsOwner } from './run-as-owner.ts'
 import { LIVE_LOCK_TIMEOUT } from './sessions.ts'
 import type { StagedRows } from './stage-rows.ts'
 
-export type CopiedTables = Pick<CopyBackResult, 'tables' | 'warnings'>
+export type CopiedTables = Omit<CopyBackResult, 'source' | 'instance'>
 
 export interface PreparedTable extends TableDdl {
   plan: TableRestorePlan
@@ -30,7 +31,11 @@ export interface TransactionOptions {
   beforeCommit(): Promise<void>
 }
 
-type WriteTablesOptions = TransactionOptions & { isSuperuser: boolean }
+interface WriteTablesOptions extends TransactionOptions {
+  isSuperuser: boolean
+  /** The losses in other tables. They are part of the receipt, because a retry after the commit could no longer detect them. */
+  losses: Pick<CopiedTables, 'warnings' | 'relatedTables'>
+}
 
 export const INTO_HINT = 'To get all rows in a new table, add --into NAME'
 
@@ -63,8 +68,8 @@ export async function writeTables(live: Client, all: readonly PreparedTable[], o
   return copied
 }
 
-async function insertRows(live: Client, all: readonly PreparedTable[], { isSuperuser, triggers }: WriteTablesOptions) {
-  const copied: CopiedTables = { tables: [], warnings: [] }
+async function insertRows(live: Client, all: readonly PreparedTable[], { isSuperuser, triggers, losses }: WriteTablesOptions) {
+  const copied: CopiedTables = { ...losses, tables: [] }
   const owners = all.map(({ plan }) => getTargetOwner(plan))
   for (const [at, { plan, rows }] of all.entries()) {
     const { table, target, way: method } = plan
@@ -83,20 +88,6 @@ async function insertRows(live: Client, all: readonly PreparedTable[], { isSuper
     copied.tables.push({ name: table.name, target, method, rows: inserted })
   }
   return copied
-}
-
-/**
- * Applies the original privileges. A failed grant, for example to a dropped role, is returned as a warning and does not stop the restore.
- */
-async function applyGrants(live: Client, { relations, grants }: PreparedTable): Promise<string[]> {
-  for (const name of relations) await revokeAllPrivileges(live, name)
-  const warnings: string[] = []
-  for (const sql of grants)
-    await live.query(`savepoint attempt; ${sql}; release attempt`).catch(async (error: unknown) => {
-      await live.query('rollback to attempt')
-      warnings.push(`cannot ${sql}: ${messageOf(error)}`)
-    })
-  return warnings
 }
 
 /**

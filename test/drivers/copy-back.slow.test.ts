@@ -1,6 +1,5 @@
 /** Tests copying rows from a restored table into the live database without changing any live row. */
 import { describe, expect, it } from 'vitest'
-import { run } from '../../src/process/run.ts'
 import { cluster, copyBack, live, previewNamedTables, mistake, preview, useDatabases, values } from '../support/copy-back.ts'
 import { connect } from '../support/session.ts'
 import { setTraps, readTriggeredTraps } from '../support/traps.ts'
@@ -175,11 +174,10 @@ describe('copy-back of a table with a key', () => {
       'drop table t cascade',
     )
     const lost = 'foreign key "to T" of public."Line", view public.v, view public.w'
-    expect(await preview('t')).toContain(lost)
-    const { warnings } = await copyBack('t')
+    expect((await previewNamedTables('t')).dependents?.join(', ')).toBe(lost)
+    const { warnings, dependentsSql } = await copyBack('t')
     expect(warnings).toEqual([expect.stringContaining(lost)])
-    const printed = await run({ program: 'sh', args: ['-c', warnings[0]?.split('print their SQL: ')[1] ?? 'false'] })
-    expect(printed.stdout).toContain('CREATE VIEW public.v')
+    expect(dependentsSql).toContain('CREATE VIEW public.v')
     expect(await values(`select id, to_regclass('v') from t`)).toEqual(['1 '])
     expect(await values(`select conname from pg_constraint where contype = 'f'`)).toEqual(['t_boss_fkey'])
   })
@@ -407,9 +405,11 @@ describe('values in a copy-back', () => {
       'policy hide on public.docs',
       'table column public.docs.copy',
       'view public.v',
-    ].join(', ')
-    expect((await preview('t'))?.split('\n')).toContain(`These dependent objects are not restored: ${lost}`)
-    expect((await copyBack('t')).warnings).toEqual([expect.stringContaining(`without these dependent objects: ${lost}. `)])
+    ]
+    expect((await previewNamedTables('t')).dependents?.toSorted()).toEqual(lost)
+    const { warnings, dependents = [] } = await copyBack('t')
+    expect([warnings, dependents.toSorted()]).toEqual([[`these dependent objects are not restored: ${dependents.join(', ')}`], lost])
+    expect((await copyBack('t', { dependents: 'only' })).dependents).toEqual(['table column public.docs.copy'])
   })
 
   it('validates a check constraint that the rows now satisfy, and warns about a violated constraint', async () => {

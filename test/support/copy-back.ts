@@ -3,7 +3,8 @@ import { randomUUID } from 'node:crypto'
 import { join } from 'node:path'
 import { afterAll, beforeAll, beforeEach } from 'vitest'
 import { type Cluster, createCluster } from '../../scripts/toolbox/postgres.ts'
-import { copyTablesBack, type CopyTablesOptions, previewTables } from '../../src/table-restore/copy-tables.ts'
+import { copyTablesBack, type CopyTablesOptions } from '../../src/table-restore/copy-tables.ts'
+import { previewTables } from '../../src/table-restore/preview.ts'
 
 export let cluster: Cluster
 

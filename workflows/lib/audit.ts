@@ -25,7 +25,8 @@ export async function writeAuditRecord(run: Run, subject: AuditSubject, outcome:
   const nonRetryableErrorTypes = RECOVERY_WORKFLOWS.includes(subject.workflow) ? ['STORE_UNREACHABLE'] : []
   // Limited to two minutes, so that an unreachable store cannot keep a failover open. The run then reports the missing record.
   const activities = controlWith({ scheduleToCloseTimeout: '2m', retry: { ...CONTROL_RETRY, nonRetryableErrorTypes } })
-  const record = { ...identity, outcome, report: { ...report, requestedBy, actions: unlessEmpty(run.view.log) } }
+  // The audit log is not encrypted, so it must not contain definitions from the database.
+  const record = { ...identity, outcome, report: { ...report, dependentsSql: undefined, requestedBy, actions: unlessEmpty(run.view.log) } }
   try {
     await CancellationScope.nonCancellable(() => activities.writeAuditRecord(record, `audit: ${outcome}`))
     return undefined

@@ -24,6 +24,7 @@ interface RestoreCommandOptions {
   repository?: string
   into?: string
   table?: string[]
+  relatedTables: boolean
   part?: string[]
   mode?: string
   to?: string
@@ -53,6 +54,7 @@ export function addRestoreCommands(program: CliCommand): void {
     .usage('[options] <source> [recovery-point]')
     .description('restore a recovery point (by default the newest), a point in time, or a table')
     .option('--table <name>', 'restore this table, and show what a copy-back would change; repeatable', collectRepeated)
+    .option('--no-related-tables', 'do not also restore the tables that refer to --table by foreign keys')
     .option('--part <name>', 'restore only this part, such as a file, a collection or a schema; repeatable', collectRepeated)
     .option('--into <target>', 'folder, name or new table to restore into; with --offline, a new folder')
     .addOption(new Option('--mode <mode>', 'refuse existing data (empty), replace it, or add to it (upsert)').choices(MODES))
@@ -99,6 +101,7 @@ const DRIVER_FLAGS = ['--part', '--mode', '--to', '--to-sequence']
 
 /** Maps each `restore` flag that is valid only together with another flag to that other flag. */
 const REQUIRED_FLAGS = {
+  '--no-related-tables': '--table',
   '--confirm': '--in-place',
   '--no-safety-backup': '--in-place',
   '--identity': '--offline',
@@ -158,7 +161,8 @@ function selectRestoreWorkflow(options: RestoreCommandOptions) {
 
   const { recoveryPoint = 'latest', requestedBy, confirm, safetyBackup, part: parts, mode, to, toSequence } = options
   const target = options.inPlace ? 'in-place' : 'new-instance'
-  const scope = tables ? { tables } : { parts, into: options.into, mode, to, toSequence, credentials: options.credentials }
+  const relatedTables = options.relatedTables && options.into === undefined
+  const scope = tables ? { tables, relatedTables } : { parts, into: options.into, mode, to, toSequence, credentials: options.credentials }
   return ['restore', { source, repository, recoveryPoint, requestedBy, target, confirm, safetyBackup, ...scope }] as const
 }
 
@@ -216,10 +220,18 @@ function addInstanceCommands(program: CliCommand): void {
     .description('copy dropped tables or missing rows from a restored instance')
     .requiredOption('--table <name>', 'copy this table into the live database; repeatable', collectRepeated)
     .option('--into <name>', 'copy all rows into this new table, and leave the live table unchanged')
+    .option('--with-dependents', 'also recreate the views, foreign keys and other objects that were dropped with the tables')
+    .addOption(
+      new Option('--only-dependents', 'recreate only those objects, for tables that exist again').conflicts(['withDependents', 'into']),
+    )
     .option('--no-triggers', 'skip triggers and foreign key checks; needs a superuser')
     .option(...CREDENTIALS_OPTION)
     .addOption(byOption())
-    .startsWorkflow('copyBack', undefined, ({ table, ...input }) => ({ ...input, tables: table }))
+    .startsWorkflow('copyBack', undefined, ({ table, withDependents, onlyDependents, ...input }) => ({
+      ...input,
+      tables: table,
+      dependents: onlyDependents ? 'only' : withDependents && 'with',
+    }))
   instances
     .command('discard <source> <instance>')
     .description('stop and delete an instance that a restore created')

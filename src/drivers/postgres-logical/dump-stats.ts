@@ -60,8 +60,10 @@ export function mergeDumpStats(archives: readonly DumpStats[]): DatabaseContent 
   const merge = <K extends keyof DumpStats>(key: K) => Object.assign({}, ...archives.map((archive) => archive[key])) as DumpStats[K]
   const [tables, sequences, increments] = [merge('tables'), merge('sequences'), merge('increments')]
   const inheritingTables = new Set(archives.flatMap((archive) => archive.inheritingTables))
+  const partitionParents = merge('partitionParents')
   return {
     digestMethod: DIGEST_METHOD,
+    ...(Object.keys(partitionParents).length > 0 && { partitionParents }),
     tables: Object.fromEntries(
       Object.entries(tables).map(([name, { columns, ...table }]) => [name, inheritingTables.has(name) ? { ...table, columns } : table]),
     ),

@@ -4,6 +4,7 @@ import type { WorkflowType } from '../../contract/inputs.ts'
 import type {
   BackupResult,
   CopyBackResult,
+  LostDependents,
   PruneSummary,
   RecoveryReport,
   RestoreReport,
@@ -89,25 +90,46 @@ function formatRestoreReport(result: RestoreReport): Lines {
  * Formats the restored tables and the command that copies them into the live database. One command covers all tables, so that they are
  * copied in one transaction.
  */
-function formatRestoredTables({ source, instance, tables = [] }: Pick<RestoreReport, 'source' | 'instance' | 'tables'>): string[] {
+function formatRestoredTables(report: RestoreReport | RecoveryReport): string[] {
+  const { source, instance, tables = [], dependents } = report
   if (tables.length === 0) return []
   const changedTables = listTablesToCopyBack(tables)
+  const flags = dependents ? ['--with-dependents'] : []
   return [
     ...tables.flatMap(({ name, rows, changes = [] }) => [`${name}: ${plural(rows, 'row')}`, ...changes.map((change) => `  ${change}`)]),
-    `to copy back: ${formatCopyBackCommand(source, instance, changedTables.length > 0 ? changedTables : ['NAME'])}`,
+    ...formatDependents(report),
+    `to copy back: ${formatCopyBackCommand(source, instance, changedTables.length > 0 ? changedTables : ['NAME'], ...flags)}`,
   ]
 }
+
+const formatDependents = ({ dependents = [], dependentsSql }: LostDependents): string[] =>
+  dependentsSql === undefined
+    ? []
+    : [`the live database lacks ${plural(dependents.length, 'dependent object')}:`, dependentsSql.replace(/^(?=.)/gm, '  ')]
 
 /** Returns the names of the restored tables to offer for copying into the live database: those whose preview lists at least one change. */
 export const listTablesToCopyBack = (tables: readonly RestoredTable[] = []): string[] =>
   tables.filter(({ changes }) => changes?.length).map(({ name }) => name)
 
 /** Formats the result of copying restored tables into the live database. */
-export const formatCopyBackResult = ({ tables, warnings }: CopyBackResult): string[] => [
+export function formatCopyBackResult(result: CopyBackResult): Lines {
+  const { source, instance, tables, relatedTables, dependents, warnings } = result
+  const names = tables.map(({ name }) => name)
+  return [
+    ...describeCopiedObjects(result),
+    ...formatWarnings(warnings),
+    ...formatDependents(result),
+    relatedTables && `to copy back the related rows: ${formatCopyBackCommand(source, instance, relatedTables)}`,
+    dependents && names.length > 0 ? `to create them: ${formatCopyBackCommand(source, instance, names, '--only-dependents')}` : undefined,
+  ]
+}
+
+/** Returns one line for each table that a copy-back wrote and each dependent object that it created. */
+export const describeCopiedObjects = ({ tables, createdDependents = [] }: CopyBackResult): string[] => [
   ...tables.map(({ method, target, rows }) =>
     method === 'merge' ? `inserted ${plural(rows, 'missing row')} into ${target}` : `created ${target} with ${plural(rows, 'row')}`,
   ),
-  ...formatWarnings(warnings),
+  ...createdDependents.map((name) => `created the ${name}`),
 ]
 
 /** Returns the hint for removing a restored instance. */

@@ -19,6 +19,8 @@ export interface DumpStats {
    * SQL names of the tables that use INHERITS. A restore puts inherited columns first, so it may change the column order of these tables.
    */
   inheritingTables: string[]
+  /** The parent table of each partition, keyed by SQL name. */
+  partitionParents: Record<string, string>
   /** The row count and digest of each table, keyed by SQL name. `columns` is the SQL column list in the order of the dumped rows. */
   tables: Record<string, { rows: number; digest: string; columns: string }>
   largeObjects: { count: number; digest: string }
@@ -254,6 +256,12 @@ function measureSchema(entries: readonly TocEntry[]) {
     sequences: parseSequenceValues(entries),
     increments: parseSequenceIncrements(entries),
     inheritingTables: entries.flatMap(({ kind, sql }) => (kind === 'TABLE' && INHERITING_TABLE.exec(sql)?.[1]) || []),
+    partitionParents: Object.fromEntries(
+      entries.flatMap(({ kind, sql }) => {
+        const [, parent, partition] = (kind === 'TABLE ATTACH' && ATTACH_PARTITION.exec(sql)) || []
+        return parent && partition ? [[partition, parent]] : []
+      }),
+    ),
   }
 }
 
@@ -314,6 +322,7 @@ function isDefinition({ kind, name }: TocEntry): boolean {
 const METADATA_KINDS = new Set(['ACL', 'COMMENT', 'SECURITY LABEL'])
 
 const INHERITING_TABLE = /^CREATE (?:UNLOGGED )?TABLE (.+) \($[\s\S]*^INHERITS \(/m
+const ATTACH_PARTITION = /^ALTER TABLE ONLY ((?:"[^"]*"|[^\s"])+) ATTACH PARTITION ((?:"[^"]*"|[^\s"])+) /
 
 function normaliseDefinition(sql: string, anyOrder: boolean): string {
   // A foreign key that existing rows violate is restored as NOT VALID.

@@ -1,0 +1,82 @@
+/** Recreates the objects that were dropped with a table, each as its owner and in its own short transaction. */
+import { setTimeout as delay } from 'node:timers/promises'
+import pg from 'pg'
+import { type Client, queryValue } from '../postgres/client.ts'
+import { NO_EVENT_TRIGGERS } from '../postgres/session-settings.ts'
+import type { Dependent } from './find-dependents.ts'
+import { applyGrants } from './privileges.ts'
+import { fireDeferredTriggers, grantTemporarySchemaAccess, runAsOwner } from './run-as-owner.ts'
+import { LIVE_LOCK_TIMEOUT } from './sessions.ts'
+
+/**
+ * Creates the objects in the given order. An object that the live database rejects does not stop the others.
+ *
+ * @returns The names of the created objects, the objects that are still missing or incomplete, and a warning for each of those.
+ */
+export async function createDependents(live: Client, dependents: readonly Dependent[]) {
+  const isSuperuser = (await queryValue(live, 'show is_superuser')) === 'on'
+  if (isSuperuser) await live.query(NO_EVENT_TRIGGERS)
+  const result = { created: [] as string[], remaining: [] as Dependent[], warnings: [] as string[] }
+  for (const dependent of dependents) {
+    const { name, owner, statements, completion, table, forcesPolicies } = dependent
+    if (owner === null || (statements.length === 0 && completion === null)) {
+      result.remaining.push(dependent)
+      continue
+    }
+    const run = (body: () => Promise<string[]>) => runTransaction(live, { ...dependent, owner, isSuperuser }, body)
+    let remaining = dependent
+    try {
+      const warnings = await run(async () => {
+        // Changing a table blocks its users, so a statement that scans the table must not run for long.
+        if (table !== null) await live.query(`set local statement_timeout = '${LIVE_LOCK_TIMEOUT}'`)
+        await runAsOwner(live, owner, ['set local check_function_bodies = off', ...statements])
+        return applyGrants(live, dependent)
+      })
+      result.warnings.push(...warnings)
+      remaining = { ...dependent, statements: [], relations: [], routines: [], grants: [] }
+      if (completion !== null)
+        await run(async () => {
+          // With row security off, the validation of a constraint fails instead of skipping the rows that a policy hides.
+          const steps = table === null ? [completion] : ['set local row_security = off', completion]
+          await runAsOwner(live, owner, steps, { bypassPolicies: isSuperuser && forcesPolicies })
+          return []
+        })
+      result.created.push(name)
+    } catch (error) {
+      if (!(error instanceof pg.DatabaseError)) throw error
+      result.remaining.push(remaining)
+      result.warnings.push(
+        `cannot ${remaining === dependent && statements.length > 0 ? 'create' : 'complete'} the ${name}: ${error.message}`,
+      )
+    }
+  }
+  return result
+}
+
+/** The SQLSTATEs of a lock timeout, a deadlock and a statement timeout. */
+const CONTENTION_CODES = ['55P03', '40P01', '57014']
+const MAX_ATTEMPTS = 3
+/** The pause before a retry, in which the sessions that queued behind the failed lock request catch up. */
+const RETRY_DELAY_MS = 500
+
+/** Runs `body` in a transaction in which the owner may use the object's schema. Retries if other sessions hold the locks. */
+async function runTransaction(
+  live: Client,
+  { owner, schema, isSuperuser }: { owner: string; schema: string | null; isSuperuser: boolean },
+  body: () => Promise<string[]>,
+): Promise<string[]> {
+  for (let attempt = 1; ; attempt += 1) {
+    try {
+      await live.query('begin')
+      const revokes = isSuperuser && schema !== null ? await grantTemporarySchemaAccess(live, owner, [schema], ['usage', 'create']) : []
+      const warnings = await body()
+      await fireDeferredTriggers(live, owner, {})
+      await live.query([...revokes, 'commit'].join('; '))
+      return warnings
+    } catch (error) {
+      await live.query('rollback')
+      if (attempt === MAX_ATTEMPTS || !CONTENTION_CODES.includes((error as pg.DatabaseError).code ?? '')) throw error
+      await delay(RETRY_DELAY_MS)
+    }
+  }
+}
