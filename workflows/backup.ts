@@ -38,7 +38,7 @@ export const backup = defineWorkflow('backup', {
   async execute(input, run) {
     const { source, kind } = input
     const { point, resolved, isRetentionDue } = await withinBackupWindow(run, source, () =>
-      withLocks(run, { resources: [`source/${source}`], operation: 'backup', description: `backup of ${source}` }, () =>
+      withLocks(run, { resources: [`source/${source}`], operation: 'backup', wait: input.wait, description: `backup of ${source}` }, () =>
         backUpOrDiscard(run, input),
       ),
     )

@@ -22,8 +22,8 @@ export interface RestoreAccess {
 type RestoreLoginRequest = RestoreAccess & { source: string }
 
 /** The settings of a source, and the function that resolves their secrets. */
-export interface SourceLogin {
-  config: SourceConfig
+export interface SourceLogin<C = SourceConfig> {
+  config: C
   secret(reference: string): Promise<string>
 }
 
@@ -38,11 +38,11 @@ const LOGIN_KEYS = [...USER_KEYS, 'password', 'token', 'apiKey', 'nkeySeed', 'cr
  * @throws SECRET_MISSING if the secret cannot be read.
  * @throws CONFIG_INVALID if the secret is not a login, or names another server or database.
  */
-export async function applyRestoreLogin(
+export async function applyRestoreLogin<C extends SourceConfig>(
   access: Config['access'],
-  config: SourceConfig,
+  config: C,
   request: RestoreLoginRequest,
-): Promise<SourceLogin> {
+): Promise<SourceLogin<C>> {
   const file = request.credentials === undefined ? undefined : resolveCredentialsFile(access.credentialsDir, request)
   const reference = file ? `\${file:${file}}` : 'restore' in config && config.restore?.connection
   if (!reference) return { config, secret: resolveSecret }

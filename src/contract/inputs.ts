@@ -77,6 +77,7 @@ export const WORKFLOWS = {
       description: z.string().optional(),
       schemaVersion: z.union([z.string(), z.number()]).optional(),
       verify: z.enum(VERIFICATION_DEPTHS).optional().describe('verify the backup immediately, at this depth'),
+      wait: z.boolean().optional().describe('if another run holds the source, wait instead of failing with BUSY'),
     }),
     example: { source: 'orders' },
   },

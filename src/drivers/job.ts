@@ -83,6 +83,8 @@ export interface SourcePreflightCheck extends HealthCheckResult {
    * - `byBackup`: not at all, because the driver's `backup` method reports the same problem.
    */
   report?: 'note' | 'byBackup'
+  /** If true, `holdfast doctor` treats a failure as a suggestion, because backups are complete and can be verified regardless. */
+  isAdvice?: boolean
 }
 
 /** The parameters of one backup attempt. */

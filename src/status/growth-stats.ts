@@ -39,7 +39,10 @@ export function computeSourceStats(points: readonly PointSummary[], thresholds: 
     unverified_count: points.length - verified_count,
   }
   const failed = findUnclearedFailures(points).map(({ id }) => `The verification of ${id} failed`)
-  return { ...stats, alerts: [...thresholdAlerts(stats, thresholds, now), ...failed, ...shrinkAlerts(points), ...growthAlerts(points)] }
+  return {
+    ...stats,
+    alerts: [...thresholdAlerts(stats, points, thresholds, now), ...failed, ...shrinkAlerts(points), ...growthAlerts(points)],
+  }
 }
 
 const GROWTH_ALERT_RATIO = 0.5
@@ -72,12 +75,18 @@ function growthAlerts(points: readonly PointSummary[]): string[] {
 
 const GB = 1024 ** 3
 
-function thresholdAlerts(stats: Omit<SourceStats, 'alerts'>, { freshness, sizeLimit, autoVerify }: AlertThresholds, now: number): string[] {
-  const { newest_backup: newest, unverified_count: unverified, total_stored_bytes: stored } = stats
+function thresholdAlerts(
+  stats: Omit<SourceStats, 'alerts'>,
+  points: readonly PointSummary[],
+  { freshness, sizeLimit, autoVerify }: AlertThresholds,
+  now: number,
+): string[] {
+  const { newest_backup: newest, total_stored_bytes: stored } = stats
   const alerts: string[] = []
   if (freshness !== undefined && (newest === null || (now - Date.parse(newest)) / 1000 > parseDurationSeconds(freshness)))
     alerts.push(`No backup in ${parseDurationSeconds(freshness) / 3600} hours!`)
-  // Without automatic verification, unverified recovery points are expected.
+  // Without automatic verification, unverified recovery points are expected. Safety backups are never verified automatically.
+  const unverified = points.filter(({ verified, kind }) => !verified && kind !== 'pre_restore').length
   if (autoVerify && unverified > 0) alerts.push(`${unverified} unverified backups`)
   if (sizeLimit !== undefined && stored > parseSizeBytes(sizeLimit))
     alerts.push(`Backup size ${(stored / GB).toFixed(2)}GB exceeds threshold`)

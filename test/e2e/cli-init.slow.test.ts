@@ -7,7 +7,9 @@ import { freePort } from '../../scripts/toolbox/ports.ts'
 import { type Cluster, createCluster, createAccessibleTempDir } from '../../scripts/toolbox/postgres.ts'
 import { findServer } from '../../src/cli/init/find-server-and-databases.ts'
 import type { DoctorCheck } from '../../src/cli/doctor/report.ts'
-import { answer, refusal } from '../support/cli.ts'
+import { pgEnvironment } from '../../src/postgres/conninfo.ts'
+import { run } from '../../src/process/run.ts'
+import { answer, holdfast, refusal } from '../support/cli.ts'
 
 const PASSWORD = `it's a \\secret`
 const HBA = [
@@ -68,12 +70,37 @@ describe('holdfast init', () => {
     expect(await readFile(config, 'utf8')).not.toContain('secret"')
     expect((await stat(done.passwordFile)).mode & 0o777).toBe(0o600)
     const checked = ['secrets', 'sources', 'servers'].flatMap((area) => ['--only', area])
-    const { checks } = await answer<{ checks: DoctorCheck[] }>(['doctor', ...checked, '--config', config], 3)
-    // The role is deliberately not a superuser.
-    expect(checks.filter(({ ok }) => !ok).map(({ name }) => name)).toEqual(['role passwords', 'role passwords'])
+    const { checks } = await answer<{ checks: DoctorCheck[] }>(['doctor', ...checked, '--config', config])
+    // The role is deliberately not a superuser, which is worth a hint but is no problem.
+    expect(checks.filter(({ next }) => next).map(({ name }) => name)).toEqual([
+      'role passwords',
+      'role passwords',
+      'restore login',
+      'restore login',
+    ])
     expect(checks.find(({ area, name }) => area === 'servers' && name === 'versions')?.detail).toMatch(
       /^the server is PostgreSQL 15\.\d+; the programs are 15\.\d+ in \/\S+, found by the server's version$/,
     )
+  })
+
+  it('tests the login for restores before it writes anything, and doctor tests it again', async () => {
+    const init = (login: string) => ['init', '--connection', url('backup', PASSWORD), '--restore-connection', login, '--config', config]
+    expect(await refusal(init('user=app password=wrong'))).toMatchObject({ next: expect.stringContaining('password') })
+    expect(await refusal(init('user=app host=elsewhere'))).toMatchObject({ message: expect.stringContaining('its host differs') })
+    expect(await isWritten()).toBe(false)
+    const done = await answer<{ server: object; restorePasswordFile: string }>(init(url('app', 'secret', 'postgres')))
+    expect(done.server).toMatchObject({ warnings: [expect.stringContaining('app is not a superuser')] })
+    await writeFile(done.restorePasswordFile, 'wrong')
+    const { checks } = await answer<{ checks: DoctorCheck[] }>(['doctor', '--only', 'servers', '--config', config], 3)
+    expect(checks.filter(({ ok }) => !ok).map(({ name }) => name)).toEqual(['restore login', 'restore login'])
+  })
+
+  it('doctor reports whether the programs enforce require_auth', async () => {
+    await answer(['init', '--connection', `${url('backup', PASSWORD)}?require_auth=scram-sha-256`, '--config', config])
+    const { stdout } = await holdfast(['doctor', '--all', '--only', 'servers', '--config', config])
+    const env = pgEnvironment(`${cluster.connection()} require_auth=md5`)
+    const { exitCode } = await run({ program: join(cluster.binDir, 'psql'), args: ['-Xc', 'select'], env }, { accept: [0, 2] })
+    expect(stdout).toContain(`${exitCode === 0 ? 'WARN' : 'ok  '} servers orders: libpq:`)
   })
 
   it('doctor reports a later database without a source, unless it is in ignoreDatabases', async () => {

@@ -3,8 +3,9 @@ import type { OptionValues } from 'commander'
 import { loadConfig } from '../../config/load.ts'
 import { getSourceConfig } from '../../config/lookup.ts'
 import { VERIFICATION_DEPTHS } from '../../contract/queues-and-roles.ts'
-import type { MigrationResult, VerificationResult } from '../../contract/results.ts'
+import type { BackupResult, MigrationResult, VerificationResult } from '../../contract/results.ts'
 import { errors, EXIT } from '../../core/errors.ts'
+import { plural } from '../../core/format.ts'
 import { isRestoreDepth, type PointSummary, type VerificationDepth } from '../../core/records.ts'
 import { newestFirst } from '../../core/select-point.ts'
 import { getDepthRank } from '../../core/verification-failures.ts'
@@ -12,7 +13,7 @@ import { doubleQuote } from '../../core/shell.ts'
 import { findArchiveClass } from '../../core/storage-classes.ts'
 import { listRecoveryPoints } from '../../status/list-points.ts'
 import { validateWorkflowInput } from '../../temporal/runs/control.ts'
-import { toFailure } from '../../temporal/runs/convert-failure.ts'
+import { type Failure, toFailure } from '../../temporal/runs/convert-failure.ts'
 import { formatDiscardHint, formatWarnings, formatWorkflowResult } from '../../temporal/runs/format.ts'
 import type { CliCommand } from '../global-options-and-errors.ts'
 import { byOption, collectRepeated, type CommandContext, DETACH_OPTION, Detached, RETRIEVE_OPTION, withServices } from '../context.ts'
@@ -24,15 +25,16 @@ const DEPTHS = VERIFICATION_DEPTHS.join(', ')
 /** Registers `backup`, `verify` and `migrate`. */
 export function addBackupCommands(program: CliCommand): void {
   program
-    .command('backup <source>')
+    .command('backup [source]')
     .description('create a recovery point of a source')
+    .option('--all', 'back up every source, one after another, and continue after a failure', false)
     .option('-k, --kind <kind>', 'kind of backup, such as full, incremental or pre_migration', 'manual')
     .option('-t, --tag <tag>', 'add a tag; repeatable', collectRepeated)
     .option('-d, --description <text>', 'description of the recovery point')
     .option('--schema-version <version>', "record the version of the application's schema")
     .option('--verify <depth>', `verify the new recovery point: ${DEPTHS}`)
     .option(...DETACH_OPTION)
-    .startsWorkflow('backup', undefined, ({ tag, ...input }) => ({ ...input, tags: tag }))
+    .handle(runBackup)
   program
     .command('verify <source> [recovery-point]')
     .description('test a recovery point by restoring it: an ID, "random", or by default the newest')
@@ -56,6 +58,47 @@ export function addBackupCommands(program: CliCommand): void {
       const input = { source, schemaVersion: to, run: run ?? (await selectOnlyMigration(context, source)), ...rest }
       await runAndPrint(context, 'migrate', input, { detach, format: (result) => formatMigrationResult(source, to, result) })
     })
+}
+
+async function runBackup(context: CommandContext, { all, detach, tag: tags, ...options }: OptionValues): Promise<number> {
+  const input = { ...options, tags }
+  if (all === (options['source'] !== undefined))
+    throw errors.inputInvalid(all ? '--all cannot be combined with a source' : "missing required argument 'source', or --all", {
+      object: 'source',
+      next: 'holdfast backup --help',
+    })
+  if (!all) return runAndPrint(context, 'backup', input, { detach }).then(() => EXIT.ok)
+  if (detach)
+    throw errors.inputInvalid('--all cannot be combined with --detach, because it starts one backup after another', {
+      object: '--detach',
+      next: 'leave --detach out, or define a set in holdfast.yaml and back up that',
+    })
+  return backUpAllSources(context, input)
+}
+
+/** Backs up every source, and returns the exit code of the first failure. Stops if Temporal is unreachable or the user presses Ctrl-C. */
+async function backUpAllSources(context: CommandContext, options: OptionValues): Promise<number> {
+  const sources = Object.keys((await loadConfig(context.options.config)).sources)
+  if (sources.length === 0) throw errors.notFound('The configuration has no source', { next: 'add one to sources in holdfast.yaml' })
+  validateWorkflowInput('backup', { ...options, source: sources[0] })
+  const backups: BackupResult[] = []
+  const failed: (Failure & { source: string })[] = []
+  for (const source of sources) {
+    try {
+      // Wait for the source, because `holdfast up` may still be taking its first backup.
+      backups.push(await runWorkflow(context, 'backup', { ...options, source, wait: true }))
+    } catch (error) {
+      const failure = toFailure(error)
+      if (error instanceof Detached || failure.code === 'TEMPORAL_UNREACHABLE') throw error
+      failed.push({ ...failure, source })
+    }
+  }
+  context.output.result({ backups, failed }, [
+    ...backups.flatMap((backup) => [`${backup.source}:`, ...formatWorkflowResult('backup', backup).map((line) => line && `  ${line}`)]),
+    ...failed.flatMap(({ source, code, message, next }) => [`${source}: FAILED: ${code}: ${message}`, `  next: ${next}`]),
+    `Backed up ${backups.length} of ${plural(sources.length, 'source')}`,
+  ])
+  return failed[0]?.exitCode ?? EXIT.ok
 }
 
 async function selectOnlyMigration({ options }: CommandContext, source: string): Promise<string> {

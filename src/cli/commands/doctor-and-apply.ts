@@ -15,10 +15,11 @@ import { formatRecoveryPrerequisites, listRecoveryPrerequisites } from '../docto
 export function addSetupCommands(program: CliCommand): void {
   program
     .command('doctor')
-    .description('check everything that the configuration names, and suggest fixes')
+    .description('check everything that the configuration names, and print the problems')
+    .option('--all', 'also print the checks that passed, and hints', false)
     .option('--bare', 'list only what a recovery from a total loss needs, and what is missing', false)
     .option('--only <area>', `check only ${DOCTOR_AREAS.join(', ')}`, collectRepeated)
-    .handle((context, { bare, only }) => (bare ? checkPrerequisites(context) : checkInstallation(context, only)))
+    .handle((context, { bare, only, all }) => (bare ? checkPrerequisites(context) : checkInstallation(context, all, only)))
   program
     .command('apply')
     .description('create and update the Temporal schedules from the configuration')
@@ -27,10 +28,10 @@ export function addSetupCommands(program: CliCommand): void {
     .handle(applyConfig)
 }
 
-async function checkInstallation(context: CommandContext, areas?: string[]): Promise<number> {
+async function checkInstallation(context: CommandContext, showAll: boolean, areas?: string[]): Promise<number> {
   const checks = await runDoctor(context, areas)
   const ok = checks.every((check) => check.ok)
-  context.output.result({ ok, checks }, formatDoctorReport(checks))
+  context.output.result({ ok, checks }, formatDoctorReport(checks, showAll))
   return ok ? EXIT.ok : EXIT.degraded
 }
 

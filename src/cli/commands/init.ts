@@ -4,6 +4,7 @@ import { loadConfig } from '../../config/load.ts'
 import { getConfigEntry } from '../../config/lookup.ts'
 import { saveRepositoryId } from '../../config/save-repository-id.ts'
 import { repositoryId } from '../../config/schema/repositories.ts'
+import { resolveSecret } from '../../config/secrets.ts'
 import { formatBytes } from '../../core/format.ts'
 import { errors, EXIT, messageOf } from '../../core/errors.ts'
 import { findBinDir } from '../../postgres/programs.ts'
@@ -11,7 +12,7 @@ import { ensureBackupPrograms } from '../../programs/required-programs.ts'
 import { findRepositoryId, initRepository } from '../../repository/stores/open.ts'
 import type { CommandContext } from '../context.ts'
 import { createInstallation, planInitPaths } from '../init/create-installation.ts'
-import { type DiscoveredServer, findServer, INIT_EXAMPLE } from '../init/find-server-and-databases.ts'
+import { addRestoreLogin, type DiscoveredServer, findServer, INIT_EXAMPLE } from '../init/find-server-and-databases.ts'
 import { formatColumns } from '../output.ts'
 import { formatWarnings } from '../../temporal/runs/format.ts'
 import type { CliCommand } from '../global-options-and-errors.ts'
@@ -22,6 +23,7 @@ export function addInitCommands(program: CliCommand): void {
     .command('init')
     .description('write a configuration for the databases of a PostgreSQL server')
     .option('--connection <string>', 'server to inspect, as postgres://… (default: PGHOST or a local server)')
+    .option('--restore-connection <string>', "superuser for restores in place and copy-backs, as 'user=… password=…'")
     .option('--no-connection', 'write a template, without looking for a server')
     .option('--keys <folder>', 'new folder for the keys (default: "keys" next to the configuration)')
     .handle(runInit)
@@ -38,10 +40,20 @@ export function addInitCommands(program: CliCommand): void {
     .handle(runRepositoryAttach)
 }
 
-/** Runs `holdfast init`. `connection` is false if the user passed `--no-connection`. */
-async function runInit(context: CommandContext, { keys, connection }: { keys?: string; connection?: string | boolean }): Promise<void> {
+interface InitOptions {
+  keys?: string
+  /** False if the user passed `--no-connection`. */
+  connection?: string | false
+  restoreConnection?: string
+}
+
+async function runInit(context: CommandContext, { keys, connection, restoreConnection }: InitOptions): Promise<void> {
   const files = await planInitPaths({ config: context.options.config, keys })
-  const server = connection === false ? undefined : await findServer({ connection: connection === true ? undefined : connection })
+  let server = connection === false ? undefined : await findServer({ connection: connection && (await readConnectionOption(connection)) })
+  if (restoreConnection !== undefined) {
+    if (!server) throw errors.inputInvalid('--restore-connection needs a server', { object: '--connection', next: INIT_EXAMPLE })
+    server = await addRestoreLogin(server, await readConnectionOption(restoreConnection))
+  }
   const isServerMissing = !server && connection !== false
   await ensureBackupPrograms()
   const installation = await createInstallation(files, server)
@@ -53,16 +65,23 @@ async function runInit(context: CommandContext, { keys, connection }: { keys?: s
       : undefined,
     `Wrote ${installation.config}`,
     `The repository is ${installation.repository}, with the ID ${installation.repositoryId}`,
-    `Wrote ${[installation.identityFile, installation.signingKeyFile, installation.passwordFile].filter(Boolean).join(', ')}, which only you can read`,
+    `Wrote ${[installation.identityFile, installation.signingKeyFile, installation.passwordFile, installation.restorePasswordFile].filter(Boolean).join(', ')}, which only you can read`,
     ...installation.keepSafe,
     ...installation.next,
   ])
 }
 
-async function formatServerSummary(
-  { address, version, databases, warnings }: DiscoveredServer,
-  sources: { source: string; database: string }[],
-): Promise<string[]> {
+/** Resolves an option that consists of one secret reference, which keeps a password out of the process list and the shell history. */
+const readConnectionOption = async (text: string): Promise<string> => (/^\$\{[^}]*\}$/.test(text) ? resolveSecret(text) : text)
+
+function describeRestoreLogin({ params, restoreLogin, superuser }: DiscoveredServer): string {
+  if (restoreLogin) return `Backups log in as ${params['user']}, and restores as ${restoreLogin['user']}`
+  if (superuser) return `Backups and restores log in as ${params['user']}, a superuser. Backups need less: see docs/sources.md`
+  return `${params['user']} can back up, but not restore in place or copy tables back. For that, fill in restore.connection in the configuration`
+}
+
+async function formatServerSummary(server: DiscoveredServer, sources: { source: string; database: string }[]): Promise<string[]> {
+  const { address, version, databases, warnings } = server
   const rows = databases.map(({ name, bytes: size, leftOut }) => [
     `  ${name}`,
     size === undefined ? '' : formatBytes(size),
@@ -71,6 +90,7 @@ async function formatServerSummary(
   return [
     `PostgreSQL ${version} at ${address}`,
     ...formatColumns(rows),
+    describeRestoreLogin(server),
     ...formatWarnings(warnings),
     ...(await warnAboutMissingPrograms(version)),
   ]

@@ -93,7 +93,7 @@ export function addRestoreCommands(program: CliCommand): void {
 
 const CREDENTIALS_OPTION = [
   '--credentials <reference>',
-  "privileged login for this run: a file in the worker's credentials folder, like '${file:orders}'",
+  "login for this run: a file in the credentials folder, like '${file:orders}'",
 ] as const
 const MODES = ['empty', 'replace', 'upsert']
 const TARGET_FLAGS = ['--time', '--lsn', '--xid', '--restore-point', '--sequence', '--end-of-log']

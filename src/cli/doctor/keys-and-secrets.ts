@@ -5,7 +5,7 @@ import { listRecipients, readKeyFile } from '../../config/keys.ts'
 import type { Config } from '../../config/schema.ts'
 import { isLiteralSecret, isVerbatimKey, resolveSecret } from '../../config/secrets.ts'
 import { quoteShellArg } from '../../core/shell.ts'
-import { parseConnection } from '../../postgres/client.ts'
+import { parseConnection, parseKeywordValues } from '../../postgres/conninfo.ts'
 import { checkAgeKeys } from '../../repository/stream/artifact-sink.ts'
 import { run } from '../../process/run.ts'
 import { listUpcomingClockChanges } from '../../temporal/schedules.ts'
@@ -85,7 +85,8 @@ export async function checkSecrets(config: Config, recorder: DoctorRecorder): Pr
 function hasPassword(address: string): boolean {
   try {
     if (/^(?!postgres)[a-z]+:/.test(address)) return new URL(address).password !== ''
-    return parseConnection(address)['password'] !== undefined
+    const params = address.startsWith('postgres') ? parseConnection(address) : parseKeywordValues(address)
+    return SECRET_FIELDS.some((field) => field in params)
   } catch {
     return false
   }

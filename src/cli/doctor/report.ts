@@ -1,4 +1,5 @@
 /** Records and formats the results of the checks of `holdfast doctor`. */
+import { plural } from '../../core/format.ts'
 import { toFailure } from '../../temporal/runs/convert-failure.ts'
 
 /** The groups of checks that `doctor --only` can select. */
@@ -12,9 +13,11 @@ export interface DoctorCheck {
   name: string
   ok: boolean
   detail: string
-  /** How to fix the problem. Always present if the check failed. */
+  /** How to fix the problem. Always present if the check failed. A check that passed has it only as a suggestion. */
   next?: string
 }
+
+type CheckResult = { ok?: boolean; detail: string; next?: string; isAdvice?: boolean }
 
 /** Collects the results of one area (group of checks) of `holdfast doctor`, such as `repositories`. */
 export type DoctorRecorder = ReturnType<typeof createDoctorRecorder>
@@ -29,10 +32,10 @@ export function createDoctorRecorder(area: DoctorArea) {
     all,
     pass,
     fail,
-    /** Records the result of a check. If `ok` is omitted, a result that suggests a fix (`next`) counts as failed. */
-    record(object: string, name: string, { detail, next = '', ok = !next }: { ok?: boolean; detail: string; next?: string }): void {
+    /** Records the result of a check. If `ok` is omitted, a result with `next` counts as failed. With `isAdvice`, it never fails. */
+    record(object: string, name: string, { detail, next = '', ok = !next, isAdvice = false }: CheckResult): void {
       if (ok) pass(object, name, detail)
-      else fail(object, name, detail, next)
+      else all.push({ area, object, name, ok: isAdvice, detail, next })
     },
     /** Runs a check. If it throws, records a failed check with the message and hint of the error. */
     async guard(object: string, name: string, check: () => Promise<void>): Promise<void> {
@@ -46,12 +49,14 @@ export function createDoctorRecorder(area: DoctorArea) {
   }
 }
 
-/** Formats one line per check, the hint for each failed check, and a summary. */
-export function formatDoctorReport(checks: readonly DoctorCheck[]): string[] {
-  const lines = checks.flatMap(({ area, object, name, ok, detail, next }) => [
-    `${ok ? 'ok  ' : 'WARN'} ${area} ${object}: ${name}: ${detail}`,
-    ...(ok ? [] : (next ?? '').split('\n').map((line, index) => `     ${index === 0 ? 'next: ' : '      '}${line}`)),
+/** Formats the failed checks with their fixes, and a summary. With `showAll`, also lists the passed checks and the suggestions. */
+export function formatDoctorReport(checks: readonly DoctorCheck[], showAll = false): string[] {
+  const failed = checks.filter(({ ok }) => !ok)
+  const suggestions = checks.filter(({ ok, next }) => ok && next).length
+  const lines = (showAll ? checks : failed).flatMap(({ area, object, name, ok, detail, next }) => [
+    `${ok ? (next ? 'hint' : 'ok  ') : 'WARN'} ${area} ${object}: ${name}: ${detail}`,
+    ...(next ? next.split('\n').map((line, index) => `     ${index === 0 ? 'next: ' : '      '}${line}`) : []),
   ])
-  const failedCount = checks.filter(({ ok }) => !ok).length
-  return [...lines, failedCount === 0 ? `all ${checks.length} checks passed` : `${failedCount} of ${checks.length} checks need attention`]
+  const summary = failed.length === 0 ? `all ${checks.length} checks passed` : `${failed.length} of ${checks.length} checks need attention`
+  return [...lines, suggestions > 0 && !showAll ? `${summary}; holdfast doctor --all shows ${plural(suggestions, 'hint')}` : summary]
 }

@@ -10,10 +10,14 @@ import {
   type PostgresSourceConfig,
   usesPgbackrest,
 } from '../../config/schema.ts'
+import { applyRestoreLogin } from '../../config/restore-credentials.ts'
 import { resolveSecret } from '../../config/secrets.ts'
 import { createSilentContext } from '../../core/progress.ts'
+import { formatRestoreLoginHint } from '../../core/shell.ts'
 import type { HealthCheckResult } from '../../drivers/job.ts'
 import { type Client, type ConnectionParams, formatConnection, parseConnection, queryRow, withClient } from '../../postgres/client.ts'
+import { resolveParameters } from '../../postgres/connection-parameters.ts'
+import { run } from '../../process/run.ts'
 import { parseMajorVersion, findBinDir, readProgramVersion } from '../../postgres/programs.ts'
 import { checkSlotWalLimit } from '../../failover/lag-and-slots.ts'
 import { checkServerHealth } from '../../failover/checks/archiver-and-slots.ts'
@@ -133,6 +137,9 @@ export async function checkServers(config: Config, recorder: DoctorRecorder): Pr
     if (!isPostgres(source)) continue
     await recorder.guard(name, 'connection', async () => {
       for (const server of await listSourceServers(config, name, source)) await checkServer(server, recorder)
+      // A whole cluster is restored without a superuser, and the sites of a failover group have their own addresses.
+      if (!findFailoverGroup(config, name, source) && (source.restore || !isCluster(source)))
+        await recorder.guard(name, 'restore login', () => checkRestoreLogin(config, name, source, recorder))
     })
   }
   await checkDatabaseCoverage(config, recorder)
@@ -141,6 +148,15 @@ export async function checkServers(config: Config, recorder: DoctorRecorder): Pr
       await recorder.guard(`${name}/${site}`, 'connection', async () => checkServer(await resolveSiteServer(name, group, site), recorder))
     }
   }
+}
+
+/** Tests `restore.connection` before an emergency needs it. A missing superuser is no problem, because a run can bring its own login. */
+async function checkRestoreLogin({ access }: Config, name: string, source: PostgresSourceConfig, recorder: DoctorRecorder): Promise<void> {
+  const { config, secret } = await applyRestoreLogin(access, source, { source: name })
+  const sql = `select current_user::text as role, current_setting('is_superuser') = 'on' as ok`
+  const { role, ok } = await queryRow<{ role: string; ok: boolean }>(await secret(config.connection), sql)
+  const detail = ok ? `restores log in as the superuser ${role}` : `${role} is not a superuser, so it cannot restore a database in place`
+  recorder.record(name, 'restore login', { ok, detail, next: formatRestoreLoginHint('a superuser', name), isAdvice: true })
 }
 
 /** Returns the server of a source, or one server per site if the source belongs to a failover group. */
@@ -210,7 +226,7 @@ async function checkServer(server: ServerTarget, recorder: DoctorRecorder): Prom
     const { standby, now, encrypted, version } = rows[0] as (typeof rows)[number]
     const clock = checkClockOffset({ server: now * 1000, sent, answered })
     recorder.record(object, 'clock', { ...clock, next: 'synchronise both clocks with chronyd or systemd-timesyncd' })
-    const { host = 'localhost', sslmode = process.env['PGSSLMODE'] ?? 'prefer' } = parseConnection(connection)
+    const { host = 'localhost', sslmode = 'prefer' } = resolveParameters(parseConnection(connection))
     recorder.record(object, 'TLS', checkPostgresTls({ host, sslmode, encrypted }))
     await recorder.guard(object, 'versions', () => checkServerVersion(server, version, recorder))
     for (const check of (await server.state?.()) ?? []) recorder.record(object, check.name, check)
@@ -228,7 +244,8 @@ export function checkClockOffset({ server, sent, answered }: { server: number; s
   return { ok: Math.abs(offset) - uncertainty <= MAX_CLOCK_OFFSET_MS, detail }
 }
 
-async function checkServerVersion({ object, binDir, sameVersion }: ServerTarget, version: string, recorder: DoctorRecorder): Promise<void> {
+async function checkServerVersion(server: ServerTarget, version: string, recorder: DoctorRecorder): Promise<void> {
+  const { object, binDir, sameVersion } = server
   const folder = binDir ?? (await findBinDir({ version, newer: !sameVersion, server: true }))
   const programVersion = await readProgramVersion(join(folder, sameVersion ? 'postgres' : 'pg_dump'))
   const [programMajor, serverMajor] = [parseMajorVersion(programVersion), parseMajorVersion(version)]
@@ -236,6 +253,24 @@ async function checkServerVersion({ object, binDir, sameVersion }: ServerTarget,
     ok: sameVersion ? programMajor === serverMajor : programMajor >= serverMajor,
     detail: `the server is PostgreSQL ${version}; the programs are ${programVersion} in ${folder}, ${binDir ? 'which binDir names' : "found by the server's version"}`,
     next: `remove binDir: the programs of PostgreSQL ${serverMajor} are then found by the server's version`,
+  })
+  await checkLibpqSupport(server, folder, recorder)
+}
+
+/** Reports security parameters that the programs would ignore. Their libpq may be newer than they are, so this asks the library itself. */
+async function checkLibpqSupport({ object, connection }: ServerTarget, binDir: string, recorder: DoctorRecorder): Promise<void> {
+  const params = resolveParameters(parseConnection(connection))
+  const used = ['require_auth', 'sslcertmode'].filter((keyword) => keyword in params).join(' and ')
+  if (!used) return
+  // libpq 16 introduced both parameters. It rejects the invalid value before it tries to connect.
+  const env = { PGREQUIREAUTH: 'invalid', PGHOST: '/nonexistent', PGHOSTADDR: '' }
+  const { stderr } = await run({ program: join(binDir, 'pg_dump'), args: ['--no-password'], env }, { accept: [1] })
+  const ok = stderr.includes('require_auth')
+  const detail = `the programs in ${binDir} ${ok ? 'enforce' : 'have a libpq older than 16, which ignores'} ${used}`
+  recorder.record(object, 'libpq', {
+    ok,
+    detail,
+    next: 'install a newer libpq5 from apt.postgresql.org, or rely on channel_binding=require',
   })
 }
 

@@ -7,11 +7,12 @@ import { repositorySchema } from '../../config/schema/repositories.ts'
 import { formatBytes } from '../../core/format.ts'
 import { errors, type HoldfastError } from '../../core/errors.ts'
 import { quoteShellArg } from '../../core/shell.ts'
-import { formatConnection } from '../../postgres/client.ts'
+import { type ConnectionParams, formatConnection } from '../../postgres/client.ts'
 import { checkAgeKeys } from '../../repository/stream/artifact-sink.ts'
 import { run } from '../../process/run.ts'
 import { isAccessiblePath } from '../../repository/stores/missing-files.ts'
 import { initRepository } from '../../repository/stores/open.ts'
+import { formatColumns } from '../output.ts'
 import type { DiscoveredDatabase, DiscoveredServer } from './find-server-and-databases.ts'
 
 type InitPaths = Awaited<ReturnType<typeof planInitPaths>>
@@ -29,6 +30,7 @@ export async function planInitPaths(options: { config: string; keys?: string }) 
     identityFile: join(keys, 'identity.txt'),
     signingKeyFile: join(keys, 'signing.pem'),
     passwordFile: join(keys, 'postgres-password'),
+    restorePasswordFile: join(keys, 'postgres-restore-password'),
   }
   for (const file of Object.values(files)) if (await isAccessiblePath(file)) throw fileExistsError(file)
   return { ...files, keys }
@@ -38,10 +40,10 @@ export async function planInitPaths(options: { config: string; keys?: string }) 
  * Creates the keys, a folder repository and the configuration file. If `server` is given, adds a source for each of its selected databases.
  * An existing repository ID is not changed.
  *
- * @returns The paths and public keys, the sources, and the advice to print. `passwordFile` is set only if the connection has a password.
+ * @returns The paths and public keys, the sources, and the advice to print. A password file is set only if its login has a password.
  */
 export async function createInstallation(files: InitPaths, server?: DiscoveredServer) {
-  const { config, keys, identityFile, signingKeyFile, passwordFile } = files
+  const { config, keys, identityFile, signingKeyFile } = files
   const identity = (await run({ program: 'age-keygen', args: [] })).stdout
   const recipient = /public key: (age1\w+)/.exec(identity)?.[1]
   if (!recipient) throw errors.processFailed('age-keygen printed no public key', { object: 'age-keygen' })
@@ -49,25 +51,25 @@ export async function createInstallation(files: InitPaths, server?: DiscoveredSe
   const databases = nameSources(server?.databases ?? [])
   const keyId = `key-${new Date().getUTCFullYear()}`
 
-  await mkdir(dirname(config), { recursive: true })
   const repository = join(dirname(config), 'repository')
-  await mkdir(repository, { recursive: true, mode: 0o700 })
-  await mkdir(keys, { recursive: true, mode: 0o700 })
+  await createFolder(dirname(config))
+  for (const folder of [repository, keys]) await createFolder(folder, 0o700)
   await writeNewFile(identityFile, identity, 0o600)
   await checkAgeKeys([recipient], identityFile).catch(async (error: unknown) => {
     await rm(identityFile)
     throw error
   })
   await writeNewFile(signingKeyFile, privateKeyPem, 0o600)
-  const password = server?.params['password']
-  if (password !== undefined) await writeNewFile(passwordFile, escapePassword(password), 0o600)
+  const passwordFile = await storePassword(server?.params, files.passwordFile)
+  const restorePasswordFile = await storePassword(server?.restoreLogin, files.restorePasswordFile)
   const repositoryId = await initRepository(repositorySchema.parse({ type: 'folder', path: repository }))
-  const sources = server ? renderSourcesYaml(server, databases, passwordFile) : EXAMPLE_SOURCE
+  const sources = server ? renderSourcesYaml(server, databases, files) : EXAMPLE_SOURCE
   const installation = { config, repository, repositoryId, identityFile, signingKeyFile, recipient, publicKey }
   await writeNewFile(config, renderConfigTemplate({ ...installation, keyId, sources }), 0o644)
   return {
     ...installation,
-    passwordFile: password === undefined ? undefined : passwordFile,
+    passwordFile,
+    restorePasswordFile,
     sources: databases.map(({ source, name }) => ({ source, database: name })),
     keepSafe: [
       'Keep copies of these on another machine, separate from the backups:',
@@ -75,20 +77,33 @@ export async function createInstallation(files: InitPaths, server?: DiscoveredSe
       `  the public key ${keyId}=${publicKey}: it verifies the signatures of your backups`,
       `Keep ${signingKeyFile} secret: with it, backups can be forged. If it is lost, make a new one`,
     ],
-    next: nextSteps(config, databases[0]?.source),
+    next: nextSteps(config, server !== undefined),
   }
 }
 
-function nextSteps(config: string, source: string | undefined): string[] {
+function nextSteps(config: string, hasServer: boolean): string[] {
   const configFlag = resolve(DEFAULT_CONFIG_FILE) === config ? '' : ` --config ${quoteShellArg(config)}`
   // If Holdfast runs from a clone, `holdfast` may not be on PATH.
   const holdfast = process.env['HOLDFAST_COMMAND'] ?? 'holdfast'
-  if (source === undefined) return [`Next: fill in ${config}, then run ${holdfast} doctor${configFlag}`]
-  return [
-    'Next:',
-    `  ${holdfast} up${configFlag}   # leave it running, and open a second terminal`,
-    `  ${holdfast} backup ${source} --verify full${configFlag}`,
+  const steps = [
+    [`  ${holdfast} up${configFlag}`, '# takes and verifies the first backups, and serves the page'],
+    [`  ${holdfast} service install${configFlag}`, '# keeps Holdfast running, also after a reboot'],
   ]
+  return ['', hasServer ? 'Next:' : `Next, fill in the sources in ${config}, then:`, ...formatColumns(steps)]
+}
+
+async function createFolder(path: string, mode?: number): Promise<void> {
+  await mkdir(path, { recursive: true, mode }).catch((cause: NodeJS.ErrnoException) => {
+    const next = 'run holdfast init in a folder that you can write to, such as a new folder in your home directory'
+    throw errors.inputInvalid(`Cannot create the folder ${path}: ${cause.code}`, { object: path, next, cause })
+  })
+}
+
+/** Writes the password of a login, escaped for single quotes in a connection string. Returns undefined if there is no password. */
+async function storePassword(login: ConnectionParams | undefined, file: string): Promise<string | undefined> {
+  if (!login?.['password']) return undefined
+  await writeNewFile(file, login['password'].replace(/[\\']/g, '\\$&'), 0o600)
+  return file
 }
 
 /**
@@ -140,18 +155,21 @@ function toSourceName(name: string): string {
   return plain.slice(0, 63) || 'database'
 }
 
-/** Escapes a password for use inside single quotes in a connection string. */
-const escapePassword = (password: string): string => password.replace(/[\\']/g, '\\$&')
+/** Renders a connection string as YAML, with a secret reference to `passwordFile` in place of the password. */
+const renderConnection = ({ password, ...params }: ConnectionParams, passwordFile: string): string =>
+  JSON.stringify(formatConnection(params) + (password ? ` password='\${file:${passwordFile}}'` : ''))
 
-/** Renders the YAML entries of the `sources` section. The password is written as a secret reference to `passwordFile`. */
-function renderSourcesYaml({ params, superuser }: DiscoveredServer, databases: readonly NamedDatabase[], passwordFile: string): string {
-  const { password, ...publicParameters } = params
+/** Renders the YAML entries of the `sources` section. */
+function renderSourcesYaml(
+  { params, restoreLogin, superuser }: DiscoveredServer,
+  databases: readonly NamedDatabase[],
+  files: InitPaths,
+): string {
+  const restore = restoreLogin && renderConnection(restoreLogin, files.restorePasswordFile)
   return databases
     .map(({ name, source, bytes: size }) => {
-      const connection =
-        formatConnection(publicParameters, { dbname: name }) + (password === undefined ? '' : ` password='\${file:${passwordFile}}'`)
       const sizeNote = size === undefined ? '' : `, ${formatBytes(size)} when this was written`
-      return renderSourceEntry(source, JSON.stringify(connection), { sizeNote, superuser })
+      return renderSourceEntry(source, renderConnection({ ...params, dbname: name }, files.passwordFile), { sizeNote, superuser, restore })
     })
     .join('\n')
 }
@@ -162,17 +180,20 @@ const EXAMPLE_SOURCE = renderSourceEntry(
   '$' + '{env:ORDERS_DSN}   # host=db.example.com dbname=orders user=backup password=… sslmode=verify-full',
 )
 
-function renderSourceEntry(source: string, connection: string, { sizeNote = '', superuser = true } = {}): string {
+function renderSourceEntry(source: string, connection: string, { sizeNote = '', superuser = true, restore = '' } = {}): string {
+  const off = restore ? '' : '#'
   return `  ${/^(?!null$)[a-z]/.test(source) ? source : `"${source}"`}:
     driver: postgres-logical     # pg_dump of one database${sizeNote}
     connection: ${connection}
+${off}    restore:                     # a superuser, only for restores in place and for copying tables back
+${off}      connection: ${restore || `"user=postgres password='\${file:/path}'"`}
 ${superuser ? '' : '    rolePasswords: false         # only a superuser may read them\n'}    repository: hot
     schedules:
       logical:   { calendar: "daily 03:30" }
       retention: { calendar: "daily 05:00" }
     retention: { keepLast: 7, weekly: 4, monthly: 12 }
-    verify:
-      restore: weekly            # restores the newest backup to a private instance and compares it
+    autoVerify: true             # restores every new backup to a private instance and compares it
+#    verify:
 #      checks:                   # your own checks of the restored database
 #        - { name: there are tables, sql: "select count(*) > 0 from pg_tables where schemaname = 'public'" }
     freshness: 25h               # holdfast status reports STALE if the newest backup is older
@@ -228,7 +249,7 @@ ${values.sources}
     schedules:
       scheduled: { calendar: "daily 04:00" }
       retention: { calendar: "daily 05:00" }
-    verify: { restore: weekly }
+    autoVerify: true
 
 #  orders-physical:              # the whole cluster by pgBackRest, with point-in-time recovery. Without pgBackRest: engine basebackup
 #    driver: postgres-physical

@@ -1,6 +1,7 @@
 /** Finds the PostgreSQL server for `init` and lists the databases to back up. Uses short, read-only sessions. */
 import { readdir } from 'node:fs/promises'
 import { userInfo } from 'node:os'
+import { mergePostgresLogin } from '../../config/restore-credentials.ts'
 import { errors, type HoldfastError, hasErrorCode } from '../../core/errors.ts'
 import { quoteShellArg } from '../../core/shell.ts'
 import {
@@ -52,10 +53,9 @@ export async function findServer(options: FindServerOptions): Promise<Discovered
         return await inspectServer(candidate)
       } catch (error) {
         if (!hasErrorCode(error, 'SOURCE_UNREACHABLE')) throw error
-        const isRefusal = String(error.details?.['sqlstate'] ?? '').startsWith('28')
         // The socket file may be left over from a stopped server, so continue with the next candidate.
-        if (!isRefusal && host === undefined) continue
-        refused ??= isRefusal ? loginRefusedError(error, candidate) : error
+        if (error.retryable && host === undefined) continue
+        refused ??= String(error.details['sqlstate']).startsWith('28') ? loginRefusedError(error, candidate) : error
       }
     }
   }
@@ -104,10 +104,10 @@ function loginRefusedError(error: HoldfastError, params: ConnectionParams): Hold
   const address = describeConnection(formatConnection(params))
   const onSocket = params['host']?.startsWith('/')
   const port = params['port'] ?? '5432'
-  const role = `create role "${systemUser()}" login in role pg_read_all_data`
+  const role = `create role "${systemUser()}" login bypassrls in role pg_read_all_data`
   const next = onSocket
     ? `create a role that may read everything, and run holdfast init again:\n  sudo -u postgres psql -p ${port} -c ${quoteShellArg(role)}\nor name another role: ${INIT_EXAMPLE}`
-    : `correct user and password: ${INIT_EXAMPLE}`
+    : error.next
   const reason = error.message.replace(/^.*?: /, '')
   return errors.sourceUnreachable(`The PostgreSQL server refuses the login of ${address}: ${reason}`, {
     object: address,
@@ -137,6 +137,25 @@ export interface DiscoveredServer {
   warnings: string[]
   /** The connection parameters, including the password and excluding the database name. */
   params: ConnectionParams
+  /** The parameters of the login for restores that differ from `params`, and always its user and password. */
+  restoreLogin?: ConnectionParams
+}
+
+/**
+ * Tests a login for restores, and returns the server with that login. Adds a warning if the role is not a superuser.
+ *
+ * @throws CONFIG_INVALID if the connection string is invalid or names another server.
+ * @throws SOURCE_UNREACHABLE if the login fails.
+ */
+export async function addRestoreLogin(server: DiscoveredServer, connection: string): Promise<DiscoveredServer> {
+  const dbname = server.databases.find(({ leftOut }) => leftOut === undefined)?.name ?? 'postgres'
+  // One login serves all databases, so a database name in it is ignored.
+  const login = formatConnection(parseConnection(connection), { dbname })
+  const { dbname: _, ...params } = mergePostgresLogin({ ...server.params, dbname }, login, '--restore-connection')
+  const { role, superuser } = await withReadOnlySession(params, dbname, (client) => queryRow<ServerFacts>(client, SERVER_FACTS_QUERY))
+  const own = Object.entries(params).filter(([key, value]) => key === 'user' || key === 'password' || server.params[key] !== value)
+  const warnings = superuser ? [] : [`${role} is not a superuser: it can copy back its own tables, but cannot restore a database in place`]
+  return { ...server, restoreLogin: Object.fromEntries(own), warnings: [...server.warnings, ...warnings] }
 }
 
 interface ServerFacts {

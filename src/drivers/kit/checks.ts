@@ -4,7 +4,7 @@ import type { Inventory, Manifest, VerificationCheck } from '../../core/records.
 import type { SourcePreflightCheck } from '../job.ts'
 
 const preflightCheck =
-  (severity: Pick<SourcePreflightCheck, 'required' | 'report'>) =>
+  (severity: Pick<SourcePreflightCheck, 'required' | 'report' | 'isAdvice'>) =>
   (name: string, ok: boolean, detail: string, next?: string): SourcePreflightCheck => ({ name, ok, detail, next, ...severity })
 
 /**
@@ -13,8 +13,10 @@ const preflightCheck =
 export const requiredCheck = preflightCheck({ required: true })
 /** Creates an optional preflight check. If it fails, the backup continues with a warning and its run is marked as degraded. */
 export const warningCheck = preflightCheck({ required: false })
-/** Creates an optional preflight check. If it fails, the backup only reports advice on the setup, and its run is not marked as degraded. */
-export const adviceCheck = preflightCheck({ required: false, report: 'note' })
+/** Creates an optional preflight check. If it fails, the backup only adds a note, but `holdfast doctor` reports a problem. */
+export const noteCheck = preflightCheck({ required: false, report: 'note' })
+/** Creates a check of a recommended setting. If it fails, the backup adds a note, and `holdfast doctor` still succeeds. */
+export const adviceCheck = preflightCheck({ required: false, report: 'note', isAdvice: true })
 
 /** Creates a verification check that passes if both values are equal as text. */
 export function equalCheck(name: string, expected: string | number, actual: string | number): VerificationCheck {

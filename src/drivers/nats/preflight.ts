@@ -1,7 +1,7 @@
 /** Read-only checks that a NATS backup can succeed. */
 import { errors, messageOf } from '../../core/errors.ts'
 import type { PreflightResult, SourcePreflightCheck } from '../job.ts'
-import { adviceCheck, requiredCheck, warningCheck } from '../kit/checks.ts'
+import { noteCheck, requiredCheck, warningCheck } from '../kit/checks.ts'
 import { isOlder, listStreams, type NatsJob, programVersion, type StreamInfo, withLiveServer } from './client.ts'
 import { canSnapshot, MEMORY_STREAMS_ADVICE } from './snapshot.ts'
 import { filterByPattern, selectStreams } from './stream-selection.ts'
@@ -49,9 +49,9 @@ async function checkServerProgram({ config: { programs }, signal }: NatsJob, ver
   const next = `install nats-server ${version} or later on the worker, or set programs.server of the source`
   try {
     const installed = await programVersion(programs.server, signal)
-    return adviceCheck('scratch server', !isOlder(installed, version), `${programs.server} is ${installed}, the source is ${version}`, next)
+    return noteCheck('scratch server', !isOlder(installed, version), `${programs.server} is ${installed}, the source is ${version}`, next)
   } catch (error) {
     if (signal.aborted) throw error
-    return adviceCheck('scratch server', false, `backups cannot be verified on this worker: ${messageOf(error)}`, next)
+    return noteCheck('scratch server', false, `backups cannot be verified on this worker: ${messageOf(error)}`, next)
   }
 }

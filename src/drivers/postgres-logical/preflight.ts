@@ -7,7 +7,7 @@ import { parseMajorVersion, parseMinorVersion, readProgramVersion, resolveDumpPr
 import { listRelations, type Relation, selectionCondition, type TableSelection } from '../../postgres/table-selection.ts'
 import { quoteIdentifier } from '../../postgres/sql.ts'
 import type { Job, PreflightResult, SourcePreflightCheck } from '../job.ts'
-import { adviceCheck, requiredCheck, warningCheck } from '../kit/checks.ts'
+import { noteCheck, requiredCheck, warningCheck } from '../kit/checks.ts'
 import { listParts, type LogicalSourceConfig } from './config.ts'
 import { type DatabaseInfo, readDatabaseInfo } from './database-info.ts'
 
@@ -63,7 +63,7 @@ async function checkMinorRelease(client: Client, dump: string, { version }: Data
   if (rowCount === 0) return undefined
   const detail = `pg_dump ${dump} is older than the server, ${version}: its dumps may contain options that other servers reject`
   const next = `apt-get update && apt-get install --only-upgrade postgresql-client-${parseMajorVersion(version)}`
-  return adviceCheck('minor release', false, detail, next)
+  return noteCheck('minor release', false, detail, next)
 }
 
 const collectVersions = (info: DatabaseInfo, dump: string): Record<string, string> => ({
@@ -118,9 +118,13 @@ async function checkGrants(client: Client, relations: Relation[]): Promise<Sourc
 
 function checkRolePasswords(config: LogicalSourceConfig, { superuser }: DatabaseInfo): SourcePreflightCheck | undefined {
   if (!listParts(config).includes('globals')) return undefined
-  const detail = superuser ? 'they are backed up' : 'they are not backed up, because only a superuser may read them'
-  const next = 'keep the passwords of roles elsewhere, or back up as a superuser'
-  return { ...warningCheck('role passwords', superuser, detail, next), report: 'byBackup' }
+  const isIncluded = superuser && config.rolePasswords
+  const reason = config.rolePasswords ? 'only a superuser may read them' : 'rolePasswords is false'
+  const detail = isIncluded ? 'they are backed up' : `they are not backed up, because ${reason}`
+  const next = config.rolePasswords
+    ? 'back up as a superuser, or accept this with rolePasswords: false'
+    : 'keep the passwords of roles elsewhere'
+  return { ...warningCheck('role passwords', isIncluded, detail, next), report: 'byBackup', isAdvice: !config.rolePasswords }
 }
 
 /** Warns if the source is a standby with unlogged tables. Such tables are empty in the backup, and pg_dump does not warn about them. */
@@ -171,5 +175,5 @@ async function checkExcludedDependencies(client: Client, selection: TableSelecti
   if (rows.length === 0) return undefined
   const references = rows.map(({ name, needed }) => `${name} refers to ${needed}`).join(', ')
   const detail = `${references}, which is not backed up: a restore cannot create the foreign keys, views or partitions that need it`
-  return adviceCheck('excluded tables', false, detail, 'back up these tables too, or accept an incomplete restore')
+  return noteCheck('excluded tables', false, detail, 'back up these tables too, or accept an incomplete restore')
 }

@@ -4,7 +4,7 @@ import type { DriverContext } from '../../core/progress.ts'
 import { type Client, queryRow, queryValue, withClient } from '../../postgres/client.ts'
 import { becomesTrue } from '../../process/wait.ts'
 import type { SourcePreflightCheck } from '../job.ts'
-import { adviceCheck, requiredCheck } from '../kit/checks.ts'
+import { noteCheck, requiredCheck } from '../kit/checks.ts'
 import type { WalArchive } from './engine.ts'
 
 export interface ArchiveHealth {
@@ -86,7 +86,7 @@ function checkArchiveTimeout(seconds: number, rpoSeconds = Infinity): SourcePref
       ? 'while the database is idle, its last writes are not archived'
       : `you may lose at most ${rpoSeconds} s (objectives.rpo)`
   const next = `set archive_timeout = ${Math.max(1, Math.min(60, rpoSeconds))}s and reload: ${reason}`
-  return adviceCheck('archive_timeout', seconds > 0 && seconds <= rpoSeconds, detail, next)
+  return noteCheck('archive_timeout', seconds > 0 && seconds <= rpoSeconds, detail, next)
 }
 
 function checkArchiverStatus(health: ArchiveHealth): SourcePreflightCheck {
@@ -96,8 +96,7 @@ function checkArchiverStatus(health: ArchiveHealth): SourcePreflightCheck {
     const next = "read the output of archive_command in the PostgreSQL log, then run the command manually as the server's OS user"
     return requiredCheck('archiver', false, detail, next)
   }
-  if (!lastArchivedWal)
-    return adviceCheck('archiver', false, 'nothing has been archived yet', 'run select pg_switch_wal(), then check again')
+  if (!lastArchivedWal) return noteCheck('archiver', false, 'nothing has been archived yet', 'run select pg_switch_wal(), then check again')
   const pending = pendingBytes === undefined ? '' : `; ${pendingBytes} bytes of WAL since`
   return requiredCheck('archiver', true, `${lastArchivedWal} was archived at ${lastArchivedAt}${pending}`)
 }

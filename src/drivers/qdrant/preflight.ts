@@ -1,6 +1,6 @@
 /** Read-only checks that a Qdrant backup can succeed. */
 import type { PreflightResult, SourcePreflightCheck } from '../job.ts'
-import { adviceCheck, requiredCheck, warningCheck } from '../kit/checks.ts'
+import { noteCheck, requiredCheck, warningCheck } from '../kit/checks.ts'
 import { isUnencryptedRemoteUrl } from '../../process/http.ts'
 import { openNodes, type QdrantJob, type QdrantNodes } from './client.ts'
 import { type CollectionSettings, getCollectionInfo, getServerVersion, getShardInfo, listSourceCollections } from './collections.ts'
@@ -40,7 +40,7 @@ export async function preflight(job: QdrantJob): Promise<PreflightResult> {
   const unencrypted = nodes.map(({ url }) => url).filter(isUnencryptedRemoteUrl)
   if (config.apiKey !== undefined && unencrypted.length > 0) {
     const detail = `the API key is sent unencrypted to ${unencrypted.join(', ')}`
-    checks.push(adviceCheck('encryption', false, detail, 'enable TLS on the server, and use its https address'))
+    checks.push(noteCheck('encryption', false, detail, 'enable TLS on the server, and use its https address'))
   }
   return { versions: { qdrant: version }, estimateBytes, checks }
 }

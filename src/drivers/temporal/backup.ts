@@ -11,7 +11,7 @@ import { mapOrdered } from '../../process/concurrency.ts'
 import { run } from '../../process/run.ts'
 import { type ExecutionInfo, type NamespaceSession, paginate } from '../../temporal/source-namespace.ts'
 import type { BackupJob, BackupOutput, PreflightResult, SourcePreflightCheck } from '../job.ts'
-import { adviceCheck, warningCheck } from '../kit/checks.ts'
+import { noteCheck, warningCheck } from '../kit/checks.ts'
 import {
   getBundleArtifacts,
   type HistoryCoverage,
@@ -167,10 +167,10 @@ export async function preflight(job: TemporalJob): Promise<PreflightResult> {
 async function checkTemporalCli({ config, signal }: TemporalJob): Promise<SourcePreflightCheck> {
   try {
     const { stdout } = await run({ program: config.programs.temporal, args: ['--version'] }, { signal, timeoutMs: 30_000 })
-    return adviceCheck('scratch server', true, stdout.trim())
+    return noteCheck('scratch server', true, stdout.trim())
   } catch (error) {
     if (signal.aborted) throw error
     const next = 'install the Temporal CLI on the worker, or set programs.temporal of the source'
-    return adviceCheck('scratch server', false, `backups cannot be verified on this worker: ${messageOf(error)}`, next)
+    return noteCheck('scratch server', false, `backups cannot be verified on this worker: ${messageOf(error)}`, next)
   }
 }

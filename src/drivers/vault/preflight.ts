@@ -1,7 +1,7 @@
 /** Read-only checks that a Vault can be backed up and restored. */
 import { isUnencryptedRemoteUrl } from '../../process/http.ts'
 import type { PreflightResult, SourcePreflightCheck } from '../job.ts'
-import { adviceCheck, requiredCheck } from '../kit/checks.ts'
+import { noteCheck, requiredCheck } from '../kit/checks.ts'
 import { FORCE_SNAPSHOT_PATH, openVault, SNAPSHOT_PATH, type VaultClient, type VaultJob } from './client.ts'
 
 /** The size estimate for a Vault backup: roughly the size of an empty snapshot. The API does not report the real size in advance. */
@@ -23,7 +23,7 @@ export async function preflight(job: VaultJob): Promise<PreflightResult> {
       'only Raft storage can be backed up with this driver: back up other storage directly',
     ),
     ...(sealed ? [] : await checkPolicies(vault)),
-    adviceCheck(
+    noteCheck(
       'scratch',
       scratch !== undefined,
       scratch?.url ?? 'none: only the checksums of a snapshot can be verified, not a restore',
@@ -32,16 +32,16 @@ export async function preflight(job: VaultJob): Promise<PreflightResult> {
   ]
   const unencrypted = [url, scratch?.url].filter(isUnencryptedRemoteUrl).join(', ')
   if (unencrypted)
-    checks.push(adviceCheck('encryption', false, `tokens are sent unencrypted to ${unencrypted}`, 'enable TLS, and use the https address'))
+    checks.push(noteCheck('encryption', false, `tokens are sent unencrypted to ${unencrypted}`, 'enable TLS, and use the https address'))
   return { versions: { vault: version }, estimateBytes: ESTIMATED_SNAPSHOT_BYTES, checks }
 }
 
 const POLICIES = [
   { path: SNAPSHOT_PATH, anyOf: ['read'], check: requiredCheck, purpose: 'a backup' },
-  { path: SNAPSHOT_PATH, anyOf: ['create', 'update'], check: adviceCheck, purpose: 'a restore in place' },
-  { path: FORCE_SNAPSHOT_PATH, anyOf: ['create', 'update'], check: adviceCheck, purpose: 'a restore from another cluster' },
-  { path: 'sys/mounts', anyOf: ['read'], check: adviceCheck, purpose: 'verifying the secret engines' },
-  { path: 'sys/auth', anyOf: ['read'], check: adviceCheck, purpose: 'verifying the auth methods' },
+  { path: SNAPSHOT_PATH, anyOf: ['create', 'update'], check: noteCheck, purpose: 'a restore in place' },
+  { path: FORCE_SNAPSHOT_PATH, anyOf: ['create', 'update'], check: noteCheck, purpose: 'a restore from another cluster' },
+  { path: 'sys/mounts', anyOf: ['read'], check: noteCheck, purpose: 'verifying the secret engines' },
+  { path: 'sys/auth', anyOf: ['read'], check: noteCheck, purpose: 'verifying the auth methods' },
 ]
 
 async function checkPolicies(vault: VaultClient): Promise<SourcePreflightCheck[]> {

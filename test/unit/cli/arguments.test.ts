@@ -71,6 +71,7 @@ describe('invalid arguments', () => {
     [['bakcup'], /unknown command/],
     [[], /a command is missing/],
     [['backup'], /missing required argument 'source'/],
+    [['backup', 'orders', '--all'], /cannot be combined with a source/],
     [['backup', 'orders', '--bogus'], /unknown option/],
     [['point', 'list', '--kind', 'weekly'], /one of manual, /],
     [['point', 'delete', 'orders', 'x'], /--confirm/],

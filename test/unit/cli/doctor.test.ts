@@ -149,9 +149,18 @@ describe('doctor secret checks', () => {
   })
 
   it('warn about a literal API key', async () => {
-    const vectors = { driver: 'qdrant', url: 'http://127.0.0.1:6333', repository: 'hot', apiKey: 'hunter2' }
+    const vectors = {
+      driver: 'qdrant',
+      url: 'http://127.0.0.1:6333',
+      repository: 'hot',
+      apiKey: 'hunter2',
+      restore: { connection: 'apiKey=hunter2' },
+    }
     const all = failedChecks(await runChecks(checkSecrets, parseConfig(JSON.stringify({ ...config, sources: { vectors } }), 'x')))
-    expect(all).toMatchObject([{ object: 'sources.vectors.apiKey', name: 'literal' }])
+    expect(all).toMatchObject([
+      { object: 'sources.vectors.apiKey', name: 'literal' },
+      { object: 'sources.vectors.restore.connection', name: 'literal' },
+    ])
     expect(JSON.stringify(all)).not.toContain('hunter2')
   })
 
@@ -229,6 +238,16 @@ describe('other doctor checks', () => {
     )
     expect(all).toEqual([{ area: 'config', object: 'it', name: 'check', ok: false, detail: 'BUSY: held', next: 'wait' }])
     expect(formatDoctorReport(all)).toEqual(['WARN config it: check: BUSY: held', '     next: wait', '1 of 1 checks need attention'])
+  })
+
+  it('print passed checks and hints only on request', async () => {
+    const all = await runChecks(async (_, into) => {
+      into.pass('it', 'size', 'fine')
+      into.record('it', 'checksums', { ok: false, detail: 'off', next: 'enable them', isAdvice: true })
+    })
+    expect(formatDoctorReport(all)).toEqual(['all 2 checks passed; holdfast doctor --all shows 1 hint'])
+    const lines = ['ok   config it: size: fine', 'hint config it: checksums: off', '     next: enable them', 'all 2 checks passed']
+    expect(formatDoctorReport(all, true)).toEqual(lines)
   })
 })
 

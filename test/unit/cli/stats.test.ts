@@ -32,6 +32,7 @@ describe('statistics of a source', () => {
     [{ freshness: '48h' }, [point('2025-10-16T21:00:00Z', 'manual')], ['No backup in 48 hours!']],
     [{ freshness: '48h' }, [point('2025-10-16T23:00:00Z', 'manual')], []],
     [{ autoVerify: true }, POINTS, ['1 unverified backups']],
+    [{ autoVerify: true }, POINTS.map((point) => ({ ...point, kind: 'pre_restore' as const })), []],
     [{ autoVerify: false }, POINTS, []],
     [{ sizeLimit: '100GB' }, [point('2025-10-18T21:00:00Z', 'manual', true, 101 * 1024 ** 3)], ['Backup size 101.00GB exceeds threshold']],
     [{ sizeLimit: '100GB' }, [point('2025-10-18T21:00:00Z', 'manual', true, 100 * 1024 ** 3)], []],

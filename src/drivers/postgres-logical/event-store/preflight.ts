@@ -1,7 +1,7 @@
 /** Read-only checks that an event store can be backed up and matches its configuration. */
 import { type Client, queryColumn, queryRows, withClient } from '../../../postgres/client.ts'
 import type { Job, PreflightResult, SourcePreflightCheck } from '../../job.ts'
-import { adviceCheck, requiredCheck, warningCheck } from '../../kit/checks.ts'
+import { noteCheck, requiredCheck, warningCheck } from '../../kit/checks.ts'
 import type { EventsConfig, EventStoreConfig } from '../config.ts'
 import { preflightDatabase } from '../preflight.ts'
 import { findEventSequence } from './event-log.ts'
@@ -38,7 +38,7 @@ async function checkEventSequence(client: Client, events: EventsConfig): Promise
   const detail = ok
     ? 'the event sequence has cache 1 and increment 1'
     : 'Holdfast cannot tell which event numbers are still uncommitted, so it assumes that any gap may be filled later'
-  return adviceCheck('sequence', ok, detail, `use a sequence with cache 1 and increment 1 for ${events.table}.${events.sequence}`)
+  return noteCheck('sequence', ok, detail, `use a sequence with cache 1 and increment 1 for ${events.table}.${events.sequence}`)
 }
 
 async function checkLensSchemas(client: Client, events: EventsConfig): Promise<SourcePreflightCheck> {

@@ -11,7 +11,7 @@ import { giveToPostgres, makePostgresFolder, resolvePostgresUser } from '../../.
 import { parseMajorVersion } from '../../../postgres/programs.ts'
 import { run } from '../../../process/run.ts'
 import type { RestoreJob, SourcePreflightCheck } from '../../job.ts'
-import { adviceCheck, requiredCheck } from '../../kit/checks.ts'
+import { noteCheck, requiredCheck } from '../../kit/checks.ts'
 import type { BasebackupConfig } from '../config.ts'
 import type { InstanceDirs, PhysicalEngine } from '../engine.ts'
 import { getPhysicalBackup, pitrBaseFromManifest, rejectSequenceTarget, selectBaseAcrossSystems } from '../pitr-bases.ts'
@@ -97,7 +97,7 @@ async function checkSupport(client: Client, { schedules }: BasebackupConfig, ver
     requiredCheck('replication', canReplicate, replication, `alter role ${role} replication`),
     requiredCheck('max_wal_senders', senders > 0, `max_wal_senders is ${senders}`, 'set max_wal_senders = 10 and restart'),
     requiredCheck('tablespaces', !tablespaces, external, 'use engine: pgbackrest, which backs up tablespaces'),
-    adviceCheck('incremental backups', !problem || schedules.incremental === undefined, incremental, fix),
+    noteCheck('incremental backups', !problem || schedules.incremental === undefined, incremental, fix),
   ]
 }
 
