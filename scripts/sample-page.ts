@@ -28,6 +28,7 @@ export interface SamplePageOptions {
   /** Top-level sections of the configuration, in YAML. The server starts runs only for configured sources and groups. */
   config?: string
   client?: WebContext['client']
+  catalog?: WebContext['services']['catalog']
 }
 
 const MINIMAL_CONFIG = `
@@ -63,7 +64,7 @@ export const emptyObservations = (): Observations => ({
 
 export async function openSamplePage(
   observe: () => Partial<Observations>,
-  { client, config: more = '' }: SamplePageOptions = {},
+  { client, catalog, config: more = '' }: SamplePageOptions = {},
 ): Promise<SamplePage> {
   const dir = await mkdtemp(join(tmpdir(), 'holdfast-web-'))
   const tokensFile = join(dir, 'tokens.json')
@@ -73,7 +74,7 @@ export async function openSamplePage(
   const unreachable = async () => {
     throw new HoldfastError('TEMPORAL_UNREACHABLE', 'the sample page has no Temporal server')
   }
-  const services = { catalog: unreachable, repositoryDriver: unreachable }
+  const services = { catalog: catalog ?? unreachable, repositoryDriver: unreachable }
   const server = await createWebServer({
     state,
     config,

@@ -15,6 +15,8 @@ export interface RepositoryLimit {
 /** The space that the recovery points of a repository use, and its limits. */
 export interface RepositoryUsage {
   repository: string
+  /** The number of recovery points. */
+  points: number
   usedBytes: number
   warnBytes?: number
   maxBytes?: number
@@ -26,7 +28,7 @@ export interface RepositoryUsage {
 export function computeRepositoryUsage(repository: string, limit: RepositoryLimit, points: readonly PointSummary[]): RepositoryUsage {
   const usedBytes = points.reduce((sum, { storedBytes }) => sum + storedBytes, 0)
   const [warnBytes, maxBytes] = [limit.warn, limit.max].map((size) => (size === undefined ? undefined : parseSizeBytes(size)))
-  const usage = { repository, usedBytes, warnBytes, maxBytes }
+  const usage = { repository, points: points.length, usedBytes, warnBytes, maxBytes }
   if (maxBytes !== undefined && usedBytes >= maxBytes) return { ...usage, state: 'full' }
   return { ...usage, state: warnBytes !== undefined && usedBytes > warnBytes ? 'warn' : 'ok' }
 }

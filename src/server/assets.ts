@@ -3,9 +3,11 @@ import { readFileSync } from 'node:fs'
 import type { FastifyInstance } from 'fastify'
 
 const readAsset = (name: string): string => readFileSync(new URL(`./assets/${name}`, import.meta.url), 'utf8')
+const readUplot = (name: string): string => readFileSync(new URL(import.meta.resolve(`uplot/dist/${name}`)), 'utf8')
 
 /** Returns all styles of the web UI as one style sheet. */
-export const readStyleSheet = (): string => ['layout.css', 'components.css', 'style.css'].map(readAsset).join('')
+export const readStyleSheet = (): string =>
+  readUplot('uPlot.min.css') + ['layout.css', 'components.css', 'style.css'].map(readAsset).join('')
 
 /** Registers a route for each asset. Assets need no authentication, because the sign-in page uses them. */
 export function addAssets(server: FastifyInstance): void {
@@ -13,5 +15,6 @@ export function addAssets(server: FastifyInstance): void {
     server.get(path, { config: { open: true } }, (_, reply) => reply.type(type).send(text))
   serve('/style.css', 'text/css', readStyleSheet())
   serve('/live.js', 'text/javascript', readAsset('live.js'))
+  serve('/plots.js', 'text/javascript', `${readUplot('uPlot.iife.min.js')}\n${readAsset('plots.js')}`)
   serve('/icon.svg', 'image/svg+xml', readAsset('icon.svg'))
 }

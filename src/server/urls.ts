@@ -8,6 +8,9 @@ export const toKebabCase = (name: string): string => name.replace(/[A-Z]/g, (let
 /** Returns the path of a run's page in the web UI. */
 export const runPagePath = (run: string): string => `/runs/${encodeURIComponent(run)}`
 
+/** Returns the path of a source's page in the web UI. */
+export const sourcePagePath = (source: string): string => `/sources/${encodeURIComponent(source)}`
+
 /** Returns the path of a run in the API. */
 export const runApiPath = (run: string): string => `/api/v1${runPagePath(run)}`
 

@@ -70,7 +70,7 @@ export function failedRuns({ runs, sources, keys, at }: FailedRunsInput): RunLis
  */
 const SCHEDULED_TIME_SUFFIX = /(?<=[^/])-\d{4}-\d\d-\d\dT[\d:.]+Z(?=$|(\/[^/]+)?\/(verification|retention|replicas\/[^/]+)$)/
 /** Returns true if a run was started manually. Returns false for scheduled runs and for the child workflows of scheduled backups. */
-export const isManualRun = ({ workflowId }: RunListing): boolean => !SCHEDULED_TIME_SUFFIX.test(workflowId)
+export const isManualRun = ({ workflowId }: Pick<RunListing, 'workflowId'>): boolean => !SCHEDULED_TIME_SUFFIX.test(workflowId)
 const manualRunKey = ({ type, subject = 'all' }: RunListing): string => `${type}/${subject}`
 /**
  * Returns a key that groups repeated runs of the same job. Scheduled runs are grouped by schedule. Manual runs are grouped by workflow type

@@ -90,6 +90,8 @@ export interface HealthReason {
   remedy?: Remedy
   /** Workflow ID of the failed run, if a run is the cause. */
   run?: string
+  /** ID of the recovery point, if its failed verification is the cause. */
+  recoveryPoint?: string
 }
 
 export interface HealthVerdict {
@@ -197,7 +199,8 @@ function* backupReasons(facts: SourceFacts, now: number): Generator<SourceReason
   if (shrink) yield { code: 'sourceShrank', text: describeShrink(shrink), command: acceptShrinkCommand(source, shrink) }
   if (run !== undefined) yield { ...backUp, code: 'backupFailed', text: 'The last backup failed', command: showRun(run), run }
   const showPoint = (id: string) => `holdfast point show ${source} ${id}`
-  for (const id of failed) yield { ...backUp, code: 'verificationFailed', text: `The verification of ${id} failed`, command: showPoint(id) }
+  for (const id of failed)
+    yield { ...backUp, code: 'verificationFailed', text: `The verification of ${id} failed`, command: showPoint(id), recoveryPoint: id }
   if (points === 0) return yield { ...backUpAndVerify, code: 'neverBackedUp', text: 'No backup was ever taken' }
   if (!verified) yield { ...verify, code: 'neverVerified', text: 'No recovery point was ever verified' }
   if (fresh === false) yield { ...backUp, code: 'backupStale', text: `The newest recovery point is ${formatDuration(ageHours * 3600)} old` }

@@ -51,8 +51,6 @@ export interface SourceFacts extends SourceStatus {
   backupSeconds?: number
   /** The number of gaps in the archived WAL. Absent if the source archives none, or the archive could not be read. */
   walGaps?: number
-  /** The sizes of the newest recovery points in bytes, oldest first. */
-  sizes: number[]
   /** The backup activity on each of the last 91 days, oldest first. */
   days: DayState[]
   /** When the next backup is due. */
@@ -90,7 +88,6 @@ export interface Observations {
 
 /** The number of days in the backup history of a source. */
 export const HISTORY_DAYS = 91
-const SIZE_HISTORY_LENGTH = 20
 const DAY_MS = 86_400_000
 
 export interface SourceFactsInput extends Omit<ObjectiveInput, 'verified'>, Pick<SourceFacts, 'driver' | 'freshness' | 'next'> {
@@ -105,7 +102,6 @@ export function buildSourceFacts(source: string, input: SourceFactsInput): Sourc
   const verified = points.find(({ verified }) => verified)
   const sourceRuns = runs.filter(({ subject }) => subject === source)
   const futureDated = points.filter((point) => isFutureDated(point, now)).map(({ id }) => id)
-  const recentPoints = points.slice(0, SIZE_HISTORY_LENGTH).reverse()
   return {
     ...computeSourceStatus(source, points, freshness, now),
     ...computeObjectiveStatus({ ...input, verified }),
@@ -117,13 +113,14 @@ export function buildSourceFacts(source: string, input: SourceFactsInput): Sourc
     verified: verified && { id: verified.id, at: verified.createdAt },
     ...(newest && { newestAt: newest.createdAt, sizeBytes: newest.sizeBytes, backupSeconds: getBackupSeconds(newest) }),
     ...(wal && { walGaps: countWalGaps(wal), window: { windows: wal.windows, gaps: wal.gaps } }),
-    sizes: recentPoints.map(({ sizeBytes }) => sizeBytes),
     days: buildDayHistory(points, sourceRuns, now),
     next,
   }
 }
 
-const getBackupSeconds = ({ createdAt, completedAt }: PointSummary): number => (Date.parse(completedAt) - Date.parse(createdAt)) / 1000
+/** Returns the duration of a backup in seconds. */
+export const getBackupSeconds = ({ createdAt, completedAt }: PointSummary): number =>
+  (Date.parse(completedAt) - Date.parse(createdAt)) / 1000
 
 /** Returns the backup activity of each day in the history, oldest first. Days begin at midnight in the local time zone. */
 function buildDayHistory(points: readonly PointSummary[], runs: readonly RunListing[], now: number): DayState[] {

@@ -15,11 +15,11 @@ import { inspectQueues } from './task-queues.ts'
 import { inspectSchedules } from './schedule-health.ts'
 
 /** The workflow types that users see in run listings. `notify` is excluded, because it runs every minute and only reports on other runs. */
-const VISIBLE_TYPES = Object.keys(WORKFLOWS).filter((type) => type !== 'notify')
+export const VISIBLE_TYPES = Object.keys(WORKFLOWS).filter((type) => type !== 'notify')
 /** The Temporal list filter for the runs that users see. */
 export const VISIBLE_RUNS_QUERY = typesQuery(VISIBLE_TYPES)
 /** Workflow types that run very often. They are listed with a separate query, so that their runs do not displace all other runs. */
-const FREQUENT_TYPES = ['walSwitch', 'backupWhenDue']
+export const FREQUENT_TYPES = ['walSwitch', 'backupWhenDue']
 const RUN_QUERIES = [VISIBLE_TYPES.filter((type) => !FREQUENT_TYPES.includes(type)), FREQUENT_TYPES].map(typesQuery)
 /** The maximum number of runs per query. */
 const MAX_RUNS = 500
@@ -31,7 +31,8 @@ const QUERY_TIMEOUT_MS = 3_000
 /** The deadline for reading the state from Temporal. A server that has not answered by then counts as unreachable. */
 const DEADLINE_MS = 60_000
 
-function typesQuery(types: readonly string[]): string {
+/** Returns the Temporal list filter for runs of these workflow types. */
+export function typesQuery(types: readonly string[]): string {
   return `WorkflowType IN (${types.map((type) => `'${type}'`).join(', ')})`
 }
 
@@ -124,7 +125,8 @@ export async function listRuns({ workflow }: Client, query: string, limit: numbe
   return runs
 }
 
-function toRunListing({ workflowId, type, status, startTime, closeTime, typedSearchAttributes }: WorkflowExecutionInfo): RunListing {
+/** Converts an entry of a Temporal listing. */
+export function toRunListing({ workflowId, type, status, startTime, closeTime, typedSearchAttributes }: WorkflowExecutionInfo): RunListing {
   const subject = typedSearchAttributes.get(SEARCH_ATTRIBUTES.source) ?? typedSearchAttributes.get(SEARCH_ATTRIBUTES.group)
   const phase = typedSearchAttributes.get(SEARCH_ATTRIBUTES.phase)
   return {

@@ -36,7 +36,7 @@ export async function inspectSchedules(
   const [dueAt, backupDueAt] = [createLastDueLookup(now - GRACE_MS), createLastDueLookup(now - BACKUP_GRACE_MS)]
   return Promise.all(
     planSchedules(config).map(async (desired): Promise<ScheduleStatus> => {
-      const status = { schedule: desired.id.slice(SCHEDULE_PREFIX.length), sources: scheduledSources(config, desired) }
+      const status = { schedule: desired.id.slice(SCHEDULE_PREFIX.length), sources: listScheduledSources(config, desired) }
       const due = dueAt(desired)
       const lastDueAt = BACKUP_WORKFLOWS.includes(desired.workflowType) ? backupDueAt(desired) : due
       const listed = found.get(desired.id)
@@ -60,7 +60,8 @@ export async function inspectSchedules(
 
 const missedAt = (due: number | undefined) => (due === undefined ? {} : { missedAt: new Date(due).toISOString() })
 
-function scheduledSources(config: Config, { input: { source, set } }: DesiredSchedule): string[] {
+/** Returns the names of the sources that a schedule works on. */
+export function listScheduledSources(config: Config, { input: { source, set } }: DesiredSchedule): string[] {
   if (set !== undefined) return (config.sets[set]?.sources ?? []).map((member) => (typeof member === 'string' ? member : member.name))
   return source === undefined ? [] : [source]
 }

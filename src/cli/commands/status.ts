@@ -69,7 +69,7 @@ async function findSlotWaits({ workflow }: Client, runs: readonly RunListing[]):
 /** Prints the overview as text or JSON, and returns the exit code. */
 export function showStatus({ output }: Pick<CommandContext, 'output'>, overview: Status, { window }: { window: boolean }): number {
   const { runs, failures: _, slotWaits, ...shown } = overview
-  const sources = overview.sources.map(({ days: _, sizes: __, ...source }) => source)
+  const sources = overview.sources.map(({ days: _, ...source }) => source)
   const repositories = overview.repositories.filter(({ warnBytes, maxBytes }) => (warnBytes ?? maxBytes) !== undefined)
   const running = runs.flatMap(({ workflowId, type, startedAt, endedAt }) =>
     endedAt ? [] : { workflowId, type, since: startedAt, waiting: slotWaits?.get(workflowId) },

@@ -5,12 +5,12 @@
  * record (the head) are published in another store.
  */
 import { z } from 'zod'
-import { errors, HoldfastError } from '../../core/errors.ts'
+import { errors, HoldfastError, ignoreErrorCodes } from '../../core/errors.ts'
 import { type AuditRecord, auditRecordSchema, defineRecord } from '../../core/records.ts'
-import { readObject, type StoreReader, type Store } from '../stores/store.ts'
+import { listObjects, readObject, type StoreReader, type Store } from '../stores/store.ts'
 import { canonicalBytes, blake3Hex } from './signing.ts'
 import { mapConcurrently } from '../../process/concurrency.ts'
-import { auditLogPrefix, auditHeadsPrefix, numberedKey, listKeyNumbers } from './layout.ts'
+import { AUDIT_ROOT, auditLogPrefix, auditHeadsPrefix, numberedKey, listKeyNumbers } from './layout.ts'
 import { type CatalogContext, parseSignedRecord, readRecord, signRecord, type CatalogReadContext } from './signed-records.ts'
 
 /** The fields of an audit record that the caller supplies. Appending adds the sequence number, previous digest and signature. */
@@ -84,6 +84,41 @@ export async function verifyAuditLog(context: CatalogReadContext, writer: string
   if (headStore) problems.push(...(await compareHeads({ store: headStore, verifier: context.verifier }, writer, links)))
   const last = links.at(-1)
   return { records: links.length, problems, head: last && { number: last.number, digest: last.digest } }
+}
+
+/** The position of a record in the audit log. */
+export interface AuditKey {
+  writer: string
+  number: number
+  /** The time at which the record was stored, in epoch milliseconds. Within a chain, it never decreases as the number grows. */
+  storedAt: number
+}
+
+/** Lists the records of all writers without reading them. Each writer's records are listed newest first. */
+export async function listAuditKeys({ store }: CatalogReadContext): Promise<AuditKey[]> {
+  const keys: AuditKey[] = []
+  for (const { key, modified } of (await listObjects(store, AUDIT_ROOT)).reverse()) {
+    const [, writer, number] = /^([a-z0-9][a-z0-9_-]{0,62})\/(\d{12})\.json$/.exec(key.slice(AUDIT_ROOT.length)) ?? []
+    if (writer === undefined) continue
+    // Copying a repository can change modification times, which must not reorder a chain.
+    const successor = keys.at(-1)
+    const storedAt = Math.min(modified.getTime(), successor?.writer === writer ? successor.storedAt : Number.POSITIVE_INFINITY)
+    keys.push({ writer, number: Number(number), storedAt })
+  }
+  return keys
+}
+
+/** A checked audit record. `record` is absent if the record is invalid. If both fields are set, the chain is broken before the record. */
+export type AuditEntry = AuditKey & Pick<ChainLink, 'record' | 'problem'>
+
+/** Reads an audit record, and checks its signature and its link to the previous record. */
+export async function readAuditEntry(context: CatalogReadContext, key: AuditKey): Promise<AuditEntry> {
+  const { writer, number } = key
+  const { record, problem } = await readLink(context, writer, number)
+  if (!record || number === 1) return { ...key, record, problem }
+  const previous = await readObject(context.store, numberedKey(auditLogPrefix(writer), number - 1)).catch(ignoreErrorCodes('NOT_FOUND'))
+  if (!previous) return { ...key, record, problem: `record ${number - 1} is missing` }
+  return { ...key, record, problem: record.previous === blake3Hex(previous) ? undefined : `it is not chained to record ${number - 1}` }
 }
 
 /** A stored audit record. If it is invalid, `problem` is set instead of `record`. */

@@ -1,7 +1,7 @@
 /** The catalog API, which reads and writes the metadata stored with the recovery points of a repository (specified in FORMAT.md). */
 import { hasErrorCode } from '../../core/errors.ts'
 import { createRotatedHeaderLookup, findCommonRecipients, holdRecords, keyRotationRecords, verificationRecords } from './annotations.ts'
-import { appendAuditRecord, publishAuditHead, verifyAuditLog } from './audit-log.ts'
+import { appendAuditRecord, listAuditKeys, publishAuditHead, readAuditEntry, verifyAuditLog } from './audit-log.ts'
 import { deletePoint, discardUnpublished } from './delete.ts'
 import { manifestKey } from './layout.ts'
 import { listCatalog, rebuildIndex } from './list.ts'
@@ -77,6 +77,8 @@ export function createCatalog(context: CatalogContext) {
     listSets: bind(listSets),
 
     appendAuditRecord: bind(appendAuditRecord),
+    listAuditKeys: bind(listAuditKeys),
+    readAuditEntry: bind(readAuditEntry),
     verifyAuditLog: bind(verifyAuditLog),
     publishAuditHead: bind(publishAuditHead),
   }

@@ -26,8 +26,9 @@ const markOutdated = () => {
 const show = (request, page) => {
   // Ignore a late response if the response to a newer request is already displayed.
   if (request < shownRequest) return
-  // Postpone the update while a form has the focus, so that the user's input is not lost.
-  if (document.activeElement?.closest('form')?.querySelector('input:not([type=hidden])')) return setTimeout(show, 1000, request, page)
+  // Postpone the update while a form has the focus or a dialog is open, so that the user's input is not lost.
+  const isEditing = document.activeElement?.closest('form')?.querySelector('input:not([type=hidden]), select')
+  if (isEditing || document.querySelector(':popover-open')) return setTimeout(show, 1000, request, page)
   shownRequest = request
   for (const part of ['main', 'footer']) document.querySelector(part).replaceWith(page.querySelector(part))
   document.title = page.title

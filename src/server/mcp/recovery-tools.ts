@@ -28,8 +28,8 @@ export function addRecoveryTools(addTool: AddTool, context: McpContext): void {
       if (run !== undefined) return describeRun(await context.client(), run)
       const { at, health, reasons, sources, groups, waiting, problems } = await context.overview()
       const selected = name === undefined ? undefined : resolveSourceName(config, name)
-      // Omit `days` and `sizes`, which only feed the charts of the web UI.
-      const shown = sources.filter(({ source }) => !selected || source === selected).map(({ days: _, sizes: __, ...rest }) => rest)
+      // Omit `days`, which only feeds the calendar of the web UI.
+      const shown = sources.filter(({ source }) => !selected || source === selected).map(({ days: _, ...rest }) => rest)
       return { at, health, reasons, sources: shown, groups, waiting, problems }
     },
   })

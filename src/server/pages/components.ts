@@ -1,11 +1,8 @@
 /** Renders the HTML components that all views share. The `html` tag escapes `${…}` and inserts `!${…}` as raw HTML. */
 import { html } from 'ghtml'
-import { formatBytes, formatDuration, formatLocalTime, plural } from '../../core/format.ts'
-import { runName } from '../../temporal/runs/format.ts'
-import type { Health, SourceOverview } from '../../status/health.ts'
+import { formatLocalTime } from '../../core/format.ts'
+import type { Health } from '../../status/health.ts'
 import type { RunListing } from '../../temporal/runs/describe.ts'
-import { HISTORY_DAYS, type DayState } from '../../status/overview.ts'
-import { runPagePath } from '../urls.ts'
 
 export const HEALTH_LABELS: Record<Health, string> = {
   failing: 'Failing',
@@ -98,57 +95,6 @@ export function renderTable(label: string, headings: readonly string[], rows: re
   return html`<div class="scroll" tabindex="0" role="group" aria-label="${label}"><table><thead><tr>!${head}</tr></thead><tbody>!${body}</tbody></table></div>`
 }
 
-/**
- * Renders the daily backup history as a horizontal SVG bar with one mark per day. Consecutive days with the same state are drawn as one
- * dashed line instead of one element each, to keep the HTML small.
- */
-export function dayStrip(days: readonly DayState[]): string {
-  const strokes: Partial<Record<DayState, string>> = {}
-  for (let at = 0; at < days.length; ) {
-    const state = days[at] as DayState
-    let end = at
-    while (days[end] === state) end += 1
-    strokes[state] = `${strokes[state] ?? ''}M${at} 1H${end}`
-    at = end
-  }
-  const paths = Object.entries(strokes).map(([state, path]) => html`<path class="${state}" d="${path}"/>`)
-  return html`<svg class="days" viewBox="0 0 ${HISTORY_DAYS} 2" preserveAspectRatio="none" role="img" aria-label="${describeDays(days)}">!${paths}</svg>`
-}
-
-function describeDays(days: readonly DayState[]): string {
-  const count = (state: DayState) => days.filter((day) => day === state).length
-  const failed = count('failed')
-  return `last ${days.length} days: ${plural(count('verified') + count('backup'), 'day')} with a backup, ${failed === 0 ? 'none' : failed} with a failure`
-}
-
-/** Renders the daily backup history as a calendar with one column per week, ending today. */
-export function dayCalendar(days: readonly DayState[], now: number): string {
-  const date = (index: number) => new Date(now - (days.length - 1 - index) * 86_400_000)
-  const first = (date(0).getDay() + 6) % 7
-  const cells = days.map((state, index) => {
-    const at = index + first
-    const title = `${date(index).toLocaleDateString('en-GB', { weekday: 'short', day: 'numeric', month: 'short' })}: ${DAY_LABELS[state]}`
-    return html`<rect class="${state}" x="${Math.floor(at / 7) * 12}" y="${(at % 7) * 12}" width="10" height="10" rx="2"><title>${title}</title></rect>`
-  })
-  const width = Math.ceil((days.length + first) / 7) * 12
-  return html`<svg class="calendar" viewBox="0 0 ${width} 84" role="img" aria-label="${describeDays(days)}">!${cells}</svg>`
-}
-
-export const DAY_LABELS: Record<DayState, string> = {
-  none: 'no backup',
-  backup: 'backup, not verified',
-  verified: 'backup, verified',
-  failed: 'a backup or verification failed',
-}
-
-export function sizeChart({ sizes }: Pick<SourceOverview, 'sizes'>): string {
-  if (sizes.length < 2) return ''
-  const maxBytes = Math.max(...sizes, 1)
-  const points = sizes.map((bytes, at) => `${Math.round((at * 100) / (sizes.length - 1))},${Math.round(19 - (bytes * 17) / maxBytes)}`)
-  return html`<svg class="sizes" viewBox="0 0 100 20" preserveAspectRatio="none" aria-hidden="true"><polyline points="${points.join(' ')}"/></svg>
-<p class="quiet legend">Size of the last ${sizes.length} recovery points, at most ${formatBytes(maxBytes)}</p>`
-}
-
 export const OUTCOME_BADGES: Record<RunListing['outcome'], readonly [Tone, label: string]> = {
   running: ['info', 'Running'],
   waiting: ['warn', 'Waiting for an operator'],
@@ -157,16 +103,6 @@ export const OUTCOME_BADGES: Record<RunListing['outcome'], readonly [Tone, label
   failed: ['bad', 'Failed'],
   cancelled: ['neutral', 'Cancelled'],
   skipped: ['neutral', 'Skipped'],
-}
-
-export function runTable(runs: readonly RunListing[], now: number, { label = 'Runs', none = 'No recent runs.' } = {}): string {
-  if (runs.length === 0) return html`<p class="quiet">${none}</p>`
-  const rows = runs.map(({ workflowId, type, subject, startedAt, endedAt, outcome }) => {
-    const duration = formatDuration((Date.parse(endedAt ?? new Date(now).toISOString()) - Date.parse(startedAt)) / 1000)
-    const link = html`<a href="${runPagePath(workflowId)}">${runName({ type, subject })}</a>`
-    return [link, badge(...OUTCOME_BADGES[outcome]), renderTime(startedAt), duration]
-  })
-  return renderTable(label, ['Run', 'Outcome', 'Started', 'Duration'], rows)
 }
 
 /** Renders an ISO 8601 time in the server's time zone. */

@@ -1,21 +1,53 @@
-/** Renders the page of a failover group: its readiness, and the forms for failover and failback. */
+/** The list of failover groups, and the page of a group: its readiness, and the forms for failover and failback. */
+import type { FastifyInstance } from 'fastify'
 import { html } from 'ghtml'
+import { getConfigEntry } from '../../config/lookup.ts'
 import { formatLocalTime } from '../../core/format.ts'
 import { runName } from '../../temporal/runs/format.ts'
 import { type GroupOverview, isGroupReady, getCurrentSites } from '../../status/failover-groups.ts'
 import type { Health, Overview } from '../../status/health.ts'
+import type { WebContext } from '../api.ts'
 import { getEventsUrl } from '../live-updates.ts'
 import { runPagePath } from '../urls.ts'
 import { type FormContext, radioGroup, inputField, startForm, checkbox } from './forms.ts'
-import { badge, figureList, runTable, getHealthTone } from './components.ts'
-import { renderPage } from './layout.ts'
+import { badge, emptyState, figureList, getHealthTone, notice, pageHeading, panel } from './components.ts'
+import { renderPage, sendHtml } from './layout.ts'
+import { runsPanel } from './runs.ts'
 
 const MODES = [
   ['planned', 'Planned: both sites are up, and nothing is lost'],
   ['unplanned', 'Unplanned: the primary has failed. The run first shows the expected data loss'],
 ] as const
 
-export function groupFigures(group: GroupOverview): string {
+const MAX_RUNS_SHOWN = 8
+
+/** Registers the routes of the list of failover groups, and of a group's page. */
+export function addGroupPages(server: FastifyInstance, { state }: WebContext): void {
+  server.get('/groups', async ({ person }, reply) => {
+    const overview = await state.read()
+    const { groups, at } = overview
+    const description =
+      'A failover group is a PostgreSQL primary and its standby at another site. Holdfast checks regularly that a failover would work.'
+    const none = emptyState('No failover groups', html`Add <code>failoverGroups</code> to holdfast.yaml, as docs/failover.md describes.`)
+    const main = html`!${pageHeading('Failover groups', { description })}!${groups.length === 0 ? panel(undefined, none) : groups.map(groupCard)}`
+    return sendHtml(reply, renderPage({ section: 'groups', title: 'Failover groups', at, person, events: getEventsUrl(overview) }, main))
+  })
+
+  server.get<{ Params: { name: string } }>('/groups/:name', async ({ params, person }, reply) => {
+    const overview = await state.read()
+    const group = getConfigEntry('failover group', Object.fromEntries(overview.groups.map((group) => [group.group, group])), params.name)
+    return sendHtml(reply, groupPage(overview, group, { person, once: overview.at }))
+  })
+}
+
+/** Renders the summary of a failover group, with a link to its page. */
+export function groupCard(group: GroupOverview): string {
+  const link = html`<a href="/groups/${encodeURIComponent(group.group)}">${group.group}</a>`
+  return html`<section class="panel card ${getHealthTone(getReadinessLabel(group).health)}"><header><h2>!${link}</h2>!${groupBadge(group)}</header>
+!${failingChecks(group)}!${groupFigures(group)}</section>`
+}
+
+function groupFigures(group: GroupOverview): string {
   const { checked, lastSwitch } = group
   const { primary = 'unknown', standby = 'unknown', isChecked } = getCurrentSites(group)
   const approvals = lastSwitch?.approvals ? lastSwitch.approvals.join(', ') || 'no approval was required' : 'unknown'
@@ -35,27 +67,27 @@ export function groupFigures(group: GroupOverview): string {
  * Returns the label and health state that show whether a failover group is ready to fail over. A readiness check that ran before the last
  * failover or failback is outdated, and is shown as not checked.
  */
-export function getReadinessLabel(group: GroupOverview): { health: Health; label: string } {
+function getReadinessLabel(group: GroupOverview): { health: Health; label: string } {
   const ready = isGroupReady(group)
   if (ready === undefined) return { health: 'unknown', label: group.checked ? 'Not checked since the last switch' : 'Not checked' }
   if (ready) return { health: 'recoverable', label: 'Ready' }
   return { health: 'failing', label: group.failedCheck ? 'The check failed' : 'Not ready' }
 }
 
-export const groupBadge = (group: GroupOverview): string => {
+const groupBadge = (group: GroupOverview): string => {
   const { health, label } = getReadinessLabel(group)
   return badge(getHealthTone(health), label)
 }
 
 /** Renders the readiness checks that failed, or a link to the run if the checks could not run. */
-export function failingChecks(group: GroupOverview): string[] {
+function failingChecks(group: GroupOverview): string[] {
   const { failedCheck, checked } = group
   if (failedCheck)
     return [
-      html`<p class="problem">Failover readiness is unknown: <a href="${runPagePath(failedCheck.workflowId)}">why the check failed</a></p>`,
+      html`<p><b>Failover readiness is unknown.</b> <a href="${runPagePath(failedCheck.workflowId)}">See why the check failed</a></p>`,
     ]
   if (!checked || !getCurrentSites(group).isChecked) return []
-  return checked.failing.map(({ name, detail }) => html`<p class="problem">${name}: ${detail}</p>`)
+  return checked.failing.map(({ name, detail }) => html`<p><b>${name}:</b> ${detail}</p>`)
 }
 
 /** Renders the complete page of a failover group. */
@@ -63,15 +95,25 @@ export function groupPage(overview: Overview, group: GroupOverview, context: For
   const { group: name } = group
   const reason = inputField('reason', 'Reason', { required: true, hint: 'For the audit log.' })
   const acceptLoss = checkbox('acceptLoss', 'Continue even if the standby is too far behind, or its lag is unknown')
-  const failover = startForm(context, 'failover', 'Fail over', { group: name }, radioGroup('mode', 'Kind', MODES) + reason + acceptLoss)
-  const failback = startForm(context, 'failback', 'Fail back', { group: name }, inputField('reason', 'Reason', { required: true }))
-  const switchForms = html`<h2>Make the other site the primary</h2><section class="panel"><p>The run shows its plan first. A second person must approve the plan, if the configuration requires that.</p>!${failover}</section>
-<h2>Fail back to the original site</h2><section class="panel">!${failback}</section>`
-  const runs = overview.runs.filter(({ subject }) => subject === name).slice(0, 20)
-  const main = html`<h1>${name}</h1><p>!${groupBadge(group)}</p><section class="panel">!${groupFigures(group)}
-!${failingChecks(group)}
-!${startForm(context, 'evaluateReadiness', 'Run the checks now', { group: name })}</section>
-!${failover && switchForms}
-<h2>Runs</h2>!${runTable(runs, Date.parse(overview.at))}`
+  const fields = radioGroup('mode', 'Kind', MODES) + reason + acceptLoss
+  const failover = startForm(context, 'failover', 'Fail over', { group: name }, fields, 'danger')
+  const failback = startForm(context, 'failback', 'Fail back', { group: name }, reason, 'second')
+  const switchForms = [
+    panel('Make the other site the primary', [
+      html`<p class="quiet">The run shows its plan first. A second person must approve the plan, if the configuration requires that.</p>`,
+      failover,
+    ]),
+    panel('Fail back to the original site', [
+      html`<p class="quiet">After a failover, rebuilds the original site as a standby, and then makes it the primary again.</p>`,
+      failback,
+    ]),
+  ]
+  const actions = startForm(context, 'evaluateReadiness', 'Run the checks now', { group: name }, '', 'second')
+  const failing = failingChecks(group)
+  const runs = overview.runs.filter(({ subject }) => subject === name).slice(0, MAX_RUNS_SHOWN)
+  const main = html`!${pageHeading(name, { parent: ['Failover groups', '/groups'], status: groupBadge(group), actions })}
+!${failing.length > 0 ? notice('bad', undefined, failing) : ''}!${panel(undefined, groupFigures(group))}
+!${failover && html`<div class="columns">!${switchForms}</div>`}
+!${runsPanel('Latest runs', runs, Date.parse(overview.at), { source: name })}`
   return renderPage({ section: 'groups', title: name, at: overview.at, person: context.person, events: getEventsUrl(overview) }, main)
 }

@@ -23,18 +23,20 @@ export interface PageOptions {
   at?: string
   /** The current user. Before sign-in there is none, and the page is a narrow column without navigation. */
   person?: Principal | undefined
-  /** The URL of the event stream that tells the page to reload. Without JavaScript, the page reloads every 10 seconds instead. */
+  /** The URL of the event stream that tells the page to reload. Without JavaScript, the page reloads periodically instead. */
   events?: string
+  /** If true, loads the scripts that draw plots. */
+  hasPlots?: boolean
 }
 
 /** Wraps the HTML in `main` in the shared page layout. The top-level elements of `main` are stacked with even spacing. */
-export function renderPage({ title, section, at = new Date().toISOString(), person, events }: PageOptions, main: string): string {
+export function renderPage({ title, section, at = new Date().toISOString(), person, events, hasPlots }: PageOptions, main: string): string {
   const live =
     events &&
-    html`<script src="/live.js" data-events="${events}" defer></script><noscript><meta http-equiv="refresh" content="10"></noscript>`
+    html`<script src="/live.js" data-events="${events}" defer></script><noscript><meta http-equiv="refresh" content="${section === 'runs' ? 10 : 60}"></noscript>`
   return html`<!doctype html>
 <html lang="en"><head><meta charset="utf-8"><meta name="viewport" content="width=device-width,initial-scale=1"><title>${title} · Holdfast</title>
-<link rel="icon" href="/icon.svg"><link rel="stylesheet" href="/style.css">!${live}</head>
+<link rel="icon" href="/icon.svg"><link rel="stylesheet" href="/style.css">!${live}!${hasPlots ? '<script src="/plots.js" defer></script>' : ''}</head>
 <body!${person ? '' : ' class="signed-out"'}><header><a class="skip" href="#main">Skip to content</a>
 <a class="brand" href="/">Holdfast</a>
 !${person && renderNavigation(section) + renderCurrentUser(person)}</header><main id="main">!${main}</main>

@@ -1,50 +1,166 @@
-/** Renders the start page: the health of all sources and failover groups, pending decisions and recent runs. */
+/** The start page: the health of all sources and failover groups, pending decisions and recent runs. */
+import type { FastifyInstance } from 'fastify'
 import { html } from 'ghtml'
+import { z } from 'zod'
+import { plural } from '../../core/format.ts'
+import type { WaitingRun } from '../../status/failover-groups.ts'
+import { createCauseLookup } from '../../status/failure-causes.ts'
+import { formatHealthHeadline, HEALTHS, type Overview, sortByHealth, type SourceOverview } from '../../status/health.ts'
+import { findSourcesWithoutRemoteCopy, formatRepositoryLocation } from '../../status/storage-locations.ts'
+import type { RunListing } from '../../temporal/runs/describe.ts'
 import { runName } from '../../temporal/runs/format.ts'
-import type { GroupOverview, WaitingRun } from '../../status/failover-groups.ts'
-import { formatHealthHeadline, sortByHealth, type SourceOverview, type Overview } from '../../status/health.ts'
+import type { WebContext } from '../api.ts'
 import { getEventsUrl } from '../live-updates.ts'
-import { runPagePath } from '../urls.ts'
-import type { FormContext } from './forms.ts'
-import { dayStrip, HEALTH_LABELS, healthBadge, runTable } from './components.ts'
-import { renderPage } from './layout.ts'
-import { failingChecks, groupBadge, groupFigures } from './failover-group.ts'
-import { renderReasons, sourceFigures } from './source.ts'
+import { runPagePath, sourcePagePath } from '../urls.ts'
+import { dayLegend, dayStrip } from './calendar.ts'
+import { emptyState, figureList, getHealthTone, HEALTH_LABELS, healthBadge, linkButton, notice, panel, renderTable } from './components.ts'
+import { groupCard } from './failover-group.ts'
+import { findNewSources, firstSteps, newSourceBadge, type NewSources } from './first-steps.ts'
+import { type FormContext, inputField, selectField } from './forms.ts'
+import { listSourceFigures, localBackupAdvisory, renderReasons } from './health.ts'
+import { renderPage, sendHtml } from './layout.ts'
+import { filterForm, parseQuery } from './lists.ts'
+import { runsPanel } from './runs.ts'
 
-const MAX_RUNS_SHOWN = 20
+const MAX_RUNS_SHOWN = 8
+/** Up to this number of sources, each has a card. Above it, only the worst problems have cards, and the other sources have rows. */
+const MAX_CARDS = 6
+const MAX_LOCATIONS = 3
+
+const filterSchema = z.object({ q: z.string().trim().optional(), health: z.enum(HEALTHS).optional() })
+type SourceFilter = z.infer<typeof filterSchema>
+
+interface OverviewPageData {
+  overview: Overview
+  filter: SourceFilter
+  cards: readonly SourceOverview[]
+  rows: readonly SourceOverview[]
+  /** The name and location of each repository. */
+  locations: readonly (readonly [name: string, location: string])[]
+  withoutRemoteCopy: readonly string[]
+}
+
+/** Registers the route of the start page. */
+export function addOverviewPage(server: FastifyInstance, context: WebContext): void {
+  const { state, config } = context
+  const addCauses = createCauseLookup(context)
+  const locations = Object.entries(config.repositories).map(([name, settings]) => [name, formatRepositoryLocation(settings)] as const)
+  server.get('/', async ({ query, person }, reply) => {
+    const filter = parseQuery(filterSchema, query)
+    const overview = await state.read()
+    const sources = sortByHealth(overview.sources).filter((source) => matchesFilter(source, filter))
+    const cards = sources.length <= MAX_CARDS ? sources : sources.filter(hasOwnProblem).slice(0, MAX_CARDS)
+    const rows = sources.filter((source) => !cards.includes(source))
+    const [explained, withoutRemoteCopy] = await Promise.all([addCauses(cards, overview), findSourcesWithoutRemoteCopy(config)])
+    const data = { overview, filter, cards: explained, rows, locations, withoutRemoteCopy }
+    return sendHtml(reply, overviewPage(data, { person, once: overview.at }))
+  })
+}
+
+const hasOwnProblem = ({ reasons }: SourceOverview): boolean => reasons.some(({ isAboutSource }) => isAboutSource)
+
+const matchesFilter = ({ source, driver, repositories = [], health }: SourceOverview, filter: SourceFilter): boolean =>
+  health === (filter.health ?? health) && [source, driver, ...repositories].some((name) => name.includes(filter.q?.toLowerCase() ?? ''))
 
 /** Renders the start page. It must work without JavaScript and stay small with 100 sources. */
-export function overviewPage(overview: Overview, context: FormContext): string {
-  const { at, sources, groups, waiting, runs, failures, health, reasons, temporal } = overview
-  const now = Date.parse(at)
-  const unknown = temporal === undefined ? undefined : 'Unknown while Temporal cannot be reached.'
+function overviewPage(data: OverviewPageData, context: FormContext): string {
+  const { overview } = data
+  const { at, groups, waiting, reasons, health } = overview
+  const newSources = findNewSources(overview)
+  const steps = firstSteps(overview, newSources)
   // Reasons that several sources share are shown once, above the sources.
   const shared = reasons.filter(({ isAboutSource }) => !isAboutSource)
-  const main = html`<h1 class="${health === 'recoverable' ? 'well' : health === 'unknown' ? 'unknown' : 'ill'}">${formatHealthHeadline(overview)}</h1>
+  const { title, headline, style } = selectHeadline(overview, newSources)
+  const main = html`<div class="page-heading"><div><h1 class="${style}">${headline}</h1>!${renderLocations(data.locations)}</div></div>
 !${waiting.map(renderWaitingRun)}
-!${shared.length === 0 ? '' : html`<section class="panel">!${renderReasons(shared, context)}</section>`}
-<ul class="sources">!${sortByHealth(sources).map((source) => renderSourceRow(source, now, context))}</ul>
-<p class="legend quiet">The figures count verified recovery points, and the WAL archived since. The bars show the last 90 days: <i class="verified"></i> verified <i class="backup"></i> not verified <i class="failed"></i> failed</p>
-!${groups.length === 0 ? '' : html`<h2>Failover groups</h2><ul class="sources">!${groups.map(renderGroupRow)}</ul>`}
-<h2>Failed or incomplete in the last 7 days</h2>!${runTable(failures, now, { label: 'Failures', none: unknown ?? 'No failures.' })}
-<h2>Latest runs</h2>!${runTable(runs.slice(0, MAX_RUNS_SHOWN), now, { none: unknown })}`
-  const title = health === 'recoverable' ? 'All recoverable' : HEALTH_LABELS[health]
+!${shared[0] && notice(getHealthTone(shared[0].health), undefined, renderReasons(shared, context))}
+!${health === 'recoverable' ? '' : steps}!${localBackupAdvisory(data.withoutRemoteCopy)}
+!${renderSources(data, newSources, context)}!${health === 'recoverable' ? steps : ''}
+!${groups.length === 0 ? '' : html`<h2>Failover groups</h2>!${groups.map(groupCard)}`}
+!${renderRuns(overview)}`
   return renderPage({ section: 'sources', title, at, person: context.person, events: getEventsUrl(overview) }, main)
 }
 
+function selectHeadline(overview: Overview, newSources: NewSources): { title: string; headline: string; style: string } {
+  const { health, reasons } = overview
+  if (newSources.size > 0 && reasons.every(({ isAboutSource, subject = '' }) => isAboutSource && newSources.has(subject))) {
+    const headline = [...newSources.values()].some(Boolean) ? 'The first backups are running.' : 'Take the first backups.'
+    return { title: 'First backups', headline, style: '' }
+  }
+  const headline = formatHealthHeadline(overview)
+  if (health === 'recoverable') return { title: 'All recoverable', headline, style: 'well' }
+  return { title: HEALTH_LABELS[health], headline, style: health === 'unknown' ? 'unknown' : 'ill' }
+}
+
+function renderLocations(locations: OverviewPageData['locations']): string {
+  if (locations.length === 0) return ''
+  const shown = locations.slice(0, MAX_LOCATIONS).map(([name, location]) => html`<a href="/repositories">${name}</a> (${location})`)
+  if (locations.length > MAX_LOCATIONS) shown.push(`${locations.length - MAX_LOCATIONS} more`)
+  return html`<p>Backups are stored in !${new Intl.ListFormat('en-GB').format(shown)}.</p>`
+}
+
 function renderWaitingRun({ run: { workflowId, type, subject }, text }: WaitingRun): string {
-  return html`<section class="notice warn"><h2>${runName({ type, subject })} is waiting for an operator</h2>
-<ul>!${text.map((line) => html`<li>${line}</li>`)}</ul><p><a href="${runPagePath(workflowId)}">Review and decide</a></p></section>`
+  const body = html`<ul>!${text.map((line) => html`<li>${line}</li>`)}</ul>!${linkButton('Review and decide', runPagePath(workflowId), 'primary')}`
+  return notice('warn', `${runName({ type, subject })} is waiting for an operator`, body)
 }
 
-function renderGroupRow(group: GroupOverview): string {
-  const { group: name } = group
-  return html`<li class="panel"><h2><a href="/groups/${encodeURIComponent(name)}">${name}</a></h2>!${groupBadge(group)}!${failingChecks(group)}!${groupFigures(group)}</li>`
+function renderSources({ overview, filter, cards, rows }: OverviewPageData, newSources: NewSources, context: FormContext): string {
+  if (overview.sources.length === 0) return ''
+  const now = Date.parse(overview.at)
+  const isFiltered = (filter.q ?? filter.health) !== undefined
+  const card = (source: SourceOverview) =>
+    newSources.has(source.source) ? newSourceCard(source, newSources.get(source.source), context) : sourceCard(source, now, context)
+  const legend = html`<div class="legend quiet"><span>The figures count verified recovery points, and the WAL archived since.</span>
+<span>Last 90 days:</span>!${dayLegend()}</div>`
+  return html`!${isFiltered || overview.sources.length > MAX_CARDS ? renderFilter(overview.sources, filter, isFiltered) : ''}
+!${cards.map(card)}!${rows.length === 0 ? '' : sourceTable(rows, newSources, now)}
+!${cards.length + rows.length === 0 ? panel(undefined, emptyState('No source matches the filter')) : ''}
+!${[...cards, ...rows].some(({ source }) => !newSources.has(source)) ? legend : ''}`
 }
 
-function renderSourceRow(source: SourceOverview, now: number, context: FormContext): string {
-  const { source: name, health, reasons, days } = source
+function renderFilter(sources: readonly SourceOverview[], filter: SourceFilter, isFiltered: boolean): string {
+  const byHealth = Map.groupBy(sources, ({ health }) => health)
+  const states = HEALTHS.filter((health) => byHealth.has(health) || health === filter.health).map(
+    (health) => [health, `${HEALTH_LABELS[health]} (${byHealth.get(health)?.length ?? 0})`] as const,
+  )
+  const search = inputField('q', 'Name, driver or repository', { type: 'search', value: filter.q })
+  return filterForm('/', [search, selectField('health', 'State', [['', `All (${sources.length})`], ...states], filter.health)], isFiltered)
+}
+
+const sourceLink = (source: string): string => html`<a href="${sourcePagePath(source)}">${source}</a>`
+
+function sourceCard(source: SourceOverview, now: number, context: FormContext): string {
+  const { source: name, driver, health, reasons, days, points } = source
   const own = reasons.filter(({ isAboutSource }) => isAboutSource)
-  return html`<li class="panel"><h2><a href="/sources/${encodeURIComponent(name)}">${name}</a></h2>!${healthBadge(health)}
-!${renderReasons(own, context)}!${sourceFigures(source, now)}!${dayStrip(days)}</li>`
+  const facts = source.isUnknown ? '' : figureList(listSourceFigures(source, now)) + dayStrip(days)
+  const summary = source.isUnknown ? driver : `${driver}, ${plural(points, 'recovery point')}`
+  return html`<section class="panel card ${getHealthTone(health)}"><header><h2>!${sourceLink(name)}</h2><span class="quiet">${summary}</span>!${healthBadge(health)}</header>
+!${renderReasons(own, context)}!${facts}</section>`
+}
+
+function newSourceCard({ source, driver, reasons }: SourceOverview, run: RunListing | undefined, context: FormContext): string {
+  const own = reasons.filter(({ isAboutSource }) => isAboutSource)
+  const body = run
+    ? html`<div class="reason"><div>The first backup is being taken and verified.</div>!${linkButton('Show progress', runPagePath(run.workflowId))}</div>`
+    : renderReasons(own, context)
+  return html`<section class="panel card ${run ? 'info' : 'neutral'}"><header><h2>!${sourceLink(source)}</h2><span class="quiet">${driver}</span>!${newSourceBadge(run)}</header>!${body}</section>`
+}
+
+function sourceTable(sources: readonly SourceOverview[], newSources: NewSources, now: number): string {
+  const terms = ['Verified up to', 'Size', 'Next backup']
+  const rows = sources.map((source) => {
+    const { source: name, health, days } = source
+    const figures = new Map(listSourceFigures(source, now))
+    const state = newSources.has(name) ? newSourceBadge(newSources.get(name)) : healthBadge(health)
+    return [sourceLink(name), state, ...terms.map((term) => figures.get(term) ?? ''), source.isUnknown ? '' : dayStrip(days)]
+  })
+  return html`<section class="panel compact">!${renderTable('Sources', ['Source', 'State', ...terms, 'Last 90 days'], rows)}</section>`
+}
+
+function renderRuns({ runs, failures, temporal, at }: Overview): string {
+  // The reason `temporalUnreachable` explains why no runs are known.
+  if (temporal !== undefined) return ''
+  const now = Date.parse(at)
+  const failed = runsPanel('Failed or incomplete in the last 7 days', failures.slice(0, MAX_RUNS_SHOWN), now, { outcome: 'problem' })
+  return html`!${failures.length > 0 ? failed : ''}!${runs.length > 0 ? runsPanel('Latest runs', runs.slice(0, MAX_RUNS_SHOWN), now) : ''}`
 }

@@ -9,34 +9,25 @@ import { errors, messageOf } from '../../core/errors.ts'
 import { newestFirst } from '../../core/select-point.ts'
 import { describeRun } from '../../temporal/runs/describe.ts'
 import { updateRun } from '../../temporal/runs/control.ts'
-import { readOmissions, listRecoveryPoints } from '../../status/list-points.ts'
+import { listRecoveryPoints } from '../../status/list-points.ts'
 import { buildUpdateInput, type WebContext } from '../api.ts'
 import { startRunAs } from '../start-run.ts'
 import { addEventsRoute } from '../live-updates.ts'
 import { sendHtml } from './layout.ts'
-import { groupPage } from './failover-group.ts'
-import { overviewPage } from './overview.ts'
+import { addAuditPage } from './audit.ts'
+import { addGroupPages } from './failover-group.ts'
+import { addOverviewPage } from './overview.ts'
+import { addRepositoriesPage } from './repositories.ts'
 import { type RestorePageData, restorePage } from './restore.ts'
 import { runPage } from './run.ts'
-import { sourcePage } from './source.ts'
+import { addRunsPage } from './runs.ts'
+import { addSourcePage } from './source.ts'
 import { toKebabCase, runPagePath } from '../urls.ts'
 
 /** Registers the routes that render pages. */
-export function addPageRoutes(server: FastifyInstance, { state, config, services, client }: WebContext): void {
-  server.get('/', async ({ person }, reply) => {
-    const overview = await state.read()
-    return sendHtml(reply, overviewPage(overview, { person, once: overview.at }))
-  })
-
-  server.get<{ Params: { name: string } }>('/sources/:name', async ({ params, person }, reply) => {
-    const overview = await state.read()
-    const source = overview.sources.find(({ source }) => source === params.name)
-    if (!source) throw notFoundError('source', params.name)
-    // The page must still open if the repository is unreachable. The health of the source reports that problem.
-    const omissions =
-      source.newest === undefined ? [] : await readOmissions(services, config, { source: source.source, id: source.newest }).catch(() => [])
-    return sendHtml(reply, sourcePage(overview, source, { person, once: overview.at }, omissions))
-  })
+export function addPageRoutes(server: FastifyInstance, context: WebContext): void {
+  const { state, config, services, client } = context
+  for (const add of [addOverviewPage, addSourcePage, addGroupPages, addRunsPage, addRepositoriesPage, addAuditPage]) add(server, context)
 
   server.get<{ Params: { name: string } }>('/sources/:name/restore', async ({ params, person }, reply) => {
     const { name: source } = params
@@ -44,13 +35,6 @@ export function addPageRoutes(server: FastifyInstance, { state, config, services
     const [{ points }, choices] = await Promise.all([listRecoveryPoints(services, config, source), getRestoreChoices(source)])
     const restorable = { source, hasTables, points: points.toSorted(newestFirst), ...choices }
     return sendHtml(reply, restorePage(restorable, { person, once: new Date().toISOString() }))
-  })
-
-  server.get<{ Params: { name: string } }>('/groups/:name', async ({ params, person }, reply) => {
-    const overview = await state.read()
-    const group = overview.groups.find(({ group }) => group === params.name)
-    if (!group) throw notFoundError('failover group', params.name)
-    return sendHtml(reply, groupPage(overview, group, { person, once: overview.at }))
   })
 
   server.get<{ Params: { run: string } }>('/runs/:run', async ({ params, person }, reply) => {

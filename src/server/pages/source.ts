@@ -1,85 +1,141 @@
-/** Renders the page of a source: its health, backup history and available actions. */
+/** The page of a source: its health, recovery points, history, schedules and runs. */
+import type { FastifyInstance } from 'fastify'
 import { html } from 'ghtml'
-import { formatBytes, formatDuration, plural } from '../../core/format.ts'
+import { getConfigEntry } from '../../config/lookup.ts'
+import type { Config } from '../../config/schema.ts'
+import { messageOf } from '../../core/errors.ts'
+import { plural } from '../../core/format.ts'
 import { isDegrading, omittedNames } from '../../core/omissions.ts'
 import type { Omission } from '../../core/records.ts'
-import type { HealthReason, SourceOverview, Overview } from '../../status/health.ts'
-import { missesRpo, missesRto } from '../../status/recovery-objectives.ts'
+import { newestFirst } from '../../core/select-point.ts'
+import { usesPgbackrest } from '../../drivers/postgres-physical/config.ts'
+import { createCauseLookup } from '../../status/failure-causes.ts'
+import type { Overview, SourceOverview } from '../../status/health.ts'
+import { listRecoveryPoints, type LocatedPoint, readOmissions } from '../../status/list-points.ts'
+import { findSourcesWithoutRemoteCopy, formatRepositoryLocation } from '../../status/storage-locations.ts'
+import type { WebContext } from '../api.ts'
 import { getEventsUrl } from '../live-updates.ts'
+import { sourcePagePath } from '../urls.ts'
+import { dayCalendar, toLocalDay } from './calendar.ts'
+import { commandSnippet, emptyState, figureList, getHealthTone, healthBadge, linkButton, notice, pageHeading, panel } from './components.ts'
+import { findNewSources, newSourceBadge } from './first-steps.ts'
 import { type FormContext, startForm } from './forms.ts'
-import { commandSnippet, DAY_LABELS, dayCalendar, figureList, healthBadge, renderTime, runTable, sizeChart } from './components.ts'
-import { renderPage } from './layout.ts'
+import { listSourceFigures, localBackupAdvisory, renderReasons } from './health.ts'
+import { renderPage, sendHtml } from './layout.ts'
+import { parseQuery, withQuery } from './lists.ts'
+import { retentionPanel, schedulesPanel } from './policies.ts'
+import { pointPlots, type PointQuery, pointQuerySchema, pointsPanel, pointsUrl } from './recovery-points.ts'
+import { runsPanel } from './runs.ts'
 
-const MAX_RUNS_SHOWN = 20
+const MAX_RUNS_SHOWN = 8
 
-/** Renders the complete page of a source. `omissions` lists the data that the newest backup left out. */
-export function sourcePage(overview: Overview, source: SourceOverview, context: FormContext, omissions: readonly Omission[] = []): string {
-  const now = Date.parse(overview.at)
-  const { source: name, driver, health, reasons, days, points } = source
-  const main = html`<h1>${name}</h1><p>!${healthBadge(health)} <span class="quiet">${driver}, ${plural(points, 'recovery point')}</span></p>
-!${renderReasons(reasons, context)}!${renderActions(source, context)}
-<section class="panel">!${sourceFigures(source, now)}!${sizeChart(source)}</section>!${omissionSection(omissions)}
-<h2>Last three months</h2>!${dayCalendar(days, now)}
-<p class="legend quiet">!${(['verified', 'backup', 'failed', 'none'] as const).map((state) => html`<i class="${state}"></i> ${DAY_LABELS[state]} `)}</p>
-<h2>Runs</h2>!${runTable(overview.runs.filter(({ subject }) => subject === name).slice(0, MAX_RUNS_SHOWN), now)}`
-  return renderPage({ section: 'sources', title: name, at: overview.at, person: context.person, events: getEventsUrl(overview) }, main)
+interface SourcePageData {
+  overview: Overview
+  source: SourceOverview
+  config: Config
+  query: PointQuery
+  /** The recovery points, newest first. */
+  points: readonly LocatedPoint[]
+  /** The data that the newest backup left out. */
+  omissions: readonly Omission[]
+  /** The error message if the recovery points could not be read. */
+  problem?: string
+  hasNoRemoteCopy: boolean
+  /** The HTML of the schedules. */
+  schedules: string
 }
 
-function omissionSection(omissions: readonly Omission[]): string {
-  if (omissions.length === 0) return ''
-  const items = omissions.map((omission) => {
-    const { reason, next } = omission
-    const reasonHtml = isDegrading(omission) ? html`<b class="outcome degraded">${reason}</b>` : html`<span class="quiet">${reason}</span>`
-    return html`<p>${omittedNames(omission)}<br>!${reasonHtml}!${next === undefined ? '' : html`<br><span class="quiet">${next}.</span>`}</p>`
+/** Registers the route of a source's page. */
+export function addSourcePage(server: FastifyInstance, context: WebContext): void {
+  const { state, config, services, client } = context
+  const addCauses = createCauseLookup(context)
+
+  /** The page must also open if the repository is unreachable, so this function returns the error. */
+  async function readPoints({ source, isUnknown }: SourceOverview): Promise<Pick<SourcePageData, 'points' | 'omissions' | 'problem'>> {
+    if (isUnknown) return { points: [], omissions: [], problem: 'The repository does not answer.' }
+    try {
+      const points = (await listRecoveryPoints(services, config, source)).points.toSorted(newestFirst)
+      return { points, omissions: points[0]?.omitted ? await readOmissions(services, config, points[0]) : [] }
+    } catch (error) {
+      return { points: [], omissions: [], problem: messageOf(error) }
+    }
+  }
+
+  server.get<{ Params: { name: string } }>('/sources/:name', async ({ params: { name }, query: parameters, person }, reply) => {
+    const query = parseQuery(pointQuerySchema, parameters)
+    const overview = await state.read()
+    const found = getConfigEntry('source', Object.fromEntries(overview.sources.map((source) => [source.source, source])), name)
+    const [[source = found], listing, withoutRemoteCopy, schedules] = await Promise.all([
+      addCauses([found], overview),
+      readPoints(found),
+      findSourcesWithoutRemoteCopy(config),
+      schedulesPanel(config, name, overview.temporal === undefined ? client : undefined),
+    ])
+    const data = { overview, source, config, query, ...listing, hasNoRemoteCopy: withoutRemoteCopy.includes(name), schedules }
+    return sendHtml(reply, sourcePage(data, { person, once: overview.at }))
   })
-  return html`<h2>Left out of the newest backup</h2><section class="panel">!${items}</section>`
+}
+
+function sourcePage(data: SourcePageData, context: FormContext): string {
+  const { overview, source, config, points, problem } = data
+  const { source: name, driver, health, reasons } = source
+  const now = Date.parse(overview.at)
+  const settings = config.sources[name]
+  const newSources = findNewSources(overview)
+  const tone = newSources.has(name) ? 'neutral' : getHealthTone(health)
+  const heading = pageHeading(name, {
+    parent: ['Sources', '/'],
+    status: newSources.has(name) ? newSourceBadge(newSources.get(name)) : healthBadge(health),
+    description: html`${driver}${problem ? '' : `, ${plural(points.length, 'recovery point')}`}`,
+    actions: renderActions(source, context),
+  })
+  const unreadable = problem && panel('Recovery points', emptyState('The recovery points cannot be read', html`${problem}`))
+  const runs = overview.runs.filter(({ subject }) => subject === name).slice(0, MAX_RUNS_SHOWN)
+  const main = html`!${heading}!${reasons.length === 0 ? '' : notice(tone, undefined, renderReasons(reasons, context))}
+!${localBackupAdvisory(data.hasNoRemoteCopy ? [name] : [])}
+!${panel(undefined, [figureList(listSourceFigures(source, now)), renderLocations(source, config)])}
+!${unreadable ?? pointsPanel(source, points, data.query, context)}!${omissionsPanel(data.omissions)}
+!${pointPlots(points)}!${points.length === 0 ? '' : calendarPanel(source, points, now)}
+<div class="columns">!${data.schedules}!${settings && retentionPanel(settings)}</div>
+!${runsPanel('Latest runs', runs, now, { source: name })}`
+  const events = getEventsUrl(overview)
+  return renderPage({ section: 'sources', title: name, at: overview.at, person: context.person, events, hasPlots: true }, main)
 }
 
 /** Renders action buttons, or the equivalent commands if the user lacks the role. */
-function renderActions({ source, newest, reasons }: SourceOverview, context: FormContext): string {
-  const backUp = startForm(context, 'backup', 'Back up now', { source })
-  if (backUp === '')
-    return html`<p class="actions">!${[`holdfast backup ${source}`, `holdfast restore ${source}`, `holdfast point list ${source}`].map(commandSnippet)}</p>`
-  const verify = newest === undefined ? '' : startForm(context, 'verifyRestore', 'Verify the newest', { source, recoveryPoint: newest })
-  const restore = newest === undefined ? '' : html`<a class="button" href="/sources/${encodeURIComponent(source)}/restore">Restore</a>`
+function renderActions({ source, newest, reasons }: SourceOverview, context: FormContext): string[] {
+  const backUp = startForm(context, 'backup', 'Back up now', { source }, '', 'second')
+  if (backUp === '') return [`holdfast backup ${source}`, `holdfast restore ${source}`].map(commandSnippet)
+  const restore = newest === undefined ? '' : linkButton('Restore', `${sourcePagePath(source)}/restore`, 'primary')
   // Omit the backup button if the first reason already shows it.
-  return html`<div class="actions">!${restore}!${reasons[0]?.remedy?.type === 'backup' ? '' : backUp}!${verify}</div>`
+  return [reasons[0]?.remedy?.type === 'backup' ? '' : backUp, restore]
 }
 
-/** Renders the key figures of a source, for its own page and for the start page. */
-export function sourceFigures(source: SourceOverview, now: number): string {
-  if (source.isUnknown) return ''
-  const { points, verified, lossSeconds, restoreSeconds, rpoSeconds, rtoSeconds, sizeBytes, next } = source
-  const loss = lossSeconds === undefined ? (points === 0 ? 'everything' : 'unknown') : formatDuration(lossSeconds)
-  const restore = restoreSeconds === undefined ? 'unknown' : formatDuration(restoreSeconds)
-  const unscheduled = source.reasons.some(({ code }) => code === 'temporalUnreachable') ? 'unknown' : 'not scheduled'
-  return figureList([
-    ['Verified up to', verified ? renderTime(verified.at) : 'nothing verified'],
-    ['Would lose at most', renderWithObjective(loss, rpoSeconds, missesRpo(source))],
-    ['Restore takes', renderWithObjective(restore, rtoSeconds, missesRto(source))],
-    ['Size', sizeBytes === undefined ? '–' : formatBytes(sizeBytes)],
-    ['Next backup', next === undefined ? unscheduled : `in ${formatDuration((Date.parse(next) - now) / 1000)}`],
-  ])
-}
-
-/**
- * Renders a measured data loss or restore time followed by its recovery objective (RPO or RTO), and highlights the value if it misses the
- * objective.
- */
-function renderWithObjective(value: string, objective: number | undefined, isMissed: boolean): string {
-  if (objective === undefined) return value
-  return html`!${isMissed ? html`<b class="over">${value}</b>` : value} <span class="quiet">(objective ${formatDuration(objective)})</span>`
-}
-
-/**
- * Renders one line per health problem, with the command that fixes it. The most severe problem has a button instead, if the user may start
- * the fix.
- */
-export function renderReasons(reasons: readonly HealthReason[], context: FormContext): string[] {
-  return reasons.map(({ text, detail, command: next, remedy }, index) => {
-    const label = remedy?.type === 'backup' ? 'Back up now' : 'Verify now'
-    const button = remedy && index === 0 ? startForm(context, remedy.type, label, remedy.input) : ''
-    const sentence = detail === undefined ? `${text}.` : `${text}: ${detail}`
-    return html`<div class="problem"><span>${sentence}</span> !${button === '' ? commandSnippet(next) : button}</div>`
+function renderLocations({ source, repositories = [] }: SourceOverview, config: Config): string {
+  const [primary, ...replicas] = repositories.map((name) => {
+    const settings = config.repositories[name]
+    return html`<a href="/repositories">${name}</a>${settings && ` (${formatRepositoryLocation(settings)})`}`
   })
+  const replication = replicas.length > 0 ? `Replicated to ${replicas.join(', ')}.` : 'Not replicated.'
+  const stored = usesPgbackrest(config.sources[source]) ? 'Stored in the pgBackRest repository, with the manifests in' : 'Stored in'
+  return primary === undefined ? '' : html`<p class="quiet">${stored} !${primary}. !${replication}</p>`
+}
+
+function calendarPanel({ source, days }: SourceOverview, points: readonly LocatedPoint[], now: number): string {
+  const daysWithPoints = new Set(points.map(({ createdAt }) => toLocalDay(createdAt)))
+  const calendar = dayCalendar(days, now, (day, state) => {
+    if (daysWithPoints.has(day)) return pointsUrl(source, { day })
+    return state === 'failed' ? withQuery('/runs', { source, outcome: 'failed' }) : undefined
+  })
+  return panel('Last three months', calendar)
+}
+
+function omissionsPanel(omissions: readonly Omission[]): string {
+  if (omissions.length === 0) return ''
+  const items = omissions.map((omission) => {
+    const { reason, next } = omission
+    const explanation = html`<span class="${isDegrading(omission) ? 'over' : 'quiet'}">${reason}${next && `. ${next}.`}</span>`
+    return html`<p><b>${omittedNames(omission)}</b><br>!${explanation}</p>`
+  })
+  return panel('Left out of the newest backup', items)
 }

@@ -22,6 +22,7 @@ describe('repository usage', () => {
     const points = [sized(1, 50), sized(2, 29, { source: 'users' })]
     expect(computeRepositoryUsage('hot', LIMIT, points)).toEqual({
       repository: 'hot',
+      points: 2,
       usedBytes: 79 * GB,
       warnBytes: 80 * GB,
       maxBytes: 100 * GB,
@@ -29,7 +30,7 @@ describe('repository usage', () => {
     })
     expect(computeRepositoryUsage('hot', LIMIT, [...points, sized(3, 2)]).state).toBe('warn')
     expect(computeRepositoryUsage('hot', LIMIT, [...points, sized(3, 21)]).state).toBe('full')
-    expect(computeRepositoryUsage('hot', {}, points)).toEqual({ repository: 'hot', usedBytes: 79 * GB, state: 'ok' })
+    expect(computeRepositoryUsage('hot', {}, points)).toEqual({ repository: 'hot', points: 2, usedBytes: 79 * GB, state: 'ok' })
   })
 })
 

@@ -44,7 +44,7 @@ export const AT = '2026-01-15T12:00:00.000Z'
 export const minutesLater = (minutes: number): string => new Date(Date.parse(AT) + minutes * 60_000).toISOString()
 
 export const well: SourceFacts = {
-  ...{ source: 'orders', driver: 'files', repositories: ['hot'], points: 3, sizes: [], days: [] },
+  ...{ source: 'orders', driver: 'files', repositories: ['hot'], points: 3, days: [] },
   verified: { id: 'p1', at: AT },
 }
 export const stale: SourceFacts = { ...well, fresh: false, ageHours: 26 }

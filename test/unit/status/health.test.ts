@@ -22,7 +22,7 @@ import { AT, CHANNELS, configOf, minutesLater, runOf, well } from '../notify/sup
 type State = Partial<Observations>
 const source = (facts: Partial<SourceFacts>): State => ({ sources: [{ ...well, ...facts }] })
 const schedule = (facts: object): State => ({ schedules: [{ schedule: 'orders/daily', sources: ['orders'], ...facts }] })
-const fill = (state: 'warn' | 'full'): State => ({ repositories: [{ repository: 'hot', usedBytes: 9, maxBytes: 9, state }] })
+const fill = (state: 'warn' | 'full'): State => ({ repositories: [{ repository: 'hot', points: 1, usedBytes: 9, maxBytes: 9, state }] })
 const checked = { at: AT, ready: false, primary: 'east', standby: 'west', lag: '0', failing: [] }
 const SHRINK = { id: 'p2', at: AT, heldId: 'p1', unit: 'rows', before: 1000, after: 0 }
 const observe = (state: State): Observations => ({ ...emptyObservations(), at: AT, sources: [well], ...state })
@@ -33,7 +33,18 @@ const CASES: [HealthReason['code'] | 'none', State, Health, Health | undefined, 
   ['sourceShrank', source({ shrink: SHRINK }), 'failing', 'failing', 3],
   ['backupFailed', source({ failedBackup: 'backup/orders/1' }), 'failing', 'failing', 3],
   ['verificationFailed', source({ failed: ['p2'] }), 'failing', 'failing', 3],
-  ['neverBackedUp', source({ points: 0, verified: undefined }), 'never', 'never', 3],
+  [
+    'neverBackedUp',
+    {
+      sources: [
+        { ...well, points: 0, verified: undefined },
+        { ...well, source: 'users' },
+      ],
+    },
+    'never',
+    'never',
+    3,
+  ],
   ['neverVerified', source({ verified: undefined }), 'unverified', 'unverified', 3],
   ['backupStale', source({ fresh: false, ageHours: 30 }), 'stale', 'stale', 3],
   ['verificationStale', source({ freshness: '1h', verified: { id: 'p1', at: minutesLater(-480) } }), 'stale', 'stale', 3],

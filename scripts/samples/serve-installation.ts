@@ -1,0 +1,101 @@
+/** Serves the web UI for a sample installation. Stand-ins replace Temporal and the repositories, so that screenshots are reproducible. */
+import { ApplicationFailure, type Client, WorkflowFailedError } from '@temporalio/client'
+import { stringify } from 'yaml'
+import { listSourceRepositories } from '../../src/config/lookup.ts'
+import type { Config } from '../../src/config/schema.ts'
+import { SEARCH_ATTRIBUTES } from '../../src/contract/search-attributes.ts'
+import { computeRepositoryUsage } from '../../src/core/quota.ts'
+import type { AuditKey } from '../../src/repository/catalog/audit-log.ts'
+import type { Catalog } from '../../src/repository/catalog/catalog.ts'
+import { buildSourceFacts, type Observations } from '../../src/status/overview.ts'
+import type { RunListing } from '../../src/temporal/runs/describe.ts'
+import { openSamplePage, type SamplePage } from '../sample-page.ts'
+import { ago, SAMPLE_NOW, type SampleInstallation } from './installations.ts'
+
+export async function serveInstallation(installation: SampleInstallation): Promise<SamplePage> {
+  const page: SamplePage = await openSamplePage(() => observe(installation, page.config), {
+    config: stringify(installation.config, { aliasDuplicateObjects: false }),
+    client: async () => createClient(installation),
+    catalog: async (repository) => createCatalog(installation, page.config, repository),
+  })
+  return page
+}
+
+const listPointsIn = ({ points }: SampleInstallation, { sources }: Config, repository: string) =>
+  points.filter(({ source }) => sources[source] && listSourceRepositories(sources[source]).includes(repository))
+
+function observe(installation: SampleInstallation, config: Config): Partial<Observations> {
+  const { runs, groups = [] } = installation
+  const sources = Object.entries(config.sources).map(([source, settings], at) => {
+    const points = installation.points.filter((point) => point.source === source)
+    const [newest] = points
+    const { driver, freshness, objectives } = settings
+    const restoreSeconds = newest && 5 + newest.sizeBytes / 156e6
+    const facts = buildSourceFacts(source, {
+      driver,
+      freshness,
+      objectives,
+      points,
+      runs,
+      restoreSeconds,
+      now: SAMPLE_NOW,
+      next: ago(-1425 + (at % 10) * 140),
+    })
+    const repositories = listSourceRepositories(settings)
+    const replicas = repositories
+      .slice(1)
+      .map((repository) => ({ repository, points: points.length, newest: newest?.id, ageHours: facts.ageHours }))
+    return { ...facts, repositories, replicas }
+  })
+  const repositories = Object.entries(config.repositories).map(([name, { limit = {} }]) =>
+    computeRepositoryUsage(name, limit, listPointsIn(installation, config, name)),
+  )
+  const failures = runs.filter(({ outcome, startedAt }) => ['failed', 'degraded'].includes(outcome) && startedAt > ago(7 * 24 * 60))
+  return { at: ago(0), sources, repositories, groups, runs, failures }
+}
+
+const RUN_ERROR = 'Cannot connect to storage.internal:9000: the connection was refused'
+
+function createClient({ runs }: SampleInstallation): Client {
+  const toInfo = ({ workflowId, type, subject, outcome, startedAt, endedAt }: RunListing) => ({
+    workflowId,
+    type,
+    status: { name: endedAt === undefined ? 'RUNNING' : outcome === 'failed' ? 'FAILED' : 'COMPLETED' },
+    startTime: new Date(startedAt),
+    closeTime: endedAt && new Date(endedAt),
+    typedSearchAttributes: new Map<unknown, unknown>().set(SEARCH_ATTRIBUTES.source, subject).set(SEARCH_ATTRIBUTES.outcome, outcome),
+  })
+  const failure = new WorkflowFailedError('failed', ApplicationFailure.create({ message: RUN_ERROR }), 'NON_RETRYABLE_FAILURE')
+  const describe = async () => ({ state: { paused: false }, info: { nextActionTimes: [new Date(ago(-1425))] } })
+  return {
+    withDeadline: (_deadline: number, call: () => unknown) => call(),
+    workflow: { list: () => runs.map(toInfo), getHandle: () => ({ result: () => Promise.reject(failure) }) },
+    schedule: { getHandle: () => ({ describe }) },
+  } as unknown as Client
+}
+
+function createCatalog(installation: SampleInstallation, config: Config, repository: string): Catalog {
+  const points = listPointsIn(installation, config, repository)
+  const audited = repository === 'main' ? installation.runs.filter(({ endedAt }) => endedAt).reverse() : []
+  const failedCheck = { name: 'rows of public.invoices', ok: false, expected: '18204', actual: '18190' }
+  const omission = {
+    cause: 'configured',
+    reason: 'excluded by the setting excludeTableData',
+    count: 2,
+    names: ['public.cache', 'public.jobs'],
+  }
+  return {
+    scan: async (source: string) => ({ points: points.filter((point) => point.source === source), problems: [] }),
+    hasManifest: async () => true,
+    readManifest: async () => ({ manifest: { omissions: [omission] } }),
+    listVerifications: async () => [{ ok: false, checks: [failedCheck] }],
+    listAuditKeys: async () =>
+      audited.map(({ startedAt }, at) => ({ writer: 'backup-1', number: at + 1, storedAt: Date.parse(startedAt) })),
+    async readAuditEntry(key: AuditKey) {
+      const { type, subject, workflowId, outcome, endedAt } = audited[key.number - 1] as RunListing
+      const report = { source: subject, requestedBy: type === 'backup' ? undefined : 'ana', message: outcome === 'failed' && RUN_ERROR }
+      const scheduledId = `${type}/${subject}/logical-${endedAt}`
+      return { ...key, record: { at: endedAt, workflow: type, workflowId: type === 'backup' ? scheduledId : workflowId, outcome, report } }
+    },
+  } as unknown as Catalog
+}

@@ -1,0 +1,75 @@
+/** The page of the audit log. It reads the repositories only when it is requested, and does not refresh itself. */
+import type { FastifyInstance } from 'fastify'
+import { html } from 'ghtml'
+import { z } from 'zod'
+import { messageOf } from '../../core/errors.ts'
+import type { AuditRecord } from '../../core/records.ts'
+import type { AuditEntry } from '../../repository/catalog/audit-log.ts'
+import { isManualRun } from '../../status/failed-runs.ts'
+import { runName } from '../../temporal/runs/format.ts'
+import type { WebContext } from '../api.ts'
+import { runPagePath } from '../urls.ts'
+import { badge, emptyState, notice, OUTCOME_BADGES, pageHeading, panel, renderTable } from './components.ts'
+import { renderPage, sendHtml } from './layout.ts'
+import { pageNumber, pager, parseQuery, withQuery } from './lists.ts'
+
+const PAGE_SIZE = 25
+
+/** Registers the route of the audit log. */
+export function addAuditPage(server: FastifyInstance, { config, services }: WebContext): void {
+  server.get('/audit', async ({ query, person }, reply) => {
+    const { page } = parseQuery(z.object({ page: pageNumber }), query)
+    const notices: string[] = []
+    const listings = Object.keys(config.repositories).map(async (repository) => {
+      try {
+        const catalog = await services.catalog(repository)
+        return (await catalog.listAuditKeys()).map((key) => ({ catalog, key }))
+      } catch (error) {
+        notices.push(notice('warn', `The records in ${repository} cannot be read`, html`<p>${messageOf(error)}</p>`))
+        return []
+      }
+    })
+    const all = (await Promise.all(listings)).flat().sort((a, b) => b.key.storedAt - a.key.storedAt)
+    const current = Math.max(1, Math.min(page, Math.ceil(all.length / PAGE_SIZE)))
+    const [start, end] = [(current - 1) * PAGE_SIZE, Math.min(current * PAGE_SIZE, all.length)]
+    const shown = all.slice(start, end)
+    const entries = await Promise.all(shown.map(({ catalog, key }) => catalog.readAuditEntry(key)))
+    const links = {
+      newer: current > 1 && withQuery('/audit', { page: current - 1 }),
+      older: end < all.length && withQuery('/audit', { page: current + 1 }),
+    }
+    const table = renderTable('Audit log', ['What', 'Outcome', 'When', 'Who', 'Signature'], entries.map(renderRow))
+    const list = all.length === 0 ? emptyState('No audit records') : table + pager(`${start + 1} to ${end} of ${all.length}`, links)
+    const description =
+      'Signed records of backups, restores, deletions and failovers. They are stored in the repositories, and outlive the runs.'
+    const main = html`!${pageHeading('Audit log', { description })}!${notices}!${panel(undefined, list)}`
+    return sendHtml(reply, renderPage({ section: 'audit', title: 'Audit log', person }, main))
+  })
+}
+
+const text = z.string().optional().catch(undefined)
+/** The displayed fields of a record's report. Each workflow has its own report, so any field may be absent. */
+const reportSchema = z.object({ source: text, group: text, id: text, requestedBy: text, reason: text, message: text }).catch({})
+
+function renderRow({ writer, number, record, problem }: AuditEntry): string[] {
+  const position = html` <small class="quiet">${writer}, record ${number}</small>`
+  // The content of an invalid record may be forged, so it is not shown.
+  if (!record) return [html`<b>Untrusted record</b><small class="quiet">${problem}</small>`, '', '', '', badge('bad', 'Invalid') + position]
+  const { at, workflow: type, workflowId } = record
+  const { source, group, id, requestedBy, reason, message } = reportSchema.parse(record.report)
+  const details = [id, reason, message, problem && `Warning: ${problem}`].filter(Boolean).join(' · ')
+  const name = runName({ type, subject: source ?? group ?? workflowId.split('/')[1] })
+  const time = new Date(at).toLocaleString('en-GB', { dateStyle: 'medium', timeStyle: 'medium' })
+  return [
+    html`<a href="${runPagePath(workflowId)}">${name}</a><small class="quiet">${details}</small>`,
+    outcomeBadge(record),
+    html`<time datetime="${at}">${time}</time>`,
+    requestedBy ? html`${requestedBy}` : html`<span class="quiet">${isManualRun(record) ? 'not recorded' : 'schedule'}</span>`,
+    (problem ? badge('bad', 'Chain broken') : badge('good', 'Valid')) + position,
+  ]
+}
+
+function outcomeBadge({ outcome }: AuditRecord): string {
+  const [, known] = Object.entries(OUTCOME_BADGES).find(([name]) => name === (outcome === 'aborted' ? 'cancelled' : outcome)) ?? []
+  return known ? badge(...known) : badge('neutral', outcome)
+}

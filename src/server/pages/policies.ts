@@ -1,0 +1,91 @@
+/** Describes the schedules and retention rules of a source in words. */
+import type { Client } from '@temporalio/client'
+import { html } from 'ghtml'
+import { listSourceRepositories } from '../../config/lookup.ts'
+import { resolveRetentionRules } from '../../config/merge-retention-settings.ts'
+import type { Config, SourceConfig } from '../../config/schema.ts'
+import { formatDuration, parseDurationSeconds, plural } from '../../core/format.ts'
+import type { PointKind } from '../../core/ids.ts'
+import { type KeepRules, SAFETY_BACKUP_DAYS } from '../../core/retention-policy.ts'
+import type { Calendar } from '../../core/schedule-calendar.ts'
+import { listScheduledSources } from '../../status/schedule-health.ts'
+import { runName } from '../../temporal/runs/format.ts'
+import { type DesiredSchedule, ignoreMissingSchedule, planSchedules } from '../../temporal/schedules.ts'
+import { badge, emptyState, panel, renderTable, renderTime } from './components.ts'
+import { KIND_LABELS } from './recovery-points.ts'
+
+const TIMEOUT_MS = 3_000
+const listFormat = new Intl.ListFormat('en-GB')
+
+/** Renders the configured schedules of a source. Asks Temporal for their next runs, unless `connect` is undefined. */
+export async function schedulesPanel(config: Config, source: string, connect?: () => Promise<Client>): Promise<string> {
+  const schedules = planSchedules(config).filter((schedule) => listScheduledSources(config, schedule).includes(source))
+  if (schedules.length === 0)
+    return panel('Schedules', emptyState('Nothing is scheduled', html`Add <code>schedules</code> to this source in holdfast.yaml.`))
+  const rows = schedules.map(async (schedule) => [
+    html`<b>${describeTask(schedule)}</b>`,
+    html`${describeCalendar(schedule.calendar, schedule.timezone)}`,
+    // The health of the source already reports an unreachable Temporal server.
+    (await connect?.()
+      .then((client) => renderNextRun(client, schedule.id))
+      .catch(() => undefined)) ?? 'unknown',
+  ])
+  return panel('Schedules', renderTable('Schedules', ['Task', 'When', 'Next run'], await Promise.all(rows)))
+}
+
+async function renderNextRun(client: Client, id: string): Promise<string | undefined> {
+  const found = await client.withDeadline(Date.now() + TIMEOUT_MS, () =>
+    client.schedule.getHandle(id).describe().catch(ignoreMissingSchedule),
+  )
+  if (!found) return badge('warn', 'Not applied')
+  const [next] = found.info.nextActionTimes
+  return found.state.paused ? badge('warn', 'Paused') : next && renderTime(next.toISOString())
+}
+
+function describeTask({ workflowType: type, input: { kind, depth, to, set } }: DesiredSchedule): string {
+  if (type === 'backup') return kind === 'scheduled' ? 'Backup' : `${KIND_LABELS[kind as PointKind]} backup`
+  if (type === 'backupWhenDue') return 'Backup, if there are enough new entries'
+  if (type === 'verifyRestore') return depth === 'read' ? 'Integrity check' : 'Verification'
+  return type === 'replicate' ? `Replication to ${to}` : runName({ type, subject: set })
+}
+
+/** Describes a calendar, such as `Monday to Saturday at 02:00 UTC`. */
+export function describeCalendar({ minute, hour, dayOfWeek, dayOfMonth }: Calendar, timezone: string): string {
+  const every = (step: number, unit: string) => `Every ${step === 1 ? unit : plural(step, unit)}`
+  const pad = (value: number) => String(value).padStart(2, '0')
+  if (typeof minute !== 'number') return every(minute.step, 'minute')
+  if (typeof hour !== 'number') return `${every(hour.step, 'hour')}${minute === 0 ? '' : ` at :${pad(minute)}`}`
+  const time = `at ${pad(hour)}:${pad(minute)} ${timezone}`
+  if (dayOfMonth !== undefined) return `Day ${dayOfMonth} of every month ${time}`
+  const name = (day: string) => day.charAt(0) + day.slice(1).toLowerCase()
+  const days = dayOfWeek?.map(({ start, end }) => (start === end ? name(start) : `${name(start)} to ${name(end)}`))
+  return `${days ? listFormat.format(days) : 'Every day'} ${time}`
+}
+
+/** Renders the retention rules of a source. Repositories with the same rules are described together. */
+export function retentionPanel(source: SourceConfig): string {
+  const describe = (repository: string) => {
+    const { kinds = {}, pitrWindow, ...general } = resolveRetentionRules(source, repository)
+    const byKind = Object.entries(kinds).map(([kind, rules]) => `${KIND_LABELS[kind as PointKind]}: ${describeKeepRules(rules)}`)
+    const lines = [...byKind, `${byKind.length > 0 ? 'Other kinds' : 'Recovery points'}: ${describeKeepRules(general)}`]
+    if (pitrWindow) lines.push(`Everything that point-in-time recovery needs for the last ${formatPeriod(pitrWindow)}`)
+    return html`<ul>!${lines.map((line) => html`<li>${line}</li>`)}</ul>`
+  }
+  const lists = [...Map.groupBy(listSourceRepositories(source), describe)].map(
+    ([list, repositories]) => html`<div><h3>Kept in ${listFormat.format(repositories)}</h3>!${list}</div>`,
+  )
+  const always = `The newest and the newest verified recovery point, and those on hold, are always kept. Safety backups are kept for ${SAFETY_BACKUP_DAYS} days.`
+  return panel('Retention', html`!${lists}<p class="quiet">${always}</p>`)
+}
+
+const formatPeriod = (duration: string): string => formatDuration(parseDurationSeconds(duration))
+
+/** Describes retention rules, such as `the newest 7 and one per month for 12 months`. */
+export function describeKeepRules({ keepLast, keepWithin, daily, weekly, monthly, yearly }: KeepRules): string {
+  const periods = Object.entries({ day: daily, week: weekly, month: monthly, year: yearly })
+  return listFormat.format([
+    ...(keepLast ? [`the newest ${keepLast}`] : []),
+    ...(keepWithin ? [`all of the last ${formatPeriod(keepWithin)}`] : []),
+    ...periods.flatMap(([period, count]) => (count ? [`one per ${period} for ${plural(count, period)}`] : [])),
+  ])
+}

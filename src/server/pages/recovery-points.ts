@@ -1,0 +1,132 @@
+/** Renders the recovery points of a source as a paged table with actions, and as plots. */
+import { html } from 'ghtml'
+import { z } from 'zod'
+import { formatBytes, getLocalTimeZone, plural } from '../../core/format.ts'
+import type { PointKind } from '../../core/ids.ts'
+import type { SourceOverview } from '../../status/health.ts'
+import type { LocatedPoint } from '../../status/list-points.ts'
+import { getBackupSeconds } from '../../status/overview.ts'
+import { hasRole, roleToStart } from '../roles.ts'
+import { sourcePagePath } from '../urls.ts'
+import { toLocalDay } from './calendar.ts'
+import { actionBar, badge, emptyState, linkButton, panel, renderTable, renderTime } from './components.ts'
+import { type FormContext, inputField, startForm } from './forms.ts'
+import { pageNumber, pager, withQuery } from './lists.ts'
+
+const PAGE_SIZE = 10
+const MAX_PLOTTED_POINTS = 500
+
+export const KIND_LABELS: Record<PointKind, string> = {
+  manual: 'Manual',
+  scheduled: 'Scheduled',
+  snapshot: 'Snapshot',
+  full: 'Full',
+  incremental: 'Incremental',
+  differential: 'Differential',
+  pre_migration: 'Before a migration',
+  pre_restore: 'Safety backup',
+  post_failover: 'After a failover',
+  imported: 'Imported',
+}
+
+/** The query parameters that select a page of the table. `day` is a local date. */
+export const pointQuerySchema = z.object({ page: pageNumber, day: z.iso.date().optional() })
+export type PointQuery = z.infer<typeof pointQuerySchema>
+
+/** Returns the URL of the table with this selection. */
+export const pointsUrl = (source: string, query: Partial<PointQuery>): string => `${withQuery(sourcePagePath(source), query)}#points`
+
+/** Renders one page of the recovery points, which must be sorted newest first. */
+export function pointsPanel(source: SourceOverview, all: readonly LocatedPoint[], { page, day }: PointQuery, context: FormContext): string {
+  const points = day === undefined ? all : all.filter(({ createdAt }) => toLocalDay(createdAt) === day)
+  // Retention may have shortened the list since the link to this page was made.
+  const current = Math.min(page, Math.ceil(points.length / PAGE_SIZE))
+  const [start, end] = [(current - 1) * PAGE_SIZE, Math.min(current * PAGE_SIZE, points.length)]
+  const rows = points.slice(start, end).map((point) => renderRow(point, source, context))
+  const links = {
+    newer: current > 1 && pointsUrl(source.source, { day, page: current - 1 }),
+    older: end < points.length && pointsUrl(source.source, { day, page: current + 1 }),
+  }
+  const headings = ['Recovery point', 'Kind', 'Size', 'Verification', 'Left out', 'Stored in', 'Actions']
+  const body =
+    rows.length === 0
+      ? emptyState('No recovery points', day === undefined ? 'Each backup adds a recovery point here.' : 'Retention may have pruned them.')
+      : renderTable('Recovery points', headings, rows) + pager(`${start + 1} to ${end} of ${points.length}`, links)
+  const date = day && new Date(day).toLocaleDateString('en-GB', { dateStyle: 'long', timeZone: 'UTC' })
+  const showAll = day && html`<a href="${pointsUrl(source.source, {})}">Show all</a>`
+  return html`<div id="points">!${panel(date ? `Recovery points of ${date}` : 'Recovery points', body, showAll)}</div>`
+}
+
+function renderRow(point: LocatedPoint, source: SourceOverview, context: FormContext): string[] {
+  const { id, kind, createdAt, held, sizeBytes, storedBytes, storageClasses = [] } = point
+  const repositories = point.repositories ?? source.repositories?.slice(0, 1) ?? []
+  return [
+    html`<b>!${renderTime(createdAt)}</b> !${held ? badge('info', 'On hold') : ''}<small class="quiet">${id}</small>`,
+    kind === 'pre_restore' ? html`!${badge('warn', KIND_LABELS[kind])} <small class="quiet">of replaced data</small>` : KIND_LABELS[kind],
+    html`${formatBytes(sizeBytes)} <small class="quiet">${formatBytes(storedBytes)} stored</small>`,
+    verificationBadge(point),
+    renderOmissions(point),
+    html`${repositories.join(', ')} !${storageClasses.length > 0 ? html`<small class="quiet">${storageClasses.join(', ')}</small>` : ''}`,
+    renderActions(point, source, context),
+  ]
+}
+
+function verificationBadge({ verified, verification }: LocatedPoint): string {
+  if (verified) return badge('good', 'Verified')
+  if (verification?.ok === false) return badge('bad', 'Failed')
+  return badge('neutral', verification ? 'Checked, not restored' : 'Not verified')
+}
+
+function renderOmissions({ kind, omitted, unavailable }: LocatedPoint): string {
+  if (unavailable) return html`<b class="over">${unavailable} unreadable</b>`
+  return omitted ? plural(omitted, 'item') : html`<span class="quiet">${kind === 'imported' ? 'unknown' : 'nothing'}</span>`
+}
+
+function renderActions(point: LocatedPoint, overview: SourceOverview, context: FormContext): string {
+  const { source, id } = point
+  const path = sourcePagePath(source)
+  return actionBar([
+    hasRole(context.person, roleToStart('restore')) ? linkButton('Restore', withQuery(`${path}/restore`, { point: id })) : '',
+    startForm(context, 'verifyRestore', 'Verify', { source, recoveryPoint: id }),
+    renderHoldDialog(point, overview, context),
+    hasRole(context.person, 'admin') ? linkButton('Download', `${path}/points/${encodeURIComponent(id)}/download`) : '',
+  ])
+}
+
+const HOLD_ACTIONS = {
+  hold: { label: 'Hold', input: { held: 'true' }, effect: 'Retention keeps this recovery point until the hold is released.' },
+  release: { label: 'Release', input: { held: 'false' }, effect: 'Retention may prune this recovery point again.' },
+  acceptShrink: {
+    label: 'Release',
+    input: { acceptShrink: 'true' },
+    effect: 'This is the last backup from before the source shrank. Release it only if the loss of data was intended.',
+  },
+}
+
+/** Renders a button that asks for the reason of a hold or release. A popover needs no JavaScript. */
+function renderHoldDialog({ source, id, held }: LocatedPoint, { shrink }: SourceOverview, context: FormContext): string {
+  const { label, input, effect } = HOLD_ACTIONS[shrink?.heldId === id ? 'acceptShrink' : held ? 'release' : 'hold']
+  const reason = inputField('reason', 'Reason', { required: true })
+  const form = startForm(context, 'holdRecoveryPoint', `${label} the recovery point`, { source, recoveryPoint: id, ...input }, reason)
+  if (form === '') return ''
+  return html`<button popovertarget="hold-${id}">${label}</button><div class="dialog" id="hold-${id}" popover><h3>${label} ${id}</h3><p>${effect}</p>!${form}</div>`
+}
+
+/** Renders the size and duration of the newest backups, with one series per kind. assets/plots.js draws the element `holdfast-plot`. */
+export function pointPlots(all: readonly LocatedPoint[]): string {
+  const points = all.slice(0, MAX_PLOTTED_POINTS).reverse()
+  if (points.length < 2) return ''
+  const plot = (title: string, unit: 'bytes' | 'seconds', getValue: (point: LocatedPoint) => number) => {
+    const series = [...Map.groupBy(points, ({ kind }) => kind)].map(([kind, ofKind]) => ({
+      label: KIND_LABELS[kind],
+      data: [ofKind.map(({ createdAt }) => Date.parse(createdAt) / 1000), ofKind.map(getValue)],
+    }))
+    const label = `${title} of the last ${plural(points.length, 'backup')}`
+    const data = JSON.stringify({ unit, timeZone: getLocalTimeZone(), series })
+    return panel(
+      title,
+      html`<holdfast-plot role="img" aria-label="${label}" data-plot="${data}">This plot needs JavaScript.</holdfast-plot>`,
+    )
+  }
+  return html`<div class="columns">!${plot('Size', 'bytes', ({ sizeBytes }) => sizeBytes)}!${plot('Duration', 'seconds', getBackupSeconds)}</div>`
+}

@@ -1,0 +1,70 @@
+/** Describes where repositories are, and finds sources whose backups would be lost together with their data. */
+import { statfs } from 'node:fs/promises'
+import { hostname, networkInterfaces } from 'node:os'
+import { setTimeout as delay } from 'node:timers/promises'
+import { listSourceRepositories } from '../config/lookup.ts'
+import type { Config, RepositoryConfig, SourceConfig } from '../config/schema.ts'
+import { resolveSecret } from '../config/secrets.ts'
+import { usesPgbackrest } from '../drivers/postgres-physical/config.ts'
+import { parseConnection } from '../postgres/conninfo.ts'
+
+/** Returns the location of a repository without credentials, such as `/var/backups` or `s3://bucket/prefix at minio:9000`. */
+export function formatRepositoryLocation(repository: RepositoryConfig): string {
+  if (repository.type === 'folder') return repository.path
+  if (repository.type === 'ssh') return `ssh://${repository.host}${repository.port ? `:${repository.port}` : ''}${repository.path}`
+  const { bucket, prefix, endpoint } = repository
+  return `s3://${bucket}${prefix && `/${prefix}`}${endpoint ? ` at ${new URL(endpoint).host}` : ''}`
+}
+
+/**
+ * Returns the names of the sources whose data and repositories, including all replicas, are on this machine. Never throws: a source or
+ * repository with an unknown location counts as remote. Reads no repository.
+ */
+export async function findSourcesWithoutRemoteCopy({ sources, repositories }: Config): Promise<string[]> {
+  const isLocal = async (name: string) => repositories[name] !== undefined && isLocalRepository(repositories[name])
+  const found = await Promise.all(
+    Object.entries(sources).map(async ([name, source]) => {
+      // pgBackRest stores the data in a repository of its own, which this configuration does not locate.
+      if (usesPgbackrest(source)) return []
+      const checks = [isLocalSource(source), ...listSourceRepositories(source).map(isLocal)]
+      return (await Promise.all(checks.map((check) => check.catch(() => false)))).every(Boolean) ? [name] : []
+    }),
+  )
+  return found.flat()
+}
+
+/** The `statfs` types of NFS, SMB, CIFS, SMB2, Ceph, Lustre and FUSE, as listed in statfs(2) and linux/magic.h. */
+const NETWORK_FILE_SYSTEMS = [0x6969, 0x517b, 0xff534d42, 0xfe534d42, 0xc36400, 0xbd00bd0, 0x65735546]
+/** A mount that takes longer to answer is assumed to be a network file system that hangs. */
+const MOUNT_TIMEOUT_MS = 5_000
+
+async function isLocalRepository(repository: RepositoryConfig): Promise<boolean> {
+  if (repository.type === 'ssh') return isThisMachine(repository.host)
+  if (repository.type === 's3') return repository.endpoint !== undefined && isThisMachine(new URL(repository.endpoint).hostname)
+  const mount = await Promise.race([statfs(repository.path), delay(MOUNT_TIMEOUT_MS, undefined, { ref: false })])
+  return mount !== undefined && !NETWORK_FILE_SYSTEMS.includes(mount.type)
+}
+
+async function isLocalSource(source: SourceConfig): Promise<boolean> {
+  // These drivers read files, so they run on the machine that has the data.
+  if ('root' in source || 'path' in source) return true
+  if ('connection' in source) {
+    const { host = 'localhost' } = parseConnection(await resolveSecret(source.connection))
+    return host.startsWith('/') || isThisMachine(host)
+  }
+  const urls = listServerUrls(source)
+  for (const url of urls) if (!isThisMachine(new URL(await resolveSecret(url)).hostname)) return false
+  return urls.length > 0
+}
+
+function listServerUrls(source: SourceConfig): string[] {
+  if ('url' in source && source.url) return [source.url]
+  if ('endpoint' in source && source.endpoint) return [source.endpoint]
+  if ('servers' in source) return source.servers
+  return source.driver === 'temporal' ? [`grpc://${source.address}`] : []
+}
+
+function isThisMachine(host: string): boolean {
+  const addresses = Object.values(networkInterfaces()).flatMap((entries = []) => entries.map(({ address }) => address))
+  return /^127(\.\d+){3}$/.test(host) || ['localhost', hostname(), ...addresses].includes(host.replace(/^\[|\]$/g, ''))
+}
