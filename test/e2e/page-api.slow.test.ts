@@ -44,6 +44,24 @@ it('the main pages pass the accessibility checks at phone size, in light and dar
   }
 })
 
+it('the list of runs filters by outcome, type and source, and the audit log shows the same runs', async () => {
+  const read = async (path: string) => (await fetch(`${page.url}${path}`, { headers: { authorization: `Bearer ${tokens.vi}` } })).text()
+  const listRuns = async (query: string) =>
+    [...(await read(`/runs?${query}`)).matchAll(/<a href="\/runs\/[^>]+>([^<]+)/g)].map(([, name]) => name)
+  await expect(stack.run('verifyRestore', { source: 'shop', recoveryPoint: '20200101_000000_manual' })).rejects.toThrow()
+  await expect.poll(() => listRuns('outcome=failed'), { timeout: 60_000 }).toEqual(['Verification of shop'])
+  expect(await listRuns('outcome=problem&source=shop')).toEqual(['Verification of shop'])
+  expect(await listRuns('outcome=success&type=backup')).toEqual(['Backup of shop'])
+  for (const query of [
+    'source=other',
+    'page=2',
+    ...['running', 'waiting', 'degraded', 'cancelled', 'skipped'].map((name) => `outcome=${name}`),
+  ])
+    expect(await read(`/runs?${query}`), query).toContain('No runs found')
+  expect(await read('/runs')).not.toMatch(/resourceLock|Resource lock/)
+  expect(await read('/audit')).toMatch(/Verification of shop.*Failed.*Valid.*Backup of shop.*Succeeded.*Valid/s)
+})
+
 describe('an MCP client', () => {
   type Called = { structuredContent?: Record<string, unknown>; isError?: boolean; content: { text: string }[] }
   const call = async (agent: Agent, name: string, args: object = {}) => (await agent.callTool({ name, arguments: { ...args } })) as Called
