@@ -17,6 +17,7 @@ import { loadDriver } from '../../src/drivers/registry.ts'
 import { writeCanary } from '../../src/failover/checks/canary.ts'
 import { type ArtifactSink, createArtifactSink } from '../../src/repository/stream/artifact-sink.ts'
 import { createArtifactSource } from '../../src/repository/stream/artifact-source.ts'
+import { measureTransfer } from '../runtime/estimate-completion.ts'
 import { type AttemptContext, withContext, withProgress } from '../runtime/heartbeat-context.ts'
 import { getSlotRequest } from '../runtime/concurrency-limit.ts'
 import {
@@ -216,13 +217,21 @@ export async function stageBackup(
   const { attempt, signal, onProgress } = context
   const configured = getSourceConfig(services.config, source)
   const { bandwidth, slots } = services.limits(configured.repository)
+  const uploaded = new Map<string, number>()
+  // The previous backup is the best estimate, because the compressed size is unknown in advance.
+  const countUpload = measureTransfer(async () => (await catalog.listPoints(source)).sort(newestFirst)[0]?.storedBytes)
   const sink = createArtifactSink({
     store,
     prefix: `holdfast/v1/${source}/${id}/data/`,
     attempt,
     recipients: listRecipients(services.config.encryption),
     signal,
-    onProgress,
+    onProgress(progress) {
+      const { phase: part, bytes = 0 } = progress
+      countUpload(bytes - (uploaded.get(part) ?? 0))
+      uploaded.set(part, bytes)
+      onProgress(progress)
+    },
     bandwidth,
     compressionLevel: 'compressionLevel' in configured ? configured.compressionLevel : undefined,
   })

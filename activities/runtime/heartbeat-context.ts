@@ -6,6 +6,7 @@ import { hostOfQueue } from '../../src/contract/queues-and-roles.ts'
 import { type Artifact, artifactSchema } from '../../src/core/records.ts'
 import type { DriverContext, Progress } from '../../src/core/progress.ts'
 import { currentWatchdog } from '../../src/process/watchdog.ts'
+import { estimateCompletion, notePhase } from './estimate-completion.ts'
 import { requireCurrentAttempt } from './stale-attempt.ts'
 
 /** The context of one activity attempt. */
@@ -64,6 +65,7 @@ const MAX_REMEMBERED_PHASES = 1_000
  */
 export function reportProgress(activity: Context, progress: Progress): void {
   progressByActivity.set(activity, progress)
+  notePhase(activity, progress)
   const byPhase = amountsByActivity.get(activity) ?? new Map<string, string>()
   amountsByActivity.set(activity, byPhase)
   const amount = `${progress.bytes} ${progress.parts}`
@@ -97,7 +99,8 @@ function loadCheckpoint(activity: Context): Artifact | undefined {
 
 function sendHeartbeat(activity: Context): void {
   const checkpoint = checkpoints.get(activity)
-  activity.heartbeat({ ...progressByActivity.get(activity), ...(checkpoint && { checkpoint }) })
+  const progress = progressByActivity.get(activity)
+  activity.heartbeat({ ...progress, ...estimateCompletion(activity, progress), ...(checkpoint && { checkpoint }) })
 }
 
 /** Sends heartbeats until `body` settles. Nested calls do not start a second timer. */

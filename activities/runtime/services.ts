@@ -9,6 +9,7 @@ import type { BandwidthLimiter } from '../../src/repository/stream/multipart-upl
 import { createArtifactSource } from '../../src/repository/stream/artifact-source.ts'
 import type { Semaphore } from '../../src/repository/stream/semaphore.ts'
 import type { Store } from '../../src/repository/stores/store.ts'
+import { measureTransfer } from './estimate-completion.ts'
 
 /** The operations of a driver that work without the live source. */
 export type RepositoryDriver = Omit<Source, 'preflight' | 'backup' | 'inPlace'>
@@ -65,7 +66,8 @@ export interface RecoveryPointRef {
 export async function openRecoveryPoint(services: Services, { source, id, repository }: RecoveryPointRef, signal: AbortSignal) {
   const { store, catalog } = await openSourceRepository(services, source, repository)
   const { manifest, digest } = await catalog.readManifest(source, id)
-  const readOptions = { store, identityFile: services.config.encryption.identityFile, findHeaders: catalog.headers(), signal }
+  const onBytes = measureTransfer(async () => manifest.artifacts.reduce((sum, { storedBytes }) => sum + storedBytes, 0))
+  const readOptions = { store, identityFile: services.config.encryption.identityFile, findHeaders: catalog.headers(), signal, onBytes }
   return { store, catalog, manifest, digest, readOptions, artifacts: createArtifactSource(readOptions) }
 }
 

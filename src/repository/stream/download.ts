@@ -10,6 +10,8 @@ export interface DownloadOptions {
   signal?: AbortSignal
   /** Maximum number of times that an interrupted download is resumed; 8 by default. */
   resumes?: number
+  /** Receives the size of each downloaded chunk. */
+  onBytes?(bytes: number): void
 }
 
 export interface ArtifactDownload {
@@ -46,6 +48,7 @@ export function downloadArtifact(store: StoreReader, artifact: Artifact, options
     for await (const chunk of readWithResume(store, artifact, options)) {
       hasher.update(chunk)
       size += chunk.length
+      options.onBytes?.(chunk.length)
       if (withheld) yield withheld
       withheld = chunk
     }

@@ -1,13 +1,14 @@
 /** Loads a recovery point into a running server: creates the roles and the database, downloads the dump and restores it. */
 import { mkdir } from 'node:fs/promises'
 import { basename, join } from 'node:path'
+import { setInterval as every } from 'node:timers/promises'
 import { errors } from '../../../core/errors.ts'
 import type { Artifact, Manifest } from '../../../core/records.ts'
-import { queryColumn, queryRows, queryValue } from '../../../postgres/client.ts'
+import { queryColumn, queryRows, queryValue, withClient } from '../../../postgres/client.ts'
 import { withDatabase } from '../../../postgres/conninfo.ts'
 import type { TocEntry } from '../../../postgres/dump-toc.ts'
 import { psqlEnvironment } from '../../../postgres/session-settings.ts'
-import { quoteIdentifier, unquoteIdentifier } from '../../../postgres/sql.ts'
+import { quoteIdentifier, quoteLiteral, unquoteIdentifier } from '../../../postgres/sql.ts'
 import { run } from '../../../process/run.ts'
 import { readPart } from '../../kit/manifest.ts'
 import { createDatabaseSql, readRecordedSource } from '../database-info.ts'
@@ -48,17 +49,45 @@ export async function loadDatabase(load: LoadJob, onCreated: () => Promise<void>
   if (script) {
     const file = await fetchFile(load, script)
     load.onProgress({ phase: 'restore' })
-    return loadScript(load, file)
+    return withLoadProgress(load, () => loadScript(load, file))
   }
   const { archive, rows } = await fetchArchives(load)
   load.onProgress({ phase: 'restore' })
-  return [
+  return withLoadProgress(load, async () => [
     ...(await runRestorePass(load, archive, { section: 'pre-data', creates })),
     // Restore all sections, because large objects are created in one section and filled in another.
     ...(rows ? await runRestorePass(load, rows, {}) : []),
     ...(await restoreContents(load, archive)),
     ...(load.tables ? [] : await refreshViews(load, rows ? 'all' : archive.views)),
-  ]
+  ])
+}
+
+const SIZE_POLL_MS = 3_000
+
+/**
+ * Runs `body`, and reports the size of the new database against that of the original. pg_restore reports no progress, and the size also
+ * covers the index builds.
+ */
+async function withLoadProgress<T>(load: LoadJob, body: () => Promise<T>): Promise<T> {
+  if (load.tables) return body()
+  const totalBytes = readRecordedSource(load.manifest).database.bytes
+  const finished = new AbortController()
+  const signal = AbortSignal.any([load.signal, finished.signal])
+  const sql = `select pg_database_size(${quoteLiteral(load.database)})`
+  const poll = async () => {
+    for await (const _ of every(SIZE_POLL_MS, undefined, { signal })) {
+      // The query fails until pg_restore has created the database.
+      const size = await withClient(load.connection, { signal }, (client) => queryValue(client, sql)).catch(() => undefined)
+      if (size !== undefined && !signal.aborted) load.onProgress({ phase: 'restore', bytes: Number(size), totalBytes })
+    }
+  }
+  const polling = poll().catch(() => {})
+  try {
+    return await body()
+  } finally {
+    finished.abort()
+    await polling
+  }
 }
 
 const findArtifact = ({ artifacts }: Manifest, role: string) => artifacts.find((artifact) => artifact.role === role)
