@@ -4,6 +4,7 @@ import type { ResolvedSource } from '../activities/backup/backup.ts'
 import type { OperationKind } from '../src/contract/queues-and-roles.ts'
 import type { ParsedInput } from '../src/contract/inputs.ts'
 import type { BackupResult, PruneSummary } from '../src/contract/results.ts'
+import { formatBytes } from '../src/core/format.ts'
 import type { PointKind } from '../src/core/ids.ts'
 import { isDegrading } from '../src/core/omissions.ts'
 import type { VerificationDepth } from '../src/core/records.ts'
@@ -70,7 +71,7 @@ async function backUpOrDiscard(run: Run, input: ParsedInput<'backup'>) {
     return { resolved, ...(await createRecoveryPoint(run, input, resolved)) }
   } catch (error) {
     const failures = (await run.rollBack()).map(({ name, message }) => `${name} failed: ${message}`)
-    run.setStep('backup', 'failed', [rootFailure(error).message, ...failures].join('; '))
+    if (failures.length > 0) run.setStep('backup', 'failed', [rootFailure(error).message, ...failures].join('; '))
     throw error
   }
 }
@@ -97,7 +98,7 @@ async function createRecoveryPoint(
 
   const transfer = staged ? 'upload' : 'dump'
   const stored = await run.step(transfer, () => worker[transfer]({ source, id, kind, versions: preflight.versions, snapshot }, summary), {
-    describe: ({ storedBytes }) => `${storedBytes} bytes`,
+    describe: ({ storedBytes }) => `${formatBytes(storedBytes)} stored`,
   })
 
   const { attempt, digest, sizeBytes, storedBytes, omissions } = stored
@@ -116,9 +117,9 @@ async function createRecoveryPoint(
 
 async function verify(run: Run, { source, id }: PublishedPoint, depth: VerificationDepth): Promise<BackupResult['verification']> {
   run.phase('verification')
-  const result = await runChild('verifyRestore', 'verification', { source, recoveryPoint: id, depth }).catch(
-    tolerate(({ message }) => run.warn(`the verification failed: ${message}`)),
-  )
+  const result = await run
+    .step('verification', () => runChild('verifyRestore', 'verification', { source, recoveryPoint: id, depth }))
+    .catch(tolerate(({ message }) => run.warn(`the verification failed: ${message}`)))
   if (result) run.warn(describeMissingRecord(result))
   return { ok: result?.ok ?? false, depth }
 }
@@ -131,12 +132,15 @@ async function replicate(run: Run, { source, id }: PublishedPoint, repositories:
   const pruned: PruneSummary[] = []
   for (const to of repositories) {
     run.phase('replicas')
-    const report = await runChild('replicate', `replicas/${to}`, { source, to }).catch(
-      tolerate(({ code, message }) => {
-        if (code === 'BUSY') run.setStep('replicas', 'skipped', `another run is already replicating: ${message}`)
-        else run.warn(`replication to ${to}: ${message}`)
-      }),
-    )
+    const step = `replicate to ${to}`
+    const report = await run
+      .step(step, () => runChild('replicate', `replicas/${to}`, { source, to }))
+      .catch(
+        tolerate(({ code, message }) => {
+          if (code === 'BUSY') run.setStep(step, 'skipped', `another run is already replicating: ${message}`)
+          else run.warn(`replication to ${to}: ${message}`)
+        }),
+      )
     if (!report) continue
     if (report.replicas.some(({ replicated }) => replicated.includes(id))) replicas.push(to)
     pruned.push(...report.replicas.flatMap((replica) => replica.pruned ?? []))
@@ -148,7 +152,8 @@ async function replicate(run: Run, { source, id }: PublishedPoint, repositories:
 async function applyRetention(run: Run, source: string): Promise<PruneSummary[]> {
   run.phase('retention')
   try {
-    return listPruned(await CancellationScope.nonCancellable(() => runChild('retention', 'retention', { source })))
+    const prune = () => CancellationScope.nonCancellable(() => runChild('retention', 'retention', { source }))
+    return listPruned(await run.step('retention', prune))
   } catch (error) {
     const { code, message } = rootFailure(error)
     if (code === 'BUSY') run.setStep('retention', 'skipped', `postponed to the next run: ${message}`)

@@ -1,11 +1,12 @@
 /** The workflows that delete one recovery point, and place or release a hold on it. */
 import { control, findRepositoryWorker } from './lib/activity-options.ts'
+import { awaitConfirmation } from './lib/await-decision.ts'
 import { defineWorkflow } from './lib/define-workflow.ts'
 import { workflowFailure } from './lib/failure.ts'
 import { withLocks } from './lib/with-locks.ts'
 
 /**
- * Deletes one recovery point. The outcome is degraded if an object lock prevents the deletion, or if a hold or a dependent backup is found
+ * Deletes one recovery point. Without `confirm`, waits for a confirmation first. The outcome is degraded if an object lock prevents the deletion, or if a hold or a dependent backup is found
  * only after the initial check.
  *
  * @throws CONFIRM_MISMATCH if `confirm` is not the ID of the recovery point.
@@ -14,18 +15,22 @@ import { withLocks } from './lib/with-locks.ts'
  */
 export const deleteRecoveryPoint = defineWorkflow('deleteRecoveryPoint', {
   kind: 'delete',
-  async execute({ source, recoveryPoint: id, repository, confirm, requestedBy }, run) {
-    if (confirm !== id)
-      throw workflowFailure('CONFIRM_MISMATCH', `Cannot delete "${id}": it was confirmed as "${confirm}"`, {
+  async execute(input, run) {
+    const { source, recoveryPoint: id, repository, confirm, requestedBy } = input
+    if (!confirm) await awaitConfirmation(run, input, () => control.previewDeletion({ source, id, repository }, id))
+    else if (confirm !== id)
+      throw workflowFailure('CONFIRM_MISMATCH', `Cannot delete ${id}: the confirmation names another recovery point, ${confirm}`, {
         object: id,
-        next: `holdfast point delete ${source} ${id} --confirm ${id}${repository === undefined ? '' : ` --repository ${repository}`}`,
-        details: { fingerprint: id },
+        next: `holdfast point delete ${source} ${id}${repository === undefined ? '' : ` --repository ${repository}`}`,
       })
+    run.phase('retention')
     return withLocks(run, { resources: [`points/${source}`], operation: 'retention', description: `delete ${id}` }, async () => {
       const { label } = await control.checkDeletable({ source, id, repository })
       const { worker } = await findRepositoryWorker(source, 'retention')
       const point = { id, reason: `requested by ${requestedBy}`, label }
-      const report = await worker.deletePoints({ source, repository, keep: [], delete: [point], locked: [], held: [] }, id)
+      const plan = { source, repository, keep: [], delete: [point], locked: [], held: [] }
+      run.passPointOfNoReturn()
+      const report = await run.step('delete', () => worker.deletePoints(plan, id))
       run.degradeIf(report.locked.length + report.held.length > 0 || report.withDependents !== undefined)
       return report
     })

@@ -14,11 +14,11 @@ import { withLocks } from './lib/with-locks.ts'
  */
 export const failback = defineWorkflow('failback', {
   kind: 'failback',
-  async execute({ group, requestedBy }, run) {
+  async execute({ group, requestedBy, reason }, run) {
     const operator = createOperatorControl(run)
     const steps = createStepRunner(run, operator)
     const { source, sources, slot, sites } = await control.describeGroup({ group })
-    const request = { group, sites, mode: 'planned', acceptLoss: false, requestedBy } as const
+    const request = { group, sites, mode: 'planned', acceptLoss: false, requestedBy, reason } as const
     const lock = { operation: 'failover', description: `failback of ${group}` } as const
 
     // Does not wait for the group, because a failback must not start when another switch ends.

@@ -16,12 +16,12 @@ import { withLocks } from './lib/with-locks.ts'
  */
 export const failover = defineWorkflow('failover', {
   kind: ({ mode }) => mode,
-  async execute({ group, mode, acceptLoss, failedAt, requestedBy }, run) {
+  async execute({ group, mode, acceptLoss, failedAt, requestedBy, reason }, run) {
     const operator = createOperatorControl(run)
     const steps = createStepRunner(run, operator)
     const clock = createPhaseTimer(failedAt ? Date.parse(failedAt) : Date.now())
     const { sources, sites } = await control.describeGroup({ group })
-    const request = { group, sites, mode, acceptLoss, requestedBy }
+    const request = { group, sites, mode, acceptLoss, requestedBy, reason }
     const lock = { operation: 'failover', description: `failover of ${group}` } as const
 
     // Does not wait for the group, because a second failover must not start when the first one ends.

@@ -78,6 +78,7 @@ async function rollBackMigration(
     await runChild('restore', 'restore', { source, recoveryPoint, target: 'in-place', confirm, requestedBy, safetyBackup: false })
   }
   run.phase('restore')
+  run.passPointOfNoReturn()
   try {
     await run.step('restore', restore, { detail: recoveryPoint, describe: () => recoveryPoint })
   } catch (restoreError) {

@@ -1,64 +1,87 @@
 /** The workflow that restores a whole recovery set after a total loss. */
-import type { PlannedSetMember } from '../activities/backup/sets.ts'
-import type { WorkflowInput } from '../src/contract/inputs.ts'
+import type { PlannedSetMember, SetLookupResult } from '../activities/backup/sets.ts'
+import type { Preview } from '../src/contract/decisions.ts'
+import type { ParsedInput, WorkflowInput } from '../src/contract/inputs.ts'
 import type { RecoveredMember, RestoreReport } from '../src/contract/results.ts'
 import { NEW_INSTANCE_FINGERPRINT, type SetMember } from '../src/core/sets.ts'
 import { control, dataWorker } from './lib/activity-options.ts'
+import { awaitConfirmation } from './lib/await-decision.ts'
 import { defineWorkflow, runChild } from './lib/define-workflow.ts'
 import { explainMissingWorker, tolerate, workflowFailure } from './lib/failure.ts'
 import type { Run } from './lib/run-state.ts'
+import { withLocks } from './lib/with-locks.ts'
 
 /**
  * Restores all sources of a recovery set (a group of sources that were backed up together) in dependency order. Needs only the
  * configuration, the keys and the repositories.
  *
- * @throws CONFIRM_MISMATCH if `confirm` is missing or wrong. The error lists the systems to be overwritten and the value to pass.
+ * @throws CONFIRM_MISMATCH if `confirm` is wrong. Without `confirm`, the run lists the systems to overwrite and waits for a confirmation.
  * @throws SET_INCOMPLETE if a required source could not be restored.
  */
 export const recoverSite = defineWorkflow('recoverSite', {
   kind: 'recoverSite',
-  lock: ({ set }) => ({ resources: [`set/${set}`], operation: 'restore', wait: true, description: `recovery of the set ${set}` }),
-  async execute({ set, recoverySet, confirm, requestedBy }, run) {
-    const started = Date.now()
+  async execute(input, run) {
+    const { set } = input
     run.phase('check')
-    const { warnings = [], ...record } = await control.findSet({ set, recoverySet })
-    const plan = await control.planSet({ set, restored: true })
-    const findPlanned = (source: string) => plan.members.find(({ name }) => name === source)
-    const backedUp = record.members.filter(({ id }) => id !== undefined)
-    const targets = await Promise.all(backedUp.map(({ source }) => identifyTarget(source, findPlanned(source))))
-    const { digest } = await control.computeConfirmationDigest({ recoverySet: record.id, targets })
-    if (confirm !== digest) {
-      const list = targets.map(({ source, fingerprint }) => `${source}: ${fingerprint}`).join('; ')
-      const message = [`Restoring ${record.id} replaces ${list}, which needs a confirmation`, ...warnings].join('; ')
-      throw workflowFailure('CONFIRM_MISMATCH', message, {
-        object: digest,
-        next: `if these are the systems to restore: holdfast set restore ${set} ${record.id} --confirm ${digest}`,
-        details: { fingerprint: digest, targets },
-      })
+    const record = await control.findSet({ set, recoverySet: input.recoverySet })
+    const preview = async (): Promise<Preview> => {
+      const { targets, digest } = await identifyTargets(set, record)
+      return {
+        action: `Restore the recovery set ${record.id} over these systems`,
+        loss: ['All data that these systems have now.', 'NO SAFETY BACKUP of this data is taken.'],
+        notes: record.warnings,
+        details: targets.map(({ source, fingerprint }) => `${source}: ${fingerprint}`),
+        fingerprint: digest,
+      }
     }
-
-    run.phase('restore')
-    const members: RecoveredMember[] = []
-    for (const member of record.members) {
-      const fingerprint = targets.find(({ source }) => source === member.source)?.fingerprint
-      // No safety backup is needed: the target systems are new, and the operator has confirmed their fingerprints.
-      const inPlace = { target: 'in-place', safetyBackup: false, confirm: fingerprint, to: findPlanned(member.source)?.to } as const
-      members.push(await restoreMember(run, member, members, { requestedBy, ...(fingerprint !== NEW_INSTANCE_FINGERPRINT && inPlace) }))
-    }
-
-    const failed = members.filter(({ problem }) => problem !== undefined)
-    const problems = failed.map(({ source, problem }) => `${source} was not restored: ${problem}`)
-    if (record.members.some(({ source, required }) => required && failed.some((member) => member.source === source)))
-      throw workflowFailure('SET_INCOMPLETE', [...problems, ...warnings].join('; '), {
-        object: record.id,
-        // A new backup of the set would become the newest set, although the restored systems may be incomplete.
-        next: 'fix the reported problem, then restore only the failed source: docs/total-loss.md; do not back up the set before that',
-        details: { members },
-      })
-    run.warn(...warnings, ...problems, ...members.flatMap((member) => member.warnings.map((warning) => `${member.source}: ${warning}`)))
-    return { set, recoverySet: record.id, members, seconds: (Date.now() - started) / 1000, warnings: run.warnings }
+    const confirm = input.confirm || (await awaitConfirmation(run, input, preview)).fingerprint
+    const lock = { resources: [`set/${set}`], operation: 'restore' as const, wait: true, description: `recovery of the set ${set}` }
+    return withLocks(run, lock, () => restoreSet(run, { ...input, confirm }, record))
   },
 })
+
+async function restoreSet(run: Run, { set, confirm, requestedBy }: ParsedInput<'recoverSite'>, record: SetLookupResult) {
+  const started = Date.now()
+  const { warnings = [] } = record
+  const { targets, digest, findPlanned } = await identifyTargets(set, record)
+  if (confirm !== digest) {
+    const list = targets.map(({ source, fingerprint }) => `${source}: ${fingerprint}`).join('; ')
+    const message = [`The confirmation ${confirm} is not valid for restoring ${record.id} over ${list}`, ...warnings].join('; ')
+    throw workflowFailure('CONFIRM_MISMATCH', message, { object: digest, next: `holdfast set restore ${set} ${record.id}` })
+  }
+
+  run.phase('restore')
+  run.passPointOfNoReturn()
+  const members: RecoveredMember[] = []
+  for (const member of record.members) {
+    const fingerprint = targets.find(({ source }) => source === member.source)?.fingerprint
+    // No safety backup is needed: the target systems are new, and the operator has confirmed their fingerprints.
+    const inPlace = { target: 'in-place', safetyBackup: false, confirm: fingerprint, to: findPlanned(member.source)?.to } as const
+    members.push(await restoreMember(run, member, members, { requestedBy, ...(fingerprint !== NEW_INSTANCE_FINGERPRINT && inPlace) }))
+  }
+
+  const failed = members.filter(({ problem }) => problem !== undefined)
+  const problems = failed.map(({ source, problem }) => `${source} was not restored: ${problem}`)
+  if (record.members.some(({ source, required }) => required && failed.some((member) => member.source === source)))
+    throw workflowFailure('SET_INCOMPLETE', [...problems, ...warnings].join('; '), {
+      object: record.id,
+      // A new backup of the set would become the newest set, although the restored systems may be incomplete.
+      next: 'fix the reported problem, then restore only the failed source: docs/total-loss.md; do not back up the set before that',
+      details: { members },
+    })
+  run.warn(...warnings, ...problems, ...members.flatMap((member) => member.warnings.map((warning) => `${member.source}: ${warning}`)))
+  return { set, recoverySet: record.id, members, seconds: (Date.now() - started) / 1000, warnings: run.warnings }
+}
+
+/** Identifies the systems that restoring a recovery set would overwrite. `digest` is the fingerprint of the set and all these systems. */
+async function identifyTargets(set: string, record: SetLookupResult) {
+  const plan = await control.planSet({ set, restored: true })
+  const findPlanned = (source: string) => plan.members.find(({ name }) => name === source)
+  const backedUp = record.members.filter(({ id }) => id !== undefined)
+  const targets = await Promise.all(backedUp.map(({ source }) => identifyTarget(source, findPlanned(source))))
+  const { digest } = await control.computeConfirmationDigest({ recoverySet: record.id, targets })
+  return { targets, digest, findPlanned }
+}
 
 /**
  * Returns the fingerprint of the live system that restoring `source` will overwrite. The operator enters this identifier to confirm the

@@ -85,7 +85,7 @@ async function replicateTo({ run, worker, source, retrieve, summaries }: Replica
   const { to } = target
   const warn = (...warnings: (string | undefined)[]) => run.warn(...warnings.map((warning) => warning && `${to}: ${warning}`))
   const warnOnFailure = (prefix: string) => tolerate(({ message }) => warn(`${prefix}: ${message}`))
-  run.phase(`replicate to ${to}`)
+  run.phase('replicas')
   run.setStep(to, 'running')
   const {
     points,

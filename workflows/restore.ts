@@ -2,17 +2,21 @@
 import { workflowInfo } from '@temporalio/workflow'
 import type { ResolvedSource } from '../activities/backup/backup.ts'
 import type { SourceDependents } from '../activities/restore/applications.ts'
+import type { ResolvedPoint } from '../activities/restore/resolve-point.ts'
+import { findGreaterLoss, type ItemsAtRisk, type Preview } from '../src/contract/decisions.ts'
 import type { ParsedInput, RestoreInputOptions } from '../src/contract/inputs.ts'
 import type { RestoreReport } from '../src/contract/results.ts'
+import { formatBytes } from '../src/core/format.ts'
 import { formatInPlaceCommand } from '../src/core/shell.ts'
 import { prepareStandbyForRestore } from './failover-steps/standby-during-restore.ts'
 import { cleanupWorker, control, dataWorker, rollbackWorker } from './lib/activity-options.ts'
 import { describeMissingRecord } from './lib/audit.ts'
+import { awaitConfirmation } from './lib/await-decision.ts'
 import { defineWorkflow, runChild } from './lib/define-workflow.ts'
 import { rootFailure, toErrorCode, tolerate, workflowFailure } from './lib/failure.ts'
 import { withLocks } from './lib/with-locks.ts'
 import { type PointLocation, withReplicaFallback } from './lib/retry-on-replica.ts'
-import { requireReadable, withLocksAndRetrieval } from './lib/await-retrieval.ts'
+import { requireReadable, withLocksAndRetrieval, withRetrieval } from './lib/await-retrieval.ts'
 import { type Run, unlessEmpty } from './lib/run-state.ts'
 
 type RestoreInput = ParsedInput<'restore'>
@@ -21,12 +25,14 @@ interface RestoreJob extends ResolvedSource {
   run: Run
   input: RestoreInput
   options?: RestoreInputOptions
+  /** The items at risk in the preview that a person confirmed, if any. */
+  shown?: ItemsAtRisk
 }
 
 /**
  * Checks a backup (recovery point) and restores it, either to a new instance or in place, over the live data.
  *
- * A restore in place stops the applications that use the data, backs up the live data, and prepares the restored data. Its last major step,
+ * Without `confirm`, a restore in place first shows a preview and waits for a confirmation. It then stops the applications that use the data, backs up the live data, and prepares the restored data. Its last major step,
  * the commit step, replaces the live data. A failure before that step is rolled back.
  *
  * @throws CONFIRM_MISMATCH if, for a restore in place, `confirm` is not the identifier (fingerprint) of the system to be overwritten.
@@ -34,24 +40,54 @@ interface RestoreJob extends ResolvedSource {
  */
 export const restore = defineWorkflow('restore', {
   kind: ({ target }) => `restore ${target}`,
-  async execute(input, run) {
-    const { source } = input
-    const inPlace = input.target === 'in-place'
+  async execute(request, run) {
+    const { source } = request
+    const inPlace = request.target === 'in-place'
+    const { input, shown } = inPlace && !request.confirm ? await confirmRestore(run, request) : { input: request, shown: undefined }
     const lock = { operation: 'restore', wait: true, description: `restore of ${source}` } as const
     // A restore in place also locks the source, which blocks concurrent backups.
     const resources = inPlace ? [`points/${source}`, `source/${source}`] : [`points/${source}`]
     const report = await withLocksAndRetrieval(run, { ...lock, resources }, async (recoveryPoint = input.recoveryPoint) => {
       const resolved = await control.resolveSource({ source, repositoryOnly: !inPlace, inPlace })
-      const job = { ...resolved, run, input: { ...input, recoveryPoint }, options: collectRestoreOptions(input) }
+      const job = { ...resolved, run, input: { ...input, recoveryPoint }, options: collectRestoreOptions(input), shown }
       if (!inPlace) return restoreToNewInstance(job)
       if (job.group === undefined) return restoreInPlace(job)
       return withLocks(run, { ...lock, resources: [`group/${job.group}`] }, () => restoreInPlace(job))
     }).catch((error: unknown) => {
-      throw addConfirmCommand(error, input)
+      throw suggestPreview(error, input)
     })
     return { ...report, notes: unlessEmpty(run.notes), warnings: unlessEmpty(run.warnings) }
   },
 })
+
+/** Waits until a person confirms a restore in place. Returns the input with the recovery point and the fingerprint that the person saw. */
+async function confirmRestore(run: Run, input: RestoreInput) {
+  const { source, safetyBackup, credentials } = input
+  const options = collectRestoreOptions(input)
+  let selected: ResolvedPoint | undefined
+  const preview = async (retrievedId = input.recoveryPoint): Promise<Preview> => {
+    const { host } = await control.resolveSource({ source, repositoryOnly: false, inPlace: true })
+    const isRefresh = selected !== undefined
+    // `latest` is resolved only once, so that a later backup of the broken data cannot become the recovery point.
+    selected ??= await selectPoint(run, { ...input, recoveryPoint: retrievedId })
+    const { id } = selected
+    const point = { source, id, repository: selected.repository, isFixed: input.repository !== undefined }
+    const { result } = await withReplicaFallback(run, point, (repository) =>
+      dataWorker(host, 'restore').previewRestore({ source, id, repository, options, credentials, safetyBackup, isRefresh }, id),
+    )
+    return { ...result, notes: [...run.warnings, ...run.notes, ...(result.notes ?? [])] }
+  }
+  const { fingerprint, atRisk } = await awaitConfirmation(run, input, () => withRetrieval(run, preview))
+  return { input: { ...input, recoveryPoint: selected?.id ?? input.recoveryPoint, confirm: fingerprint }, shown: atRisk }
+}
+
+async function selectPoint(run: Run, { source, recoveryPoint, repository }: RestoreInput): Promise<ResolvedPoint> {
+  const selected = await control.resolvePoint({ source, recoveryPoint, usable: true, repository })
+  await requireReadable({ source, ...selected })
+  run.warn(selected.fallbackWarning, ...(selected.warnings ?? []))
+  if (selected.note) run.notes.push(selected.note)
+  return selected
+}
 
 async function restoreToNewInstance(job: RestoreJob): Promise<RestoreReport> {
   const { point } = await selectAndCheckPoint(job)
@@ -70,10 +106,14 @@ async function restoreInPlace(job: RestoreJob): Promise<RestoreReport> {
   const safetyBackup = input.safetyBackup ? await takeSafetyBackup(job, point.id) : undefined
   const { report, staged, instance } = await stageRestore(job, point)
 
+  await requireNoGreaterLoss(job, { id: point.id, repository: report.repository })
+
   await standby?.fence()
   run.phase('commit')
+  // The rollback actions stay registered, because they undo a commit that fails part-way.
+  run.view.isIrreversible = true
   const commit = { source, id: point.id, repository: report.repository, instance, options, credentials, confirm, staged }
-  const committed = await worker.commitRestore(commit, fingerprint)
+  const committed = await run.step('replace the live data', () => worker.commitRestore(commit, fingerprint))
   standby?.markCommitted()
   run.warn(...(committed.warnings ?? []))
   run.notes.push(...(committed.notes ?? []))
@@ -92,22 +132,23 @@ async function restoreInPlace(job: RestoreJob): Promise<RestoreReport> {
  * as intact if every object has the expected size and checksum.
  */
 async function selectAndCheckPoint({ run, input, options, host }: RestoreJob) {
-  const { source, recoveryPoint, target, confirm } = input
+  const { source, target, confirm } = input
   const { workflowId, runId } = workflowInfo()
   const worker = dataWorker(host, 'restore')
-  const selected = await control.resolvePoint({ source, recoveryPoint, usable: true, repository: input.repository })
-  await requireReadable({ source, ...selected })
-  run.warn(selected.fallbackWarning, ...(selected.warnings ?? []))
-  if (selected.note) run.notes.push(selected.note)
+  const selected = await selectPoint(run, input)
   const { id } = selected
   const point = { source, id, isFixed: input.repository !== undefined }
 
   run.phase('check')
+  run.setStep('check the request', 'running', id)
   const checked = await withReplicaFallback(run, { ...point, repository: selected.repository }, (repository) =>
     worker.checkRestore({ source, id, repository, target, confirm, options, credentials: input.credentials }, id),
   )
 
+  run.setStep('check the request', 'done', id)
+
   run.phase('verify')
+  run.setStep('check the stored objects', 'running')
   const { result: verification, repository } = await withReplicaFallback(
     run,
     { ...point, repository: checked.repository },
@@ -116,6 +157,7 @@ async function selectAndCheckPoint({ run, input, options, host }: RestoreJob) {
   )
   const { ok, failures, notRecorded } = verification
   if (!ok) throw workflowFailure('INTEGRITY', `Cannot restore ${id}: ${failures.join('; ')}`, { object: id })
+  run.setStep('check the stored objects', 'done')
   run.warn(describeMissingRecord(verification))
   // The safety backup goes to the same repository as that record. Refusing here keeps the dependent applications running.
   if (notRecorded && repository === undefined && target === 'in-place' && input.safetyBackup)
@@ -137,6 +179,7 @@ async function stageRestore(
   const cleanup = target === 'in-place' ? 'rollBackRestore' : 'discardInstance'
   run.phase('restore')
   run.onRollback(cleanup, () => cleanupWorker(host)[cleanup](step))
+  run.setStep('restore the data', 'running')
   let attempts = 0
   const { result, repository } = await withReplicaFallback(run, point, async (repository) => {
     // Cleans up through the new repository, because the failed one may be unable to provide the manifest.
@@ -147,9 +190,26 @@ async function stageRestore(
     return dataWorker(host, 'restore').stageRestore({ ...step, target, relatedTables }, `${id} ${target}`)
   })
   const { staged, warnings = [], notes = [], ...report } = result
+  run.setStep('restore the data', 'done', formatBytes(report.bytes))
   run.warn(...warnings)
   run.notes.push(...notes)
   return { report: { ...report, repository }, staged, instance: step.instance }
+}
+
+/**
+ * Compares the live data once more if no safety backup protects it, because waiting for locks and staging can take hours.
+ *
+ * @throws CONFIRM_MISMATCH if the commit would destroy items that the confirmed preview did not show.
+ */
+async function requireNoGreaterLoss({ input, options, host, shown }: RestoreJob, point: { id: string; repository?: string }) {
+  if (!shown || shown.isBackedUp) return
+  const atRisk = await dataWorker(host, 'restore').listItemsAtRisk(
+    { source: input.source, ...point, options, credentials: input.credentials },
+    point.id,
+  )
+  const problem = findGreaterLoss({ atRisk: shown }, { atRisk })
+  if (problem)
+    throw workflowFailure('CONFIRM_MISMATCH', `Nothing was replaced: since the confirmation, ${problem}`, { object: input.source })
 }
 
 /** Returns the restore options of the input, or undefined if none is set. */
@@ -195,7 +255,8 @@ async function runStepAfterCommit(run: Run, name: string, action: () => Promise<
 async function takeSafetyBackup({ run, input }: RestoreJob, id: string): Promise<string> {
   run.phase('safety backup')
   const description = `before the restore of ${id} by ${input.requestedBy}`
-  const backup = await runChild('backup', 'safety', { source: input.source, kind: 'pre_restore', description }).catch(
+  const backUp = () => runChild('backup', 'safety', { source: input.source, kind: 'pre_restore', description })
+  const backup = await run.step('safety backup', backUp, { describe: ({ id }) => id }).catch(
     tolerate((failure) => {
       throw safetyBackupError(input, id, failure)
     }),
@@ -216,11 +277,9 @@ function safetyBackupError(input: RestoreInput, id: string, cause: { code: strin
   })
 }
 
-/** Extends an error about a missing confirmation with the full command that confirms the restore. Returns other errors unchanged. */
-function addConfirmCommand(error: unknown, input: RestoreInput): unknown {
-  const { reason, details } = rootFailure(error)
-  const { fingerprint, confirms } = details
-  if (fingerprint === undefined || !confirms) return error
-  const command = formatInPlaceCommand({ ...input, recoveryPoint: confirms.recoveryPoint, confirm: fingerprint })
-  return workflowFailure('CONFIRM_MISMATCH', reason, { next: `if ${confirms.condition}: ${command}`, details })
+/** Adds the command that shows a new preview to an error about a wrong confirmation. Returns other errors unchanged. */
+function suggestPreview(error: unknown, input: RestoreInput): unknown {
+  const { code, reason, details } = rootFailure(error)
+  if (code !== 'CONFIRM_MISMATCH') return error
+  return workflowFailure(code, reason, { next: formatInPlaceCommand({ ...input, confirm: undefined }), details })
 }

@@ -55,9 +55,10 @@ async function verifyPoint(run: Run, input: ParsedInput<'verifyRestore'>): Promi
       throw error
     }
   }
-  run.setStep('verifyPoint', 'running', id)
   const point = { source, id, repository: selected.repository, isFixed: input.repository !== undefined }
-  const { result, repository } = await withReplicaFallback(run, point, verifyIn, findRepositoryDamage)
+  const { result, repository } = await run.step('verifyPoint', () => withReplicaFallback(run, point, verifyIn, findRepositoryDamage), {
+    detail: id,
+  })
   run.setStep('verifyPoint', result.ok ? 'done' : 'failed', `${result.passed} of ${result.checks} checks`)
   run.warn(describeMissingRecord(result))
   return { ...result, repository, warnings: unlessEmpty(run.warnings) }

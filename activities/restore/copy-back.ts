@@ -2,16 +2,18 @@
 import { readFile, writeFile } from 'node:fs/promises'
 import { join } from 'node:path'
 import { isPostgres, type SourceConfig } from '../../src/config/schema.ts'
+import type { Preview } from '../../src/contract/decisions.ts'
 import type { CopyBackInput } from '../../src/contract/inputs.ts'
 import type { CopyBackResult, LostDependents, RestoredTable } from '../../src/contract/results.ts'
 import type { Manifest } from '../../src/core/records.ts'
-import { copyTablesBack } from '../../src/table-restore/copy-tables.ts'
+import { copyTablesBack, notRestoredError } from '../../src/table-restore/copy-tables.ts'
 import { previewTables, type TablesPreview } from '../../src/table-restore/preview.ts'
 import { listReferencingTables } from '../../src/table-restore/related-tables.ts'
 import { withLiveSession } from '../../src/table-restore/sessions.ts'
 import { formatCopyBackCommand } from '../../src/core/shell.ts'
 import { errors } from '../../src/core/errors.ts'
-import { withProgress } from '../runtime/heartbeat-context.ts'
+import { withContext, withProgress } from '../runtime/heartbeat-context.ts'
+import { describeCopyBackPreview } from './describe-preview.ts'
 import { instanceDir } from './instance-dirs.ts'
 import { type Services, getSourceConfig } from '../runtime/services.ts'
 
@@ -32,16 +34,22 @@ const getTableSuffix = (instance: string): string => instance.replace(/^(?:pitr|
 /** Creates the activity that copies tables from a restored database into the live database. */
 export function createCopyBackActivities(services: Services) {
   return {
+    /** Compares the restored tables with the live tables, and describes what a copy-back would change now. */
+    previewCopyBack: withContext(async (input: CopyBackInput, { signal }): Promise<Preview> => {
+      const { source, instance, credentials } = input
+      const { config, metadata } = await openInstance(services, source, instance)
+      const restored = { restored: metadata.connection, restoredTables: metadata.restoredTables, binDir: config.binDir }
+      const live = () => services.liveConnection(source, { credentials })
+      const preview = await previewTables({ ...restored, live, suffix: getTableSuffix(instance), signal }, input.tables)
+      const hasNoRows = ({ name }: { name: string }) => metadata.restoredTables?.includes(name) === false
+      const missing = preview.unknown[0] ?? preview.tables.find(hasNoRows)?.name
+      if (missing !== undefined) throw notRestoredError(missing)
+      return describeCopyBackPreview(input, preview)
+    }),
+
     async copyBack({ source, instance, tables, into, dependents, triggers, credentials }: CopyBackInput): Promise<CopyBackResult> {
       return withProgress(async ({ signal, runId, requireCurrent, onProgress }) => {
-        const dir = instanceDir(services, source, instance)
-        const config = getSourceConfig(services.config, source)
-        const metadata = JSON.parse(await readFile(join(dir, METADATA_FILE), 'utf8').catch(() => '{}')) as InstanceMetadata
-        if (!isPostgres(config) || metadata.source !== source)
-          throw errors.inputInvalid(`Cannot copy back from ${instance}: it is not a restored PostgreSQL database of ${source}`, {
-            object: instance,
-            next: 'use the command that the restore printed',
-          })
+        const { dir, config, metadata } = await openInstance(services, source, instance)
         onProgress({ phase: 'copy back' })
         const copied = await copyTablesBack({
           restored: metadata.connection,
@@ -64,6 +72,18 @@ export function createCopyBackActivities(services: Services) {
 }
 /** The activity that copies tables from a restored database into the live database. */
 export type CopyBackActivities = ReturnType<typeof createCopyBackActivities>
+
+async function openInstance(services: Services, source: string, instance: string) {
+  const dir = instanceDir(services, source, instance)
+  const config = getSourceConfig(services.config, source)
+  const metadata = JSON.parse(await readFile(join(dir, METADATA_FILE), 'utf8').catch(() => '{}')) as InstanceMetadata
+  if (!isPostgres(config) || metadata.source !== source)
+    throw errors.inputInvalid(`Cannot copy back from ${instance}: it is not a restored PostgreSQL database of ${source}`, {
+      object: instance,
+      next: 'use the command that the restore printed',
+    })
+  return { dir, config, metadata }
+}
 
 interface RestoredInstance {
   source: string

@@ -1,14 +1,15 @@
 /** Activities that restore a recovery point to a new instance, or in place by staging and committing it. */
 import type { RestoreAccess } from '../../src/config/restore-credentials.ts'
 import { type Config, isPostgres, type SourceConfig } from '../../src/config/schema.ts'
+import type { ItemsAtRisk, Preview } from '../../src/contract/decisions.ts'
 import type { RestoreReport } from '../../src/contract/results.ts'
 import { errors } from '../../src/core/errors.ts'
-import { withOmissions } from '../../src/drivers/kit/confirm-in-place.ts'
 import type { InPlaceCommitResult } from '../../src/drivers/driver.ts'
 import type { DriverRestoreOptions } from '../../src/drivers/job.ts'
 import { type SourceDependents, listSourceDependents } from './applications.ts'
 import { getActivityHost, type AttemptContext, withContext } from '../runtime/heartbeat-context.ts'
 import { listRelatedTables, prepareCopyBack } from './copy-back.ts'
+import { describeRestorePreview, listItemsAtRisk } from './describe-preview.ts'
 import { instanceDir, withAttemptInstance } from './instance-dirs.ts'
 import { markPointIfDamaged } from './mark-damaged-point.ts'
 import { trySwitchWal } from './point-in-time.ts'
@@ -42,6 +43,8 @@ export function createRestoreActivities(services: Services) {
     return { inPlace: await requireInPlaceSupport(services, step), request }
   }
   return {
+    ...createPreviewActivities(services),
+
     /**
      * Validates a restore request before anything changes. For a restore in place, also checks that the operator confirmed the right
      * system.
@@ -60,9 +63,7 @@ export function createRestoreActivities(services: Services) {
         }
         // Without a WAL switch, a target from a few seconds ago would be refused as out of range.
         if (options.to !== undefined) await trySwitchWal(services, source)
-        await inPlace.check(request, confirm).catch((error: unknown) => {
-          throw withOmissions(error, request.manifest)
-        })
+        await inPlace.check(request, confirm)
         const all = listSourceDependents(config, source)
         const dependents = all && inPlace.restoresProjections(options) ? { ...all, projections: [] } : all
         return { fingerprint: confirm, dependents, postChecks: inPlace.postChecks.map(({ name }) => name) }
@@ -104,6 +105,30 @@ export function createRestoreActivities(services: Services) {
     runPostCheck: withContext(async ({ name, ...access }: RestoreAccess & { source: string; name: string }, context) => {
       const { postChecks } = await requireInPlaceSupport(services, access)
       await postChecks.find((check) => check.name === name)?.run(context)
+    }),
+  }
+}
+
+/** Creates the activities that compare a recovery point with the live data. They change no live data. */
+function createPreviewActivities(services: Services) {
+  return {
+    /** Validates a restore in place, and describes what it would replace. */
+    previewRestore: withContext(
+      async (input: RestorePointRef & { safetyBackup: boolean; isRefresh: boolean }, context): Promise<Preview> => {
+        const { source, safetyBackup, isRefresh, options = {} } = input
+        if (options.tables) requireTableRestoreSupport(getSourceConfig(services.config, source), source, 'in-place')
+        const inPlace = await requireInPlaceSupport(services, input)
+        const request = await openPoint(services, context, input)
+        // Only once, because each switch makes the server archive a WAL segment.
+        if (options.to !== undefined && !isRefresh) await trySwitchWal(services, source)
+        return describeRestorePreview({ manifest: request.manifest, options, safetyBackup, ...(await inPlace.preview(request)) })
+      },
+    ),
+
+    /** Lists the live items that a restore in place without a safety backup would overwrite or remove now. */
+    listItemsAtRisk: withContext(async (input: RestorePointRef, context): Promise<ItemsAtRisk | undefined> => {
+      const { diff } = await requireInPlaceSupport(services, input)
+      return diff && listItemsAtRisk(await diff(await openPoint(services, context, input)), false)
     }),
   }
 }

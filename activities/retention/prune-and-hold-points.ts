@@ -22,6 +22,9 @@ import { createWalPruneActivities, getPitrWindow, readPointInventory } from './p
 import { withProgress } from '../runtime/heartbeat-context.ts'
 import { createStorageClassActivities, getTransitions } from './move-storage-class.ts'
 import { getSourceConfig, type RepositoryDriver, resolveRepositoryName, type Services } from '../runtime/services.ts'
+import type { Preview } from '../../src/contract/decisions.ts'
+import { formatBytes, formatDuration, plural } from '../../src/core/format.ts'
+import { printable } from '../../src/core/omissions.ts'
 import { pointHeldError, pointNeededError } from '../../src/repository/catalog/delete.ts'
 
 type HoldRequest = Pick<Hold, 'source' | 'id' | 'held' | 'actor' | 'reason' | 'at'> & { repository?: string; acceptShrink?: boolean }
@@ -48,18 +51,26 @@ export function createRetentionActivities(services: Services) {
      */
     async checkDeletable({ source, id, repository }: { source: string; id: string; repository?: string }): Promise<{ label?: string }> {
       const points = await (await openCatalog(source, repository)).listPoints(source)
-      const point = points.find((candidate) => candidate.id === id)
-      if (!point) throw errors.notFound(`${source} has no recovery point "${id}"`, { object: id, next: `holdfast point list ${source}` })
-      const dependents = points.filter(({ parents }) => parents.includes(id)).map((dependent) => dependent.id)
-      if (dependents.length > 0) throw pointNeededError(id, dependents)
-      refuseIfShrinkHold('delete', source, id, points)
-      if (point.held) throw pointHeldError(source, id)
-      if (point.verified && points.filter(({ verified }) => verified).length === 1)
-        throw errors.pointProtected(`Cannot delete ${id}: it is the last verified recovery point of ${source}`, {
-          object: id,
-          next: `take and verify another one first: holdfast backup ${source} --verify full`,
-        })
-      return { label: point.label }
+      return { label: requireDeletable(source, id, points).label }
+    },
+
+    /** Describes the deletion of a recovery point. Throws the same errors as `checkDeletable`. */
+    async previewDeletion({ source, id, repository }: { source: string; id: string; repository?: string }): Promise<Preview> {
+      const points = await (await openCatalog(source, repository)).listPoints(source)
+      const { createdAt, storedBytes, verified, description } = requireDeletable(source, id, points)
+      const age = formatDuration((Date.now() - Date.parse(createdAt)) / 1000)
+      const others = points.filter((point) => point.id !== id)
+      return {
+        action: `Delete the recovery point ${id} of ${source} from the repository ${resolveRepositoryName(config, source, repository)}`,
+        loss: [
+          `This ${verified ? 'verified' : 'unverified'} backup of ${formatBytes(storedBytes)}, taken ${age} ago. This cannot be undone.`,
+        ],
+        notes: [
+          ...(description ? [`Its description: ${printable(description)}`] : []),
+          `The repository keeps ${plural(others.length, 'other recovery point')} of ${source} (${others.filter((point) => point.verified).length} verified).`,
+        ],
+        fingerprint: id,
+      }
     },
 
     /**
@@ -131,6 +142,21 @@ export function createRetentionActivities(services: Services) {
       await catalog.addHold({ format: 'holdfast/v1', type: 'hold', ...hold })
     },
   }
+}
+
+function requireDeletable(source: string, id: string, points: readonly PointSummary[]): PointSummary {
+  const point = points.find((candidate) => candidate.id === id)
+  if (!point) throw errors.notFound(`${source} has no recovery point "${id}"`, { object: id, next: `holdfast point list ${source}` })
+  const dependents = points.filter(({ parents }) => parents.includes(id)).map((dependent) => dependent.id)
+  if (dependents.length > 0) throw pointNeededError(id, dependents)
+  refuseIfShrinkHold('delete', source, id, points)
+  if (point.held) throw pointHeldError(source, id)
+  if (point.verified && points.filter(({ verified }) => verified).length === 1)
+    throw errors.pointProtected(`Cannot delete ${id}: it is the last verified recovery point of ${source}`, {
+      object: id,
+      next: `take and verify another one first: holdfast backup ${source} --verify full`,
+    })
+  return point
 }
 
 function refuseIfShrinkHold(action: string, source: string, id: string, points: readonly PointSummary[]): void {

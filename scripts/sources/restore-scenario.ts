@@ -2,7 +2,6 @@
 import { ApplicationFailure } from '@temporalio/common'
 import type { WorkflowInput, WorkflowType } from '../../src/contract/inputs.ts'
 import type { WorkflowResult } from '../../src/contract/results.ts'
-import type { FailureParts } from '../../src/core/errors.ts'
 import type { SampleSource } from './sample.ts'
 
 export interface RestoreScenarioResult {
@@ -41,17 +40,19 @@ export async function runRestoreScenario(run: WorkflowRunner, source: string, sa
 
 /**
  * Returns the identifier (fingerprint) of the live system, which a restore requires as confirmation before it overwrites the data. Starts
- * the restore without a confirmation, and reads the fingerprint from the resulting error.
+ * the restore with a wrong confirmation, and reads the fingerprint from the resulting error.
  */
 async function fetchTargetFingerprint(run: WorkflowRunner, input: WorkflowInput<'restore'>): Promise<string> {
-  const failure = await run('restore', input).then(
+  const failure = await run('restore', { ...input, confirm: 'unknown' }).then(
     () => undefined,
     (error: unknown) => error,
   )
   for (let at = failure; at instanceof Error; at = at.cause as Error) {
     const [details] = at instanceof ApplicationFailure ? (at.details ?? []) : []
-    const { fingerprint } = (details as FailureParts | undefined) ?? {}
+    const { fingerprint } = (details as { fingerprint?: string } | undefined) ?? {}
     if (fingerprint) return fingerprint
   }
-  throw new Error(`${input.source}: an unconfirmed restore in place did not fail with the target's fingerprint`, { cause: failure })
+  throw new Error(`${input.source}: a restore in place with a wrong confirmation did not fail with the target's fingerprint`, {
+    cause: failure,
+  })
 }

@@ -5,7 +5,7 @@ import { InvalidArgumentError, Option } from 'commander'
 import type { Catalog } from '../repository/catalog/catalog.ts'
 import { loadConfig } from '../config/load.ts'
 import type { Config } from '../config/schema.ts'
-import { errors } from '../core/errors.ts'
+import { errors, EXIT } from '../core/errors.ts'
 import { quoteShellArg } from '../core/shell.ts'
 import type { Source } from '../drivers/source.ts'
 import type { Store } from '../repository/stores/store.ts'
@@ -64,30 +64,36 @@ export interface CommandContext {
   wiring: CliWiring
   options: { config: string; json: boolean }
   output: CommandOutput
+  /** The value of `--by`, if the command has that option. */
+  actor?: string
   /** True if the run finished, but an optional part failed. The command then exits with code 3 (degraded). */
   isDegraded?: boolean
 }
 
-/** Thrown if the user stops following a run. The run continues. */
-export class Detached extends Error {
-  readonly workflowId: string
+/** Ends a command before its run has ended, with a normal result on stdout instead of an error. */
+export class EarlyExit extends Error {
+  readonly exitCode: number
+  /** The result for `--json`. */
+  readonly value: object
+  readonly lines: string[]
 
-  constructor(workflowId: string) {
-    super(`${workflowId} continues`)
-    this.workflowId = workflowId
+  constructor(exitCode: number, value: object, lines: string[]) {
+    super(lines.join('\n'))
+    this.exitCode = exitCode
+    this.value = value
+    this.lines = lines
   }
+}
 
-  /** Returns the message, as JSON and as text, that tells the user how to watch or stop the detached run. */
-  answer(): { value: object; lines: string[] } {
-    const { workflowId } = this
+/** Thrown if the user stops following a run. The run continues, and the output says how to watch or stop it. */
+export class Detached extends EarlyExit {
+  constructor(workflowId: string) {
     const follow = `holdfast run follow ${quoteShellArg(workflowId)}`
     const stop = /^(failover|failback|rebuild-standby)\//.test(workflowId)
       ? `holdfast run abort ${workflowId} --reason <text>`
       : `holdfast run cancel ${workflowId}`
-    return {
-      value: { workflowId, detached: true, follow, stop },
-      lines: [`${workflowId} continues in the background`, `to watch it: ${follow}`, `to stop it:  ${stop}`],
-    }
+    const lines = [`${workflowId} continues in the background`, `to watch it: ${follow}`, `to stop it:  ${stop}`]
+    super(EXIT.cancelled, { workflowId, detached: true, follow, stop }, lines)
   }
 }
 

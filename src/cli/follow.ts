@@ -7,8 +7,10 @@ import { messageOf } from '../core/errors.ts'
 import { isRetentionDegraded } from '../core/retention-policy.ts'
 import { startRun, validateWorkflowInput } from '../temporal/runs/control.ts'
 import { formatProgress, readActivityProgress } from '../temporal/runs/describe.ts'
+import { formatDecision } from '../temporal/runs/format-decision.ts'
 import { formatWorkflowResult, type Lines } from '../temporal/runs/format.ts'
-import { type CommandContext, Detached, withTemporalClient } from './context.ts'
+import { askForConfirmation } from './confirm.ts'
+import { type CommandContext, Detached, getCurrentUser, withTemporalClient } from './context.ts'
 import type { CommandOutput } from './output.ts'
 
 const POLL_INTERVAL_MS = 500
@@ -56,7 +58,8 @@ async function withStartedRun<R>(
 ): Promise<R> {
   // Validate before connecting, so that invalid input is reported even if Temporal is down.
   validateWorkflowInput(type, input)
-  return withTemporalClient(context, async (client) => use(await startRun(client, type, input)))
+  const startedBy = context.actor ?? getCurrentUser()
+  return withTemporalClient(context, async (client) => use(await startRun(client, type, input, { startedBy })))
 }
 
 /**
@@ -64,9 +67,10 @@ async function withStartedRun<R>(
  * run ended as degraded.
  *
  * @throws Detached if the process receives SIGINT or SIGTERM first.
+ * @throws EarlyExit if the run needs a confirmation and does not get it.
  */
 export async function followRun<T>(context: CommandContext, handle: WorkflowHandle): Promise<T> {
-  const result = await showProgressUntilEnd(context.output, handle)
+  const result = await showProgressUntilEnd(context, handle)
   const { recordMissing, outcome } = (result ?? {}) as Partial<RunCompletion>
   if (recordMissing !== undefined) context.output.note(`The run finished, but its audit record could not be written: ${recordMissing}`)
   // The retention workflow returns an array with one report per source.
@@ -74,11 +78,14 @@ export async function followRun<T>(context: CommandContext, handle: WorkflowHand
   return result as T
 }
 
-async function showProgressUntilEnd(output: CommandOutput, handle: WorkflowHandle): Promise<unknown> {
+async function showProgressUntilEnd(context: CommandContext, handle: WorkflowHandle): Promise<unknown> {
+  const { output } = context
   const requests = new AbortController()
   const stopped = Promise.withResolvers<undefined>()
   let hasEnded = false
   let isInterrupted = false
+  // Identifies the request for approval that was printed last.
+  let shownExpiry: string | undefined
   const onEnd = () => {
     hasEnded = true
     stopped.resolve(undefined)
@@ -94,7 +101,10 @@ async function showProgressUntilEnd(output: CommandOutput, handle: WorkflowHandl
     while (!hasEnded && !isInterrupted) {
       const view = await Promise.race([queryRunView(handle, requests.signal), stopped.promise])
       if (view === 'no worker') output.settled('No worker has picked up the run yet. To start one: holdfast worker')
+      else if (view?.decision?.kind === 'confirmation' && !hasEnded) await askForConfirmation(context, handle, view.decision)
       else if (view && !hasEnded) {
+        if (view.decision && view.decision.expiresAt !== shownExpiry) output.note(formatDecision(view.decision).join('\n'))
+        shownExpiry = view.decision?.expiresAt
         const progress = await fetchProgressText(handle, output.live)
         showFinishedSteps(output, view)
         output.progress([formatRunPhase(view), progress].filter(Boolean).join(': '))
@@ -151,6 +161,7 @@ export function formatStep({ name, status, seconds, detail }: StepView): string 
 
 /** Formats the current phase of a run, or the approval or event that it waits for. */
 export function formatRunPhase(view: RunView): string {
+  if (view.decision?.kind === 'confirmation') return 'waiting for a confirmation'
   if (view.awaiting) return `waiting for you: ${view.awaiting.subject}: ${view.awaiting.reason} (${view.awaiting.actions.join(', ')})`
   if (view.phase === 'approval' && view.plan) {
     return `approval: plan ${view.plan.hash}: ${view.plan.text.join('; ')} (${view.plan.approvals.length} of ${view.plan.requiredApprovals})`

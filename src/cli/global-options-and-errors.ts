@@ -11,7 +11,7 @@ import { VERSION } from '../core/version.ts'
 import { formatWorkflowResult, type Lines } from '../temporal/runs/format.ts'
 import { createFailure, type Failure } from '../temporal/runs/plain-failure.ts'
 import { getExitCodeOffset } from './argv.ts'
-import { type CliWiring, type CommandContext, Detached } from './context.ts'
+import { type CliWiring, type CommandContext, EarlyExit } from './context.ts'
 import { createOutput, type Streams } from './output.ts'
 
 /** The description of each exit code. Scripts rely on these codes. */
@@ -25,6 +25,7 @@ export const EXIT_MEANINGS: Record<keyof typeof EXIT, string> = {
   notFound: 'not found',
   integrity: 'an integrity check or a verification failed',
   unreachable: 'a server is unreachable',
+  unconfirmed: 'nothing was changed: the request waits for a confirmation, was declined, or expired',
   cancelled: 'cancelled, or detached with Ctrl-C while the run continues',
 }
 
@@ -88,7 +89,7 @@ export function buildProgram(groups: CommandGroups, wiring: CliWiring, streams?:
   const program: CliCommand = new CliCommand('holdfast', async (handler, values) => {
     const { config, json } = program.opts()
     const options = { config: config || process.env['HOLDFAST_CONFIG'] || DEFAULT_CONFIG_FILE, json }
-    const context: CommandContext = { wiring, options, output: createOutput(json, streams) }
+    const context: CommandContext = { wiring, options, output: createOutput(json, streams), actor: values['requestedBy'] }
     exitCode = (await handler(context, values)) || (context.isDegraded ? EXIT.degraded : EXIT.ok)
   })
   const exitCodes = Object.entries(EXIT).map(([name, code]) => `  ${String(code).padStart(3)}  ${EXIT_MEANINGS[name as keyof typeof EXIT]}`)
@@ -112,10 +113,9 @@ export function buildProgram(groups: CommandGroups, wiring: CliWiring, streams?:
         // Commander also throws after it has printed the help or the version.
         if (error instanceof CommanderError && error.exitCode === 0) return EXIT.ok
         const output = createOutput(args.includes('--json'), streams)
-        if (error instanceof Detached) {
-          const { value, lines } = error.answer()
-          output.result(value, lines)
-          return EXIT.cancelled
+        if (error instanceof EarlyExit) {
+          output.result(error.value, error.lines)
+          return error.exitCode
         }
         const failure = await toFailure(error, program)
         failure.exitCode += getExitCodeOffset(args)

@@ -87,9 +87,6 @@ export const FAILOVER_PHASES = ['detect', 'approval', 'fence', 'drain', 'promote
 /** Duration of each phase, in seconds. */
 export type PhaseDurations = Record<(typeof FAILOVER_PHASES)[number], number>
 
-/** The name of the failover phase that tests a write on the new primary. Notifications count this phase as downtime. */
-export const FIRST_WRITE_PHASE = 'first successful write'
-
 /** The result of moving the primary to the other site. */
 export interface SwitchReport {
   group: string

@@ -26,6 +26,11 @@ const credentials = z
   )
   .optional()
   .describe("privileged login for this run instead of restore.connection: a file in the worker's credentials folder, like ${file:orders}")
+/** The fields of a request that a person may have to confirm. */
+const confirmable = {
+  reason: reason.optional().describe('why the run is started; shown to the person who confirms it, and stored in the audit log'),
+  confirmWithinSeconds: z.number().int().min(1).max(86_400).default(3600).describe('how long the run waits for a confirmation'),
+}
 const schemaVersion = z.union([z.string().min(1), z.number()])
 
 const TIME = 'write a time with its offset, like 2026-01-15T12:00:00+01:00'
@@ -107,14 +112,15 @@ export const WORKFLOWS = {
     example: { source: 'orders', depth: 'full' },
   },
   restore: {
-    description: 'Restore a recovery point to a new instance, or in place with confirm',
+    description: 'Restore a recovery point to a new instance, or in place after a confirmation',
     schema: z.strictObject({
       source,
       recoveryPoint: pointRef,
       requestedBy: person,
       target: z.enum(['new-instance', 'in-place']).default('new-instance'),
       repository,
-      confirm: z.string().optional().describe('restore in place: the fingerprint of the live system that is replaced'),
+      confirm: z.string().optional().describe('restore in place without a preview: the fingerprint of the live system that is replaced'),
+      ...confirmable,
       credentials,
       safetyBackup: z.boolean().default(true).describe('false: do not back up the live system before it is replaced'),
       parts: z.array(z.string().min(1)).min(1).optional().describe('restore only these parts of the recovery point'),
@@ -157,6 +163,8 @@ export const WORKFLOWS = {
           .describe('recreate the views, foreign keys and other objects that were dropped with the tables; only: do not copy the tables'),
         triggers: z.boolean().default(true).describe('false: fire no triggers and check no foreign keys; needs a superuser'),
         credentials,
+        review: z.boolean().default(false).describe('show the changes, and wait for a confirmation; ignored with into'),
+        ...confirmable,
         requestedBy: person,
       })
       .refine(({ into, tables }) => into === undefined || tables.length === 1, {
@@ -174,7 +182,8 @@ export const WORKFLOWS = {
         .optional()
         .describe('the id of a recovery set, like 20251018_214530_everything; by default the newest complete one'),
       requestedBy: person,
-      confirm: z.string().optional().describe('the confirmation digest, which a run without confirm reports'),
+      confirm: z.string().optional().describe('restore without a preview: the fingerprint that an earlier preview showed'),
+      ...confirmable,
     }),
     example: { set: 'everything', requestedBy: 'ana' },
   },
@@ -267,7 +276,8 @@ export const WORKFLOWS = {
       source,
       recoveryPoint: pointRef,
       repository,
-      confirm: z.string().describe('repeat the id of the recovery point'),
+      confirm: z.string().optional().describe('delete without a preview: repeat the id of the recovery point'),
+      ...confirmable,
       requestedBy: person.default('unknown'),
     }),
     example: { source: 'orders', recoveryPoint: '20251018_214530_manual', confirm: '20251018_214530_manual' },
@@ -323,6 +333,6 @@ export type WorkflowInput<T extends WorkflowType> = z.input<(typeof WORKFLOWS)[T
 /** The input of a workflow after validation, with its defaults applied. */
 export type ParsedInput<T extends WorkflowType> = z.output<(typeof WORKFLOWS)[T]['schema']>
 /** The input of the workflow that copies tables from a restored instance back into the live database, and of its activity. */
-export type CopyBackInput = ParsedInput<'copyBack'>
+export type CopyBackInput = Omit<ParsedInput<'copyBack'>, 'review' | keyof typeof confirmable>
 /** The restore options that are passed to the driver: which parts, the destination, the mode and the replay target. */
 export type RestoreInputOptions = Pick<ParsedInput<'restore'>, 'parts' | 'tables' | 'into' | 'mode' | 'to' | 'toSequence'>

@@ -1,6 +1,8 @@
 /** Updates, queries and signals that the CLI, the web UI and running workflows exchange. */
 import { defineQuery, defineSignal, defineUpdate } from '@temporalio/workflow'
 import { z } from 'zod'
+import type { PendingDecision } from './decisions.ts'
+import type { RunPhase } from './search-attributes.ts'
 
 export const actionInput = z.strictObject({ actor: z.string().min(1), reason: z.string().min(1) })
 const approveInput = actionInput.extend({ planHash: z.string().min(1) })
@@ -39,25 +41,30 @@ export const UPDATES = {
   attestFenced: { schema: attestInput, description: 'confirm with a second person that an unreachable host accepts no writes' },
 } as const
 
-export type StepStatus = 'waiting' | 'running' | 'done' | 'failed' | 'skipped' | 'undone'
+/** `stopped` is the status of a step that was running when its run was cancelled or ended. */
+export type StepStatus = 'waiting' | 'running' | 'done' | 'failed' | 'stopped' | 'skipped' | 'undone'
 /** One step of a run, as operators see it. */
 export interface StepView {
   name: string
   status: StepStatus
+  /** The start of the step (ISO 8601). Absent for a step that never ran. */
+  startedAt?: string
   seconds?: number
   detail?: string
 }
 
 /** The progress of a run, which the CLI polls with `viewQuery`. */
 export interface RunView {
-  phase: string
+  phase: RunPhase
   steps: StepView[]
   paused: boolean
   /** The run that holds a lock for which this run is waiting. */
   blockedBy?: string
   /** The decision that the run needs from an operator, if any: the step, the reason and the available actions. */
   awaiting?: { subject: string; reason: string; actions: string[] }
-  plan?: { hash: string; text: string[]; approvals: string[]; requiredApprovals: number; expiresAt?: string }
+  /** The request that waits for a confirmation or an approval, if any. */
+  decision?: PendingDecision
+  plan?: { hash: string; text: string[]; approvals: string[]; requiredApprovals: number }
   log: { at: string; actor: string; action: string; reason: string; refused?: string }[]
   /** True once the run has passed its point of no return, such as the promotion of a standby, and can no longer be aborted. */
   isIrreversible: boolean

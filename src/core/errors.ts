@@ -25,6 +25,7 @@ export const EXIT = {
   notFound: 6,
   integrity: 7,
   unreachable: 8,
+  unconfirmed: 9,
   cancelled: 130,
 } as const
 
@@ -87,11 +88,8 @@ export const ERRORS = {
   TARGET_OUT_OF_RANGE: entry(false, EXIT.refused, 'choose a target inside the recovery window: holdfast status --window'),
   TARGET_NOT_REACHED: entry(false, EXIT.integrity, 'choose an earlier target, or "latest"'),
   TARGET_AMBIGUOUS: entry(false, EXIT.usage, 'specify the timeline with --timeline'),
-  CONFIRM_MISMATCH: entry(
-    false,
-    EXIT.refused,
-    'review the data that would be replaced, then repeat the command with --confirm and the reported fingerprint',
-  ),
+  CONFIRM_MISMATCH: entry(false, EXIT.refused, 'repeat the command without --confirm, and review what it would change'),
+  CONFIRM_EXPIRED: entry(false, EXIT.unconfirmed, 'start the request again, and confirm it before it expires'),
   SET_INCOMPLETE: entry(
     false,
     EXIT.failed,
@@ -243,13 +241,6 @@ export interface FailureParts {
   reason?: string
   object?: string | undefined
   next?: string | undefined
-  /** The value that the operator must pass with `--confirm`. Only set if the operation was refused for lack of confirmation. */
-  fingerprint?: string
-  /**
-   * Set if an operation was refused because it needs `--confirm`. `recoveryPoint` identifies the backup that would be restored, and
-   * `condition` is a sentence that states what the operator agrees to by confirming.
-   */
-  confirms?: { recoveryPoint: string; condition: string }
 }
 
 /**

@@ -48,7 +48,7 @@ const toGroupKey = ({ cause, reason }: OmissionReason): string => `${cause} ${re
  * Escapes control characters and shortens long text. Item names come from the source, and must not forge an output line or control a
  * terminal.
  */
-function printable(text: string): string {
+export function printable(text: string): string {
   const escaped = text.replace(/\p{Cc}/gu, (character) => `\\x${character.charCodeAt(0).toString(16).padStart(2, '0')}`)
   if (escaped.length <= MAX_TEXT_LENGTH) return escaped
   // Keep the end too, because it contains the file name of a path or the cause of an error.

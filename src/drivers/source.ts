@@ -9,9 +9,9 @@ import { createSilentContext, type DriverContext } from '../core/progress.ts'
 import type { Manifest } from '../core/records.ts'
 import type { ArtifactSink } from '../repository/stream/artifact-sink.ts'
 import type { ArtifactSource } from '../repository/stream/artifact-source.ts'
-import type { ConfirmedJob, Driver, InPlace, RestoreOption } from './driver.ts'
+import type { ConfirmedJob, Driver, InPlace, LiveTarget, RestoreOption } from './driver.ts'
 import type { BackupRequest, DriverRestoreOptions, Job, ReplayStopTarget, RestoredInstance, SourceContext, VerifyJob } from './job.ts'
-import { requireConfirmed, withDiff } from './kit/confirm-in-place.ts'
+import { requireConfirmed } from './kit/confirm-in-place.ts'
 import { requireFreeSpace } from './kit/free-space.ts'
 import { createMarkedDir, ensureMarkedDir, removeMarkedDir, requireMarkedDir } from './kit/scratch-dir.ts'
 import { removeServerDir } from './kit/scratch-server.ts'
@@ -124,10 +124,21 @@ function openInPlace<C extends { driver: string }>(source: SourceContext<C>, dri
       runStep({ ...request, dir: '' }, confirm, async (job) => {
         refuseUnsupportedOptions(source, driver, job.options, true)
         await inPlace.check?.(job)
-        if (await inPlace.isResuming?.(job)) return
-        await job.requireConfirmed().catch(async (error: unknown) => {
-          throw diff && !inPlace.isDiffExpensive ? await withDiff(error, () => diff(job)) : error
-        })
+        if (!(await inPlace.isResuming?.(job))) await job.requireConfirmed()
+      }),
+    /**
+     * Checks the options and the preconditions, and returns the live target and the changes that the restore would make. If the driver
+     * could compare the data but did not, `difference` is the reason.
+     */
+    preview: (request: Omit<InPlaceRequest, 'dir'>) =>
+      runStep({ ...request, dir: '' }, '', async (job) => {
+        refuseUnsupportedOptions(source, driver, job.options, true)
+        // A driver that checks the confirmation itself describes the target in more detail than `identify`.
+        const described: (LiveTarget | undefined)[] = []
+        await inPlace.check?.({ ...job, requireConfirmed: async (target) => void described.push(target) })
+        const target = described[0] ?? (await inPlace.identify(job, job.options))
+        if (!inPlace.isDiffExpensive) return { target, difference: await diff?.(job).catch(messageOf) }
+        return { target, difference: `comparing takes long. To list them, run holdfast point diff ${source.source} ${job.manifest.id}` }
       }),
     diff: diff && ((request: Omit<InPlaceRequest, 'dir'>) => runStep({ ...request, dir: '' }, '', diff)),
     async stage(request: InPlaceRequest) {

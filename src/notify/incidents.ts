@@ -1,11 +1,12 @@
 /** Derives incidents from the health verdict, failovers, runs and delivery failures. Performs no I/O. */
 import type { Config } from '../config/schema.ts'
-import { FIRST_WRITE_PHASE } from '../contract/failover.ts'
 import type { IncidentKind, IncidentText } from '../contract/notify.ts'
+import type { RunPhase } from '../contract/search-attributes.ts'
 import { formatLocalTime, getLocalTimeZone, plural } from '../core/format.ts'
 import { quoteShellArg } from '../core/shell.ts'
+import { runPagePath } from '../server/urls.ts'
 import { runName } from '../temporal/runs/format.ts'
-import { type GroupOverview, SWITCH_WORKFLOWS } from '../status/failover-groups.ts'
+import { type GroupOverview, isAwaitingConfirmation, SWITCH_WORKFLOWS } from '../status/failover-groups.ts'
 import { REASONS, type HealthReason, formatReasonTitle, type SourceOverview, type Overview } from '../status/health.ts'
 import type { RunListing } from '../temporal/runs/describe.ts'
 import { failedRuns, getRunSeriesKey, isManualRun } from '../status/failed-runs.ts'
@@ -41,15 +42,15 @@ export function groupIncidents(overview: Overview, { failoverGroups }: Config, r
 }
 
 /** The phases of a failover and of a failback in which clients may be unable to write. */
-const INTERRUPTING_PHASES: Record<string, readonly string[]> = {
-  failover: ['fence', 'drain', 'promote', 'traffic', FIRST_WRITE_PHASE],
+const INTERRUPTING_PHASES: Record<string, readonly RunPhase[]> = {
+  failover: ['fence', 'drain', 'promote', 'traffic', 'first successful write'],
   // A failback fences and rebuilds the old primary site while the current primary keeps serving.
-  failback: ['drain', 'promote', 'traffic', FIRST_WRITE_PHASE],
+  failback: ['drain', 'promote', 'traffic', 'first successful write'],
 }
-const CHECK_PHASES = ['starting', 'readiness']
-const PREPARATION_PHASES = [...CHECK_PHASES, 'approval']
+const CHECK_PHASES: readonly RunPhase[] = ['starting', 'readiness']
+const PREPARATION_PHASES: readonly RunPhase[] = [...CHECK_PHASES, 'approval']
 
-const isInterrupting = ({ type, phase = '' }: RunListing): boolean => INTERRUPTING_PHASES[type]?.includes(phase) ?? false
+const isInterrupting = ({ type, phase = 'starting' }: RunListing): boolean => INTERRUPTING_PHASES[type]?.includes(phase) ?? false
 /**
  * Returns true if a failover or failback may have left the database unable to accept writes: the run ended unsuccessfully in a phase that
  * interrupts writes, and the failover group has not been checked since.
@@ -78,7 +79,7 @@ function operatorSwitchIncidents(run: RunListing, status: GroupOverview, { waiti
   if (waitingRun) {
     const summary = `${name} is waiting for an operator: ${waitingRun.text.join('; ') || 'see its details'}`
     const impact = 'It continues after an operator decides.'
-    return [{ ...base, state: 'waiting', text: { summary, impact, commands: waitingRun.commands } }]
+    return [{ ...base, state: 'waiting', text: { summary, impact, commands: waitingRun.commands, path: runPagePath(workflowId).slice(1) } }]
   }
   // Too early to report: the run may still be refused, or wait for approval.
   if (run.phase === undefined || CHECK_PHASES.includes(run.phase)) return []
@@ -161,10 +162,10 @@ function describeSourceImpact({ verified, points, shrink }: SourceOverview): str
 /** The error message or result summary of each finished run, by workflow ID. */
 export type RunSummaries = ReadonlyMap<string, string>
 
-/** Returns an incident for each run that waits for an operator, except failovers and failbacks. */
+/** Returns an incident for each run that waits for an operator, except failovers, failbacks and requests that wait for a confirmation. */
 export function waitingIncidents({ waiting }: Pick<Overview, 'waiting'>): Incident[] {
   return waiting
-    .filter(({ run }) => !SWITCH_WORKFLOWS.includes(run.type))
+    .filter(({ run }) => !SWITCH_WORKFLOWS.includes(run.type) && !isAwaitingConfirmation(run))
     .map(({ run, text, commands }) => ({
       id: `waiting/${run.workflowId}`,
       kind: 'waiting',

@@ -111,13 +111,33 @@ export const pointResponse = z
 
 export const runListResponse = z.object({ runs: z.array(runListing), before: cursor }).describe('One page of runs')
 
+const decision = z.object({
+  kind: z.enum(['confirmation', 'approval']),
+  requestedBy: text,
+  reason: text.optional(),
+  expiresAt: isoTime,
+  notice: text.optional().describe('why the last confirmation was not applied, or why the preview is out of date'),
+  preview: z.object({
+    number: z.number().describe('the value of "preview" in a confirmation'),
+    computedAt: isoTime,
+    action: text,
+    loss: names,
+    notes: names.optional(),
+    details: names.optional(),
+    fingerprint: text.optional(),
+  }),
+})
+
 const runView = z.object({
   phase: text,
-  steps: z.array(z.object({ name: text, status: text, seconds: z.number().optional(), detail: text.optional() })),
+  steps: z.array(
+    z.object({ name: text, status: text, startedAt: isoTime.optional(), seconds: z.number().optional(), detail: text.optional() }),
+  ),
   paused: z.boolean(),
   isIrreversible: z.boolean(),
   blockedBy: text.optional().describe('the run that holds a lock for which this run waits'),
   awaiting: z.object({ subject: text, reason: text, actions: names }).optional(),
+  decision: decision.optional().describe('the request, if the run waits for a confirmation or an approval'),
   plan: z.object({ hash: text, text: names, approvals: names, requiredApprovals: z.number() }).optional(),
   log: z.array(z.object({ at: isoTime, actor: text, action: text, reason: text, refused: text.optional() })),
 })
@@ -127,9 +147,10 @@ export const runResponse = z
     ...runFields,
     status: text.describe('the status in Temporal, such as RUNNING, COMPLETED or FAILED'),
     input: z.record(text, z.unknown()).optional(),
+    origin: z.object({ startedBy: text, reason: text, schedule: text, parent: text }).partial().optional(),
     result: z.unknown().optional().describe('the result of the workflow, which depends on its type'),
     failure: z.object({ code: text, message: text, next: text, object: text.nullable() }).optional(),
-    progress: z.array(z.object({ phase: text, bytes: z.number(), totalBytes: z.number() }).partial()).optional(),
+    progress: z.array(z.object({ phase: text, bytes: z.number(), totalBytes: z.number(), secondsLeft: z.number() }).partial()).optional(),
     view: runView.optional(),
     viewProblem: text.optional().describe('why "view" is missing; usually no worker answered'),
   })

@@ -4,17 +4,18 @@ import type { Client } from '@temporalio/client'
 import type { FastifyInstance, FastifyReply } from 'fastify'
 import type { ZodTypeProvider } from 'fastify-type-provider-zod'
 import { z } from 'zod'
-import { requireRole, roleToStart, roleToUpdate, type UpdateName, type Principal } from './roles.ts'
+import { requireRole, requireRoleToConfirm, roleToStart, roleToUpdate, type UpdateName, type Principal } from './roles.ts'
 import { authenticateToken, readTokens } from './tokens.ts'
 import { getConfigEntry } from '../config/lookup.ts'
+import { confirmationInput } from '../contract/decisions.ts'
 import { WORKFLOWS, type WorkflowType } from '../contract/inputs.ts'
 import { UPDATES } from '../contract/updates-and-signals.ts'
 import { SEARCH_ATTRIBUTES } from '../contract/search-attributes.ts'
 import { POINT_KINDS } from '../contract/queues-and-roles.ts'
 import { errors } from '../core/errors.ts'
 import { newestFirst } from '../core/select-point.ts'
-import { describeRun, type RunListing } from '../temporal/runs/describe.ts'
-import { cancelRun, updateRun } from '../temporal/runs/control.ts'
+import { describeRun, describeRunNow, type RunListing } from '../temporal/runs/describe.ts'
+import { cancelRun, confirmRun, updateRun } from '../temporal/runs/control.ts'
 import { openPoint, listRecoveryPoints } from '../status/list-points.ts'
 import { listRuns, VISIBLE_RUNS_QUERY } from '../status/read-temporal.ts'
 import { runApiPath, toKebabCase } from './urls.ts'
@@ -151,7 +152,7 @@ function addRunRoutes(server: FastifyInstance, { client, config }: Pick<WebConte
     params: runParamsSchema,
     response: { 200: responses.runResponse },
   }
-  api.get('/api/v1/runs/:run', { schema: show }, async ({ params: { run } }) => describeRun(await client(), run))
+  api.get('/api/v1/runs/:run', { schema: show }, async ({ params: { run } }) => describeRunNow(await client(), run))
 
   const events = {
     tags: RUN_TAGS,
@@ -174,6 +175,18 @@ function addRunRoutes(server: FastifyInstance, { client, config }: Pick<WebConte
   api.post('/api/v1/runs/:run/cancel', { schema: cancel, config: { role: 'operator' } }, async ({ params: { run } }, reply) => {
     await cancelRun(await client(), run)
     return reply.code(202).send({ run, cancelRequested: true })
+  })
+
+  const confirm = {
+    tags: RUN_TAGS,
+    summary: 'Confirm a waiting restore in place, copy-back or deletion; needs the role that may start it',
+    params: runParamsSchema,
+    body: confirmationInput.omit({ actor: true }),
+    response: { 200: responses.updateResponse },
+  }
+  api.post('/api/v1/runs/:run/confirm', { schema: confirm, config: { role: 'operator' } }, async ({ params: { run }, body, person }) => {
+    await confirmRun(await client(), run, { ...body, actor: person.name }, (type) => requireRoleToConfirm(person, type))
+    return { accepted: true as const, message: 'the run continues, or asks again if more would be lost than the preview showed' }
   })
 
   for (const update of Object.keys(UPDATES) as UpdateName[]) {

@@ -1,6 +1,6 @@
 /** Exports the overview as Prometheus metrics. Users' alert rules depend on the metric names. */
 import { Gauge, Registry } from 'prom-client'
-import { type GroupOverview, isGroupReady } from '../status/failover-groups.ts'
+import { type GroupOverview, isAwaitingConfirmation, isGroupReady } from '../status/failover-groups.ts'
 import type { Health, Overview, SourceOverview } from '../status/health.ts'
 
 /** Maps each health state to its value in the metrics `holdfast_health` and `holdfast_source_health`. Only 5 is healthy. */
@@ -89,7 +89,11 @@ export async function renderMetrics(overview: Overview): Promise<{ contentType: 
   const help = '1 for each reason why the installation is not healthy'
   const reasons = new Gauge({ name: 'holdfast_health_reason', help, labelNames: ['reason', 'subject'], registers: [registry] })
   for (const { code, subject = '' } of overview.reasons) reasons.set({ reason: code, subject }, 1)
-  single('holdfast_runs_waiting', 'Number of runs that are waiting for an operator', overview.waiting.length)
+  single(
+    'holdfast_runs_waiting',
+    'Number of runs that are waiting for an operator',
+    overview.waiting.filter(({ run }) => !isAwaitingConfirmation(run)).length,
+  )
   const problems = overview.problems.length + Object.keys(overview.unreachable).length
   single('holdfast_repository_problems', 'Number of untrusted records and unreachable repositories', problems)
   single('holdfast_temporal_up', '1 if Temporal is reachable, else 0', overview.temporal === undefined ? 1 : 0)

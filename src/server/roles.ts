@@ -42,3 +42,9 @@ export function requireRole(person: Principal, needed: Role, action: string): vo
     next: `ask a user with that role, or create a token: holdfast token create --name <name> --role ${needed}`,
   })
 }
+
+/** Throws PERMISSION_DENIED unless the user may start a workflow of this type, and is not an agent. */
+export function requireRoleToConfirm(person: Principal, type: WorkflowType): void {
+  if (person.agent) throw errors.permissionDenied('An agent cannot confirm a request', { object: person.name, next: 'ask a person' })
+  requireRole(person, roleToStart(type), 'confirm this request')
+}

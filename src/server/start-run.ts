@@ -23,11 +23,15 @@ export async function startRunAs(
   fields: Record<string, unknown>,
   idempotencyKey?: string,
 ): Promise<WorkflowHandle> {
-  const actors = ACTOR_FIELDS.filter((field) => field in WORKFLOWS[type].schema.shape).map((field) => [field, person.name])
+  const startedBy = person.agent ? `${person.name} (agent)` : person.name
+  const actors = ACTOR_FIELDS.filter((field) => field in WORKFLOWS[type].schema.shape).map((field) => [field, startedBy])
   const input = { ...fields, ...Object.fromEntries(actors) }
   validateWorkflowInput(type, input)
   requireConfiguredNames(config, type, input)
-  return startRun(await client(), type, input, { idempotencyKey: idempotencyKey && JSON.stringify([person.name, idempotencyKey]) })
+  return startRun(await client(), type, input, {
+    startedBy,
+    idempotencyKey: idempotencyKey && JSON.stringify([person.name, idempotencyKey]),
+  })
 }
 
 function requireConfiguredNames(config: Config, type: WorkflowType, input: Record<string, unknown>): void {

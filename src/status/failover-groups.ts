@@ -2,6 +2,7 @@
 import type { FailoverPlan } from '../contract/failover.ts'
 import type { RunView } from '../contract/updates-and-signals.ts'
 import { quoteShellArg } from '../core/shell.ts'
+import { formatConfirmCommand, summarizeDecision } from '../temporal/runs/format-decision.ts'
 import type { RunListing } from '../temporal/runs/describe.ts'
 
 /** A finished failover or failback. The sites `from` and `to` and the approvals are set only if the run succeeded. */
@@ -102,13 +103,18 @@ export interface WaitingRun {
   commands: string[]
 }
 
+/** True for a destructive request that waits for its confirmation. That is a normal step of the request, and not an incident. */
+export const isAwaitingConfirmation = ({ outcome, phase }: RunListing): boolean => outcome === 'waiting' && phase === 'confirmation'
+
 export function describeWaitingRun(run: RunListing, view?: RunView): WaitingRun {
   const id = quoteShellArg(run.workflowId)
   const statusCommand = `holdfast run show ${id}`
-  if (view?.awaiting) return { run, text: [`${view.awaiting.subject}: ${view.awaiting.reason}`], commands: [statusCommand] }
+  const request = view?.decision ? summarizeDecision(view.decision) : []
+  if (view?.decision?.kind === 'confirmation') return { run, text: request, commands: [formatConfirmCommand(run.workflowId)] }
+  if (view?.awaiting) return { run, text: [`${view.awaiting.subject}: ${view.awaiting.reason}`, ...request], commands: [statusCommand] }
   if (!view?.plan) return { run, text: [], commands: [statusCommand] }
   const { text, hash, approvals, requiredApprovals } = view.plan
   const approved = approvals.length > 0 ? [`Approved by ${approvals.join(', ')}; ${requiredApprovals} needed`] : []
   const commands = [`holdfast run approve ${id} --plan ${hash} --reason <text>`, `holdfast run reject ${id} --reason <text>`]
-  return { run, text: [...text, ...approved], commands }
+  return { run, text: [...request, ...(view.decision?.preview.details ?? text), ...approved], commands }
 }

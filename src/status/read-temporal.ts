@@ -4,7 +4,7 @@ import type { Config } from '../config/schema.ts'
 import { WORKFLOWS } from '../contract/inputs.ts'
 import { viewQuery } from '../contract/updates-and-signals.ts'
 import type { WorkflowResult } from '../contract/results.ts'
-import { SEARCH_ATTRIBUTES } from '../contract/search-attributes.ts'
+import { type RunPhase, SEARCH_ATTRIBUTES } from '../contract/search-attributes.ts'
 import { HoldfastError, messageOf } from '../core/errors.ts'
 import { buildGroupOverview, describeWaitingRun, isCompletedReadinessCheck, isEndedSwitch, type LastSwitch } from './failover-groups.ts'
 import { findLastKeyCheck } from './key-check.ts'
@@ -128,7 +128,7 @@ export async function listRuns({ workflow }: Client, query: string, limit: numbe
 /** Converts an entry of a Temporal listing. */
 export function toRunListing({ workflowId, type, status, startTime, closeTime, typedSearchAttributes }: WorkflowExecutionInfo): RunListing {
   const subject = typedSearchAttributes.get(SEARCH_ATTRIBUTES.source) ?? typedSearchAttributes.get(SEARCH_ATTRIBUTES.group)
-  const phase = typedSearchAttributes.get(SEARCH_ATTRIBUTES.phase)
+  const phase = typedSearchAttributes.get(SEARCH_ATTRIBUTES.phase) as RunPhase | undefined
   return {
     workflowId,
     type,
@@ -140,7 +140,7 @@ export function toRunListing({ workflowId, type, status, startTime, closeTime, t
   }
 }
 
-function deriveOutcome(status: string, reportedOutcome?: string, phase?: string): RunListing['outcome'] {
+function deriveOutcome(status: string, reportedOutcome?: string, phase?: RunPhase): RunListing['outcome'] {
   if (status === 'RUNNING') return reportedOutcome === 'awaiting-operator' || phase === 'approval' ? 'waiting' : 'running'
   if (status === 'COMPLETED') return reportedOutcome === 'degraded' ? 'degraded' : 'success'
   if (reportedOutcome === 'skipped') return 'skipped'

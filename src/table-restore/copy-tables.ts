@@ -66,16 +66,19 @@ async function copyTables(sessions: TableRestoreSessions, options: CopyTablesOpt
   return { ...copied, ...describeDependents(lost, options) }
 }
 
+/** Builds the error for a table whose rows are not in the restored instance. */
+export const notRestoredError = (name: string) =>
+  errors.notFound(`Cannot copy ${name} back: this instance does not have its rows`, {
+    object: name,
+    next: 'choose a table that the restore listed, or restore this table with --table',
+  })
+
 /** Resolves the table names, removes duplicates, and sorts each table after the tables that it references. */
 async function resolveTables(restored: Client, { tables: names, restoredTables }: CopyTablesOptions): Promise<TableInfo[]> {
   const found = new Map<string, TableInfo>()
   for (const name of names) {
     const table = await findTable(restored, name)
-    if (!table || restoredTables?.includes(table.name) === false)
-      throw errors.notFound(`Cannot copy ${name} back: this instance does not have its rows`, {
-        object: name,
-        next: 'choose a table that the restore listed, or restore this table with --table',
-      })
+    if (!table || restoredTables?.includes(table.name) === false) throw notRestoredError(name)
     found.set(table.name, table)
   }
   for (const { tree } of [...found.values()]) for (const part of tree.slice(1)) found.delete(part)

@@ -27,15 +27,18 @@ import { describeTree, fillTree } from '../support/files/tree.ts'
 useFolder()
 
 describe('a restore in place', () => {
-  it('requires the fingerprint of the current folder, and lists the changes in the refusal', async () => {
+  it('requires the fingerprint of the current folder, and lists the changes in the preview', async () => {
     await put('a')
     const manifest = await take()
     await put('a', 'other')
     const check = live().check(requestFor(manifest), '')
     const error = await check.catch((caught: unknown) => caught)
     const fingerprint = await live().fingerprint(contextFor())
-    expect(error).toMatchObject({ code: 'CONFIRM_MISMATCH', details: { fingerprint, difference: { changed: 1 } } })
-    expect((error as Error).message).toContain('~ a  (5 bytes instead of 1)')
+    expect(error).toMatchObject({ code: 'CONFIRM_MISMATCH', details: { fingerprint } })
+    expect(await live().preview(requestFor(manifest))).toMatchObject({
+      target: { fingerprint },
+      difference: { changed: 1, changes: [{ change: 'changed', name: 'a', reason: '5 bytes instead of 1' }] },
+    })
     await rename(root, `${root}-old`)
     await mkdir(root)
     await expect(live().check(requestFor(manifest), fingerprint)).rejects.toMatchObject({ code: 'CONFIRM_MISMATCH' })

@@ -3,8 +3,8 @@ import { readFile, utimes } from 'node:fs/promises'
 import { createServer } from 'node:net'
 import { join } from 'node:path'
 import { expect, it } from 'vitest'
+import { describeRestorePreview } from '../../activities/restore/describe-preview.ts'
 import { createOmissions, excludedBy, isDegrading, omissionLines } from '../../src/core/omissions.ts'
-import { withOmissions } from '../../src/drivers/kit/confirm-in-place.ts'
 import { contextFor } from '../conformance/driver.ts'
 import { diff, driverOf, live, put, requestFor, restoreOver, root, take, text, useFolder } from '../support/files/in-place.ts'
 
@@ -55,12 +55,10 @@ it('a restore in place keeps a copy of a file that it overwrites, even if the so
 it('the request for confirmation names the omissions', async () => {
   await put('pitch.key')
   const manifest = await take()
-  const refusal = await live()
-    .check(requestFor(manifest), '')
-    .catch((error: unknown) => withOmissions(error, manifest))
-  expect(refusal).toMatchObject({
-    message: expect.stringContaining('pitch.key'),
-    details: { fingerprint: await live().fingerprint(contextFor()) },
+  const facts = await live().preview(requestFor(manifest))
+  expect(describeRestorePreview({ manifest, options: {}, safetyBackup: true, ...facts })).toMatchObject({
+    notes: expect.arrayContaining([expect.stringContaining('pitch.key')]),
+    fingerprint: await live().fingerprint(contextFor()),
   })
 })
 

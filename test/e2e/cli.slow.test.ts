@@ -297,7 +297,7 @@ describe('recovery point commands', { timeout: 300_000 }, () => {
   })
 
   it('restore --in-place requires the fingerprint', async () => {
-    expect(await refused('restore', LOGICAL, '--in-place')).toMatchObject({ code: 'CONFIRM_MISMATCH', exitCode: 4 })
+    expect(await refused('restore', LOGICAL, '--in-place', '--confirm', 'other')).toMatchObject({ code: 'CONFIRM_MISMATCH', exitCode: 4 })
   })
 })
 

@@ -107,9 +107,9 @@ it('backup, show, the restore confirmation, the web UI, the API and MCP all name
   const backup = await cli('backup', 'docs')
   expect(backup).toMatchObject({ code: 3, stdout: named })
   const id = /Recovery point (\S+):/.exec(backup.stdout)?.[1] ?? ''
-  const [shown, refused] = await Promise.all([cli('point', 'show', 'docs', id), cli('restore', 'docs', id, '--in-place')])
+  const [shown, preview] = await Promise.all([cli('point', 'show', 'docs', id), cli('restore', 'docs', id, '--in-place')])
   expect(shown.stdout).toEqual(named)
-  expect(refused.stderr).toEqual(named)
+  expect(preview).toMatchObject({ code: 9, stdout: named })
 
   const config = await loadConfig(await configOf('docs'))
   const headers = { authorization: `Bearer ${await createToken(config.access.tokensFile, { name: 'vi', role: 'viewer' })}` }

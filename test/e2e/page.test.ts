@@ -53,6 +53,7 @@ describe('the web UI', () => {
     await op.getByRole('button', { name: 'Restore', exact: true }).click()
     await op.getByText('public.orders: The table is missing from the live database').waitFor({ timeout: 120_000 })
     await op.getByRole('button', { name: 'Copy back' }).click()
+    await op.getByRole('button', { name: 'Yes, copy it back' }).click({ timeout: 60_000 })
     await op.getByText('created public.orders with 1000 rows').waitFor({ timeout: 120_000 })
     expect(await cluster.query('select count(*)::int as rows from orders', 'shop')).toEqual([{ rows: 1000 }])
     await op.getByRole('button', { name: 'Discard the new instance' }).click()
@@ -65,7 +66,7 @@ describe('the web UI', () => {
     await op.getByRole('radio', { name: /^In place/ }).check()
     await op.getByRole('button', { name: 'Restore', exact: true }).click()
     await op.getByRole('button', { name: 'Yes, replace it' }).click({ timeout: 60_000 })
-    await op.getByText(/safety backup/).waitFor({ timeout: 120_000 })
+    await op.getByText(/^safety backup \d/).waitFor({ timeout: 120_000 })
     expect(await cluster.query('select count(*)::int as rows from orders', 'shop')).toEqual([{ rows: 1000 }])
   })
 

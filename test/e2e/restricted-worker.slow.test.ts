@@ -94,7 +94,7 @@ describe.skipIf(process.getuid?.() !== 0)('a worker without CAP_SYS_PTRACE', () 
   async function expectRecoveryWithoutWrites(source: string, cause: RegExp, exitCode: number): Promise<void> {
     expect(await cli('verify', source)).toMatchObject(notRecorded(cause))
     await query('update public.orders set n = 8')
-    const confirm = /--confirm '?([^\s']+)/.exec((await cli('restore', source, '--in-place')).output)?.[1] ?? ''
+    const confirm = /Fingerprint: (\S+)/.exec((await cli('restore', source, '--in-place')).output)?.[1] ?? ''
     const inPlace = ['restore', source, '--in-place', '--confirm', confirm]
     expect(await cli(...inPlace)).toMatchObject({ code: exitCode, output: expect.stringContaining('--no-safety-backup') })
     expect(await query('table public.orders')).toEqual([{ n: 8 }])

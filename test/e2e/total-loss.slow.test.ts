@@ -8,7 +8,7 @@ import { createAccessibleTempDir } from '../../scripts/toolbox/postgres.ts'
 import { type S3Server, startS3 } from '../../scripts/toolbox/s3.ts'
 import type { RecoveryPrerequisite } from '../../src/cli/doctor/recovery-prerequisites.ts'
 import type { SetRecord } from '../../src/core/sets.ts'
-import { answer, holdfast, refusal } from '../support/cli.ts'
+import { answer, holdfast } from '../support/cli.ts'
 import { lostCluster } from '../support/lost-cluster.ts'
 import { openSourceStack, type SourceStack } from '../support/source-stack.ts'
 
@@ -92,12 +92,10 @@ describe('a set of sources', { timeout: 600_000 }, () => {
     expect(outside.filter(({ isPresent, kind }) => isPresent === false && kind !== 'secret')).toEqual([])
     expect(outside.map(({ kind }) => kind)).toEqual(expect.arrayContaining(['key', 'repository', 'program', 'service']))
 
-    const { code, object, next } = await refusal([...config, 'set', 'restore', 'everything'])
-    expect([code, next]).toEqual([
-      'CONFIRM_MISMATCH',
-      expect.stringContaining(`holdfast set restore everything ${taken} --confirm ${object}`),
-    ])
-    const done = await answer<{ recoverySet: string; outcome: string }>([...config, 'set', 'restore', 'everything', '--confirm', object])
+    type Request = { confirm: string; preview: { action: string } }
+    const { confirm, preview } = await answer<Request>([...config, 'set', 'restore', 'everything'], 9)
+    expect(preview.action).toContain(taken)
+    const done = await answer<{ recoverySet: string; outcome: string }>([...config, ...confirm.split(' ').slice(1)])
     expect(done).toMatchObject({
       recoverySet: taken,
       members: [{ source: 'shop' }, { source: 'redis' }, { source: 'files' }, { source: 'rocksdb' }],

@@ -102,16 +102,17 @@ export async function interrupt(args: string[], word: RegExp, { signal = 'SIGINT
 }
 
 /** Runs a command in a pseudo-terminal created by `script`. In `text()`, `<replaced>` marks where a line was overwritten. */
-export function inTerminal(args: string[]): { text(): string; ended: Promise<number> } {
+export function inTerminal(args: string[]): { text(): string; type(text: string): void; ended: Promise<number> } {
   const words = [process.execPath, ENTRY, ...args].map((word) => `'${word}'`).join(' ')
   const child = spawn('script', ['-qefc', words, '/dev/null'], {
-    stdio: ['ignore', 'pipe', 'ignore'],
+    stdio: ['pipe', 'pipe', 'ignore'],
     env: { ...process.env, HOLDFAST_LOG_LEVEL: 'warn' },
   })
   const said: string[] = []
   child.stdout.on('data', (chunk) => said.push(String(chunk)))
   return {
     text: () => said.join('').replaceAll('\r\u001b[K', '<replaced>'),
+    type: (text) => void child.stdin.write(text),
     ended: new Promise((resolve) => child.once('close', (code) => resolve(code ?? -1))),
   }
 }

@@ -41,6 +41,8 @@ test('a failover started in the web UI can be approved by a second person, but n
     const bo = await signIn(browser, url, await page.token('bo', 'approver'))
     await bo.goto('/runs/failover%2Fshop')
     await bo.getByText('Approved by nobody yet; 1 needed').waitFor()
+    const request = await bo.locator('.notice').textContent()
+    expect(request).toMatch(/Unplanned switch of shop .*Requested by.*ana.*Reason.*east is down.*What would be lost.*Expires/s)
     await bo.getByLabel('Reason').first().fill('looks right')
     await bo.getByRole('button', { name: 'Approve this plan' }).click()
     await expect.poll(() => bo.locator('h1').textContent(), { timeout: 60_000 }).toMatch(/^Failover of shop (has succeeded|is done)/)

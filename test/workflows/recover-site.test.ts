@@ -1,7 +1,8 @@
 /** Tests the recovery of a whole backup set, with fake restore activities. */
 import { afterAll, beforeAll, expect, test } from 'vitest'
+import { confirmUpdate } from '../../src/contract/decisions.ts'
 import { NEW_INSTANCE_FINGERPRINT, type SetMember } from '../../src/core/sets.ts'
-import { awaitFailureDetails, POINT, nonRetryableFailure, sourceFakes } from '../support/workflows/source.ts'
+import { awaitDecision, awaitFailureDetails, POINT, nonRetryableFailure, sourceFakes } from '../support/workflows/source.ts'
 import { type Fakes, openStage, type Stage } from '../support/workflows/stage.ts'
 
 let stage: Stage
@@ -117,13 +118,25 @@ test('recovers a member with a WAL archive to the end of the WAL, and other memb
   })
 })
 
-test('starts no restore without the confirmation digest, and lists every target in the error', async () => {
+test('starts no restore with a wrong confirmation digest, and lists every target in the error', async () => {
   const restored: string[] = []
   await stage.play(siteFakes([member('db'), member('graph')], restored), async () => {
-    const end = await awaitFailureDetails((await start({})).result())
+    const end = await awaitFailureDetails((await start({ confirm: 'other' })).result())
     expect(end).toMatchObject({ code: 'CONFIRM_MISMATCH', object: DIGEST })
     expect(end.message).toContain('db: fp-db; graph: fp-graph')
     expect(stage.ran).not.toContain('checkRestore')
+  })
+})
+
+test('starts no restore without the confirmation digest until a person confirms the list of targets', async () => {
+  const restored: string[] = []
+  await stage.play(siteFakes([member('db'), member('graph')], restored), async () => {
+    const run = await start({})
+    expect((await awaitDecision(run)).preview).toMatchObject({ details: ['db: fp-db', 'graph: fp-graph'], fingerprint: DIGEST })
+    expect(stage.ran).not.toContain('checkRestore')
+    await run.executeUpdate(confirmUpdate, { args: [{ actor: 'bo', preview: 1 }] })
+    await run.result()
+    expect(restored).toEqual(['db', 'graph'])
   })
 })
 
@@ -131,7 +144,9 @@ test('warns about an unreadable repository that may have a newer set, before con
   const unread = ['Cannot read the repository hot, which may have a newer recovery set: it hangs']
   const findSet = async () => ({ id: SET, members: [member('db')], warnings: unread })
   await stage.play(siteFakes([member('db')], [], { findSet }), async () => {
-    expect((await awaitFailureDetails((await start({})).result())).message).toContain(unread[0])
+    const request = await start({})
+    expect((await awaitDecision(request)).preview.notes).toEqual(unread)
+    await request.terminate()
     expect(await (await start()).result()).toMatchObject({ outcome: 'degraded', warnings: unread })
   })
 })

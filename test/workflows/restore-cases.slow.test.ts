@@ -5,15 +5,7 @@ import { type RunCompletion, lockQuery, type LockView } from '../../src/contract
 import type { RestoreReport } from '../../src/contract/results.ts'
 import { SEARCH_ATTRIBUTES } from '../../src/contract/search-attributes.ts'
 import { failoverGroupFakes, PLAN } from '../support/workflows/pair.ts'
-import {
-  CONFIRMED,
-  createGate,
-  awaitFailureDetails,
-  FINGERPRINT,
-  POINT,
-  nonRetryableFailure,
-  sourceFakes,
-} from '../support/workflows/source.ts'
+import { createGate, awaitFailureDetails, FINGERPRINT, POINT, nonRetryableFailure, sourceFakes } from '../support/workflows/source.ts'
 import { type Fakes, openStage, type Stage } from '../support/workflows/stage.ts'
 
 let stage: Stage
@@ -33,12 +25,9 @@ const fail = async () => {
   throw nonRetryableFailure('SPACE_SHORT', 'the disk is full')
 }
 
-test.each([
-  ['without its confirm', { target: 'in-place' }],
-  ['with another confirm', { target: 'in-place', confirm: 'shop@elsewhere' }],
-])('a restore in place %s changes nothing', async (_, input) => {
+test('a restore in place with the fingerprint of another system changes nothing', async () => {
   await stage.play(sourceFakes(), async () => {
-    const run = await restore(input)
+    const run = await restore({ ...LIVE, confirm: 'shop@elsewhere' })
     const end = await awaitFailureDetails(run.result())
     expect(end.code).toBe('CONFIRM_MISMATCH')
     expect(end.message).toContain(FINGERPRINT)
@@ -237,13 +226,12 @@ test('the error of a failed restore includes the cleanup steps that failed', asy
     expect(end).toMatchObject({ object: 'shop', next: 'look' })
   })
   const commitRestore = async () => {
-    const confirms = { recoveryPoint: POINT, condition: 'so' }
-    throw nonRetryableFailure('CONFIRM_MISMATCH', 'it is another one by now', 'look', { fingerprint: FINGERPRINT, confirms })
+    throw nonRetryableFailure('CONFIRM_MISMATCH', 'it is another one by now', 'look', { fingerprint: FINGERPRINT })
   }
   await stage.play(sourceFakes({ commitRestore, rollBackRestore }), async () => {
     const end = await awaitFailureDetails((await restore({ ...LIVE, to: 'latest' })).result())
     expect(end.message).toContain('it is another one by now. Rollback failed: rollBackRestore: no route to the server')
-    expect(end.next).toBe(`if so: ${CONFIRMED} --to latest`)
+    expect(end.next).toBe('holdfast restore orders latest --in-place --to latest')
   })
 })
 

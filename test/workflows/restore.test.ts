@@ -22,7 +22,7 @@ const fail = async () => {
   throw nonRetryableFailure('SPACE_SHORT', 'the disk is full')
 }
 
-test('an unconfirmed restore in place suggests the confirming command with all given options', async () => {
+test('a restore in place with a wrong confirmation suggests the command that previews it, with all given options', async () => {
   await stage.play(sourceFakes(), async () => {
     const chosen = {
       parts: ['a.txt', 'of ana'],
@@ -33,12 +33,12 @@ test('an unconfirmed restore in place suggests the confirming command with all g
       repository: 'dr',
       safetyBackup: false,
     }
-    const { next, message } = await awaitFailureDetails((await restore({ target: 'in-place', ...chosen })).result())
-    const command = `${CONFIRMED} --part a.txt --part 'of ana' --into other/deep/ --mode replace --to latest --to-sequence 12 --repository dr --no-safety-backup`
-    expect(next).toBe(`if so: ${command}`)
-    expect(message).toBe(`confirm is "", the live target is ${FINGERPRINT}. Next: if so: ${command}`)
-    expect(await awaitFailureDetails((await restore({ target: 'in-place' })).result())).toMatchObject({
-      next: `if so: ${CONFIRMED}`,
+    const { next, message } = await awaitFailureDetails((await restore({ ...LIVE, confirm: 'other', ...chosen })).result())
+    const command = `holdfast restore orders latest --in-place --part a.txt --part 'of ana' --into other/deep/ --mode replace --to latest --to-sequence 12 --repository dr --no-safety-backup`
+    expect(next).toBe(command)
+    expect(message).toBe(`confirm is "other", the live target is ${FINGERPRINT}. Next: ${command}`)
+    expect(await awaitFailureDetails((await restore({ ...LIVE, confirm: 'other' })).result())).toMatchObject({
+      next: 'holdfast restore orders latest --in-place',
       object: 'shop',
     })
   })

@@ -235,7 +235,7 @@ test('deletes a recovery point only if the confirmation repeats its ID', async (
     expect(await awaitFailureDetails(wrong.result())).toMatchObject({
       code: 'CONFIRM_MISMATCH',
       object: POINT,
-      next: `holdfast point delete orders ${POINT} --confirm ${POINT}`,
+      next: `holdfast point delete orders ${POINT}`,
     })
     expect(stage.ran).toEqual(['writeAuditRecord'])
     expect(await outcomeOf(wrong)).toBe('aborted')

@@ -1,9 +1,11 @@
 /** Lets operators control a running failover: approve its plan, pause or abort it, retry or skip a step, and confirm a fence. */
 import { condition, defineUpdate, setHandler } from '@temporalio/workflow'
 import { z } from 'zod'
+import type { Preview } from '../../src/contract/decisions.ts'
 import type { FailoverPlan } from '../../src/contract/failover.ts'
 import { type Attestation, type StepAction, UPDATES, type UpdateResponse } from '../../src/contract/updates-and-signals.ts'
 import type { ErrorCode } from '../../src/core/errors.ts'
+import { openDecision } from '../lib/await-decision.ts'
 import { workflowFailure } from '../lib/failure.ts'
 import type { Run } from '../lib/run-state.ts'
 
@@ -15,6 +17,14 @@ interface OperatorState {
   abortedBy?: string
   approval?: FailoverPlan['approvals'] & { hash: string; requestedBy: string; approvers: string[]; deadline: number; isExpired: boolean }
   waitingStep?: { name: string; actions: string[]; decision?: StepDecision; attestation?: Attestation }
+}
+
+/** The facts that approvers see next to the plan. `refresh` computes the preview again from the current state of the sites. */
+interface ApprovalRequest {
+  requestedBy: string
+  reason: string
+  preview: Preview
+  refresh(): Promise<Preview>
 }
 
 /** The methods with which a workflow waits for operators, for example for an approval or for the end of a pause. */
@@ -59,7 +69,8 @@ export function createOperatorControl(run: Run) {
     /**
      * Shows the plan and waits for enough approvals from people other than the requester. Throws REJECTED if an operator rejects the plan.
      */
-    async awaitApproval({ hash, text, approvals: { count, withinMs } }: FailoverPlan, requestedBy: string): Promise<void> {
+    async awaitApproval({ hash, text, approvals: { count, withinMs } }: FailoverPlan, request: ApprovalRequest): Promise<void> {
+      const { requestedBy, reason, preview, refresh } = request
       const approvers: string[] = []
       view.plan = { hash, text, approvals: approvers, requiredApprovals: count }
       if (count === 0) return
@@ -67,14 +78,18 @@ export function createOperatorControl(run: Run) {
       const isDecided = () => approvers.length >= count || state.rejectedBy !== undefined || state.abortedBy !== undefined
       const isReopened = () => !approval.isExpired || state.rejectedBy !== undefined
       state.approval = approval
+      const getExpiry = () => new Date(approval.deadline).toISOString()
+      const { decision } = openDecision(run, { kind: 'approval', requestedBy, reason, expiresAt: getExpiry() }, preview, refresh)
+      view.decision = decision
       while (!isDecided()) {
-        view.plan.expiresAt = new Date(approval.deadline).toISOString()
+        decision.expiresAt = getExpiry()
         run.refresh()
         if (await condition(isDecided, Math.max(1, approval.deadline - Date.now()))) break
         approval.isExpired = true
         await waitForOperator('approval', `nobody approved within ${withinMs / 60_000} minutes`, ['resume', 'reject', 'abort'], isReopened)
       }
       state.approval = undefined
+      view.decision = undefined
       throwIfAborted()
       if (state.rejectedBy) throw workflowFailure('REJECTED', `Rejected by ${state.rejectedBy}`)
     },

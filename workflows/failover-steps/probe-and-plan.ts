@@ -1,6 +1,8 @@
 /** Prepares the plan of a failover: probes both sites, builds and checks the plan, and waits for operators to approve it. */
+import type { Preview } from '../../src/contract/decisions.ts'
 import type { FailoverMode, FailoverPlan, SiteFacts } from '../../src/contract/failover.ts'
 import { checkLagLimit } from '../../src/core/failover-lag-limit.ts'
+import { formatBytes } from '../../src/core/format.ts'
 import { control, siteWorker } from '../lib/activity-options.ts'
 import { tolerate, workflowFailure } from '../lib/failure.ts'
 import type { Run } from '../lib/run-state.ts'
@@ -40,6 +42,7 @@ interface SwitchRequest {
   mode: 'planned' | 'unplanned'
   acceptLoss: boolean
   requestedBy: string
+  reason: string
 }
 
 /**
@@ -92,16 +95,37 @@ export async function buildReadyPlan({ group, sites, mode, acceptLoss }: SwitchR
 
 /** Waits for operators to approve a failover plan, and returns the plan. If the plan changes during the wait, asks for approval again. */
 export async function awaitApprovedPlan(run: Run, operator: OperatorControl, request: SwitchRequest, first: FailoverPlan) {
+  const { group, sites, mode, requestedBy, reason } = request
+  const refresh = async () => describeSwitch(request, await probeAndPlan(group, sites, mode))
   let plan = first
   while (true) {
     run.phase('approval')
     const shownAt = Date.now()
-    await operator.awaitApproval(plan, request.requestedBy)
+    const approval = { requestedBy, reason, preview: describeSwitch(request, plan), refresh }
+    await operator.awaitApproval(plan, approval)
     if (Date.now() - shownAt <= Math.min(MAX_PLAN_AGE_MS, plan.approvals.withinMs)) return plan
     const freshPlan = await buildReadyPlan(request)
     if (serializeStableParts(freshPlan) === serializeStableParts(plan)) return freshPlan
     plan = freshPlan
   }
+}
+
+/** Describes a failover for its approvers: whether it is planned, and which writes it could lose. */
+function describeSwitch({ mode, acceptLoss }: SwitchRequest, plan: FailoverPlan): Preview {
+  const { group, from, to, lag, text } = plan
+  return {
+    action: `${mode === 'planned' ? 'Planned' : 'Unplanned'} switch of ${group} from ${from} to ${to}`,
+    loss: [describePossibleLoss(mode, plan)],
+    notes: acceptLoss ? ['The requester has accepted a loss of any size.'] : [],
+    details: text.filter((line) => line !== lag.text),
+  }
+}
+
+function describePossibleLoss(mode: SwitchRequest['mode'], { from, to, lag }: FailoverPlan): string {
+  if (mode === 'planned') return `Nothing: ${to} is promoted only after it has received all writes of ${from} (now ${lag.text}).`
+  if (!lag.known) return `Every write that ${to} has not received from ${from}. The amount cannot be measured (${lag.text}).`
+  if (lag.bytes === undefined) return `Probably nothing: ${lag.text}.`
+  return `If the remaining WAL of ${from} cannot be fetched, the writes that ${to} lacks: now ${formatBytes(lag.bytes)} of WAL.`
 }
 
 /** Serializes a failover plan, so that two plans can be compared. Omits volatile values, such as the replication lag. */

@@ -4,7 +4,6 @@ import {
   type DrainSummary,
   FAILOVER_PHASES,
   type FenceSummary,
-  FIRST_WRITE_PHASE,
   type PhaseDurations,
   type SwitchReport,
 } from '../../src/contract/failover.ts'
@@ -97,7 +96,7 @@ async function completeSwitchOver(job: SwitchJob, clock: PhaseTimer, fence: Fenc
   )
   clock.mark('traffic')
 
-  run.phase(FIRST_WRITE_PHASE)
+  run.phase('first successful write')
   const testWrite = await steps.skippable(
     'checks',
     'no write on the new primary was tested',

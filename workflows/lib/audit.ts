@@ -17,16 +17,18 @@ export interface AuditSubject {
   source?: string
   group?: string
   requestedBy?: string
+  reason?: string
 }
 
 /** Writes one audit record, even if the run was cancelled. Returns the error message if that fails, otherwise undefined. */
 export async function writeAuditRecord(run: Run, subject: AuditSubject, outcome: RunOutcome, report: object): Promise<string | undefined> {
-  const { requestedBy, ...identity } = subject
+  const { requestedBy, reason, ...identity } = subject
   const nonRetryableErrorTypes = RECOVERY_WORKFLOWS.includes(subject.workflow) ? ['STORE_UNREACHABLE'] : []
   // Limited to two minutes, so that an unreachable store cannot keep a failover open. The run then reports the missing record.
   const activities = controlWith({ scheduleToCloseTimeout: '2m', retry: { ...CONTROL_RETRY, nonRetryableErrorTypes } })
   // The audit log is not encrypted, so it must not contain definitions from the database.
-  const record = { ...identity, outcome, report: { ...report, dependentsSql: undefined, requestedBy, actions: unlessEmpty(run.view.log) } }
+  const details = { ...report, dependentsSql: undefined, requestedBy, reason, actions: unlessEmpty(run.view.log) }
+  const record = { ...identity, outcome, report: details }
   try {
     await CancellationScope.nonCancellable(() => activities.writeAuditRecord(record, `audit: ${outcome}`))
     return undefined

@@ -61,11 +61,15 @@ export async function requireReadable(
  *
  * The locks are released while the recovery point is retrieved. The retry receives the ID of the retrieved recovery point.
  */
-export async function withLocksAndRetrieval<T>(run: Run, lock: LockOptions, body: (retrievedId?: string) => Promise<T>): Promise<T> {
+export const withLocksAndRetrieval = <T>(run: Run, lock: LockOptions, body: (retrievedId?: string) => Promise<T>): Promise<T> =>
+  withRetrieval(run, (retrievedId) => withLocks(run, lock, () => body(retrievedId)))
+
+/** Like {@link withLocksAndRetrieval}, without locks. */
+export async function withRetrieval<T>(run: Run, body: (retrievedId?: string) => Promise<T>): Promise<T> {
   let archived: ArchivedPoint | undefined
   while (true) {
     try {
-      return await withLocks(run, lock, () => body(archived?.id))
+      return await body(archived?.id)
     } catch (error) {
       if (!(error instanceof RetrievalNeededError)) throw error
       archived = error.point

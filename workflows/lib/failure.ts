@@ -79,7 +79,7 @@ export function explainMissingWorker(error: unknown, subject: string, host?: str
 }
 
 /** Error codes that end a run as aborted instead of failed: an operator stopped the run or did not confirm it. */
-const ABORT_CODES = ['ABORTED', 'CONFIRM_MISMATCH']
+const ABORT_CODES = ['ABORTED', 'CONFIRM_MISMATCH', 'CONFIRM_EXPIRED']
 
 /**
  * Workflow types whose automatic runs end as `skipped` instead of `failed` if a lock is busy. Skipping is safe because the next run does

@@ -1,8 +1,8 @@
 /** The state of one workflow run: its progress, its warnings and its rollback actions. */
 import { ApplicationFailure } from '@temporalio/common'
-import { CancellationScope, log, setCurrentDetails, setHandler, upsertSearchAttributes } from '@temporalio/workflow'
+import { CancellationScope, isCancellation, log, setCurrentDetails, setHandler, upsertSearchAttributes } from '@temporalio/workflow'
 import { type RunCompletion, type RunView, type StepStatus, type StepView, viewQuery } from '../../src/contract/updates-and-signals.ts'
-import { type RunOutcome, SEARCH_ATTRIBUTES } from '../../src/contract/search-attributes.ts'
+import { type RunOutcome, type RunPhase, SEARCH_ATTRIBUTES } from '../../src/contract/search-attributes.ts'
 import { asFailure, ERRORS, type ErrorCode } from '../../src/core/errors.ts'
 import { rootFailure } from './failure.ts'
 
@@ -56,7 +56,7 @@ export class Run {
     return this.#isDegraded || this.warnings.length > 0 ? 'degraded' : 'success'
   }
 
-  phase(name: string): void {
+  phase(name: RunPhase): void {
     this.view.phase = name
     upsertSearchAttributes([{ key: SEARCH_ATTRIBUTES.phase, value: name }])
     this.refresh()
@@ -70,7 +70,8 @@ export class Run {
       this.setStep(name, 'done', describe?.(result))
       return result
     } catch (error) {
-      this.setStep(name, 'failed', rootFailure(error).message)
+      if (isCancellation(error)) this.setStep(name, 'stopped')
+      else this.setStep(name, 'failed', rootFailure(error).message)
       throw error
     }
   }
@@ -80,14 +81,18 @@ export class Run {
     if (status === 'running' && !this.#stepStarts.has(name)) this.#stepStarts.set(name, Date.now())
     const start = this.#stepStarts.get(name)
     const seconds = start !== undefined && status !== 'running' ? (Date.now() - start) / 1000 : undefined
+    const startedAt = start === undefined ? undefined : new Date(start).toISOString()
     const { steps } = this.view
     const index = steps.findIndex((step) => step.name === name)
-    steps[index < 0 ? steps.length : index] = { name, status, seconds, detail }
+    steps[index < 0 ? steps.length : index] = { name, status, startedAt, seconds, detail }
     this.refresh()
   }
 
   /** Sets the search attribute that shows how the run ended, or that it waits for an operator. */
   showOutcome(outcome: RunOutcome): void {
+    const hasEnded = outcome !== 'running' && outcome !== 'awaiting-operator'
+    for (const { name, status, detail } of this.view.steps)
+      if (hasEnded && status === 'running') this.setStep(name, outcome === 'failed' ? 'failed' : 'stopped', detail)
     upsertSearchAttributes([{ key: SEARCH_ATTRIBUTES.outcome, value: outcome }])
     this.refresh()
   }
@@ -180,11 +185,23 @@ function addRollbackFailures(error: unknown, failures: RollbackFailure[]): Appli
   })
 }
 
-const STATUS_SYMBOLS: Record<StepStatus, string> = { waiting: '·', running: '▶', done: '✔', failed: '✘', skipped: '↷', undone: '↶' }
+const STATUS_SYMBOLS: Record<StepStatus, string> = {
+  waiting: '·',
+  running: '▶',
+  done: '✔',
+  failed: '✘',
+  stopped: '■',
+  skipped: '↷',
+  undone: '↶',
+}
 /** Approximate number of lines that fit in the details pane of the Temporal UI. */
 const PANE_LINES = 6
 
-function renderDetails({ awaiting, phase, paused, blockedBy, plan, steps }: RunView): string {
+function renderDetails({ awaiting, phase, paused, blockedBy, decision, plan, steps }: RunView): string {
+  if (decision?.kind === 'confirmation') {
+    const { number, action, loss } = decision.preview
+    return [`**waiting for a confirmation** of preview ${number}, until ${decision.expiresAt}`, `${action}.`, ...loss].join('\n\n')
+  }
   const head = awaiting
     ? `**waiting for an operator** ${awaiting.subject}: ${awaiting.reason} (${awaiting.actions.join(', ')})`
     : `**${phase}**${paused ? ' — paused' : ''}${blockedBy ? ` — waiting for ${blockedBy}` : ''}`

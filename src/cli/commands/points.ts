@@ -76,10 +76,11 @@ export function addPointCommands(program: CliCommand): void {
   point
     .command('delete <source> <recovery-point>')
     .description('delete a recovery point, unless it is needed or on hold')
-    .requiredOption('--confirm <id>', 'repeat the ID of the recovery point')
+    .option('--confirm <id>', 'do not ask: repeat the ID of the recovery point')
+    .option(...REASON_OPTION)
     .option('--repository <name>', 'delete only the replica in this repository')
     .addOption(byOption())
-    .startsWorkflow('deleteRecoveryPoint', (_, { recoveryPoint }) => [`deleted ${recoveryPoint}`])
+    .startsWorkflow('deleteRecoveryPoint')
 }
 
 async function listPoints(context: CommandContext, { source, kind, verified, tag, signedBy }: OptionValues): Promise<number> {

@@ -13,7 +13,7 @@ import {
   formatWorkflowResult,
 } from '../../temporal/runs/format.ts'
 import type { CliCommand } from '../global-options-and-errors.ts'
-import { byOption, collectRepeated, type CommandContext, DETACH_OPTION, withInterruptSignal } from '../context.ts'
+import { byOption, collectRepeated, type CommandContext, DETACH_OPTION, REASON_OPTION, withInterruptSignal } from '../context.ts'
 import { runWorkflow } from '../follow.ts'
 import { restoreOffline } from '../offline/restore.ts'
 
@@ -21,6 +21,7 @@ interface RestoreCommandOptions {
   source?: string
   recoveryPoint?: string
   requestedBy: string
+  reason?: string
   repository?: string
   into?: string
   table?: string[]
@@ -62,6 +63,7 @@ export function addRestoreCommands(program: CliCommand): void {
     .option('--to-sequence <number>', 'omit the events after this one; if the driver supports it', Number)
     .option('--repository <name>', 'read from this repository; with --offline, a URL such as s3://bucket/prefix')
     .option(...CREDENTIALS_OPTION)
+    .option(...REASON_OPTION)
     .addOption(byOption())
     .optionsGroup('Point-in-time recovery to a new instance (choose one target):')
     .option('--time <time>', 'recover to this time, such as 2026-01-15T12:00:00Z')
@@ -72,8 +74,8 @@ export function addRestoreCommands(program: CliCommand): void {
     .option('--end-of-log', 'recover to the end of the archived WAL')
     .option('--timeline <number>', 'timeline to follow, if the target is on several', Number)
     .optionsGroup('Restore in place:')
-    .option('--in-place', 'replace the live database, after a safety backup of it')
-    .option('--confirm <fingerprint>', 'confirm which live database is replaced')
+    .option('--in-place', 'replace the live database, after a preview, a confirmation and a safety backup')
+    .option('--confirm <fingerprint>', 'do not ask: replace the live database if it has this fingerprint')
     .option('--no-safety-backup', 'do not back up the live database first')
     .optionsGroup('Offline restore:')
     .option('--offline', 'restore with only a repository and keys, without Temporal or a configuration')
@@ -159,11 +161,11 @@ function selectRestoreWorkflow(options: RestoreCommandOptions) {
   if (Object.values(recoveryTarget).some((value) => value !== undefined))
     return ['pointInTimeRecovery', { source, repository, tables, target: recoveryTarget }] as const
 
-  const { recoveryPoint = 'latest', requestedBy, confirm, safetyBackup, part: parts, mode, to, toSequence } = options
+  const { recoveryPoint = 'latest', requestedBy, reason, confirm, safetyBackup, part: parts, mode, to, toSequence } = options
   const target = options.inPlace ? 'in-place' : 'new-instance'
   const relatedTables = options.relatedTables && options.into === undefined
   const scope = tables ? { tables, relatedTables } : { parts, into: options.into, mode, to, toSequence, credentials: options.credentials }
-  return ['restore', { source, repository, recoveryPoint, requestedBy, target, confirm, safetyBackup, ...scope }] as const
+  return ['restore', { source, repository, recoveryPoint, requestedBy, reason, target, confirm, safetyBackup, ...scope }] as const
 }
 
 /**
@@ -226,10 +228,13 @@ function addInstanceCommands(program: CliCommand): void {
     )
     .option('--no-triggers', 'skip triggers and foreign key checks; needs a superuser')
     .option(...CREDENTIALS_OPTION)
+    .option('--yes', 'do not show a preview and ask')
+    .option(...REASON_OPTION)
     .addOption(byOption())
-    .startsWorkflow('copyBack', undefined, ({ table, withDependents, onlyDependents, ...input }) => ({
+    .startsWorkflow('copyBack', undefined, ({ table, withDependents, onlyDependents, yes, ...input }) => ({
       ...input,
       tables: table,
+      review: !yes,
       dependents: onlyDependents ? 'only' : withDependents && 'with',
     }))
   instances

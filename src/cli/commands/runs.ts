@@ -2,18 +2,27 @@
 import type { OptionValues } from 'commander'
 import { type RunView, UPDATES, viewQuery } from '../../contract/updates-and-signals.ts'
 import { errors, EXIT } from '../../core/errors.ts'
-import { cancelRun, updateRun } from '../../temporal/runs/control.ts'
-import { describeRun, formatProgress } from '../../temporal/runs/describe.ts'
-import { formatWarnings } from '../../temporal/runs/format.ts'
+import { printable } from '../../core/omissions.ts'
+import { cancelRun, confirmRun, updateRun } from '../../temporal/runs/control.ts'
+import { describeRunNow, formatProgress, type RunOrigin } from '../../temporal/runs/describe.ts'
+import { formatConfirmCommand, formatDecision } from '../../temporal/runs/format-decision.ts'
+import { formatWarnings, formatWorkflowResult } from '../../temporal/runs/format.ts'
 import type { CliCommand } from '../global-options-and-errors.ts'
 import { byOption, type CommandContext, REASON_OPTION, withTemporalClient } from '../context.ts'
 import { followRun, formatRunPhase, formatStep } from '../follow.ts'
 
-/** Registers `run show`, `run follow`, `run cancel`, and one subcommand per workflow update, such as `run approve`. */
+/** Registers `run show`, `run follow`, `run confirm`, `run cancel`, and one subcommand per workflow update, such as `run approve`. */
 export function addRunCommands(program: CliCommand): void {
-  const runs = program.command('run').description('show, follow, approve, pause or stop a run')
+  const runs = program.command('run').description('show, follow, confirm, approve, pause or stop a run')
   runs.command('show <run>').description('show the phase and steps of a run, and what it waits for').handle(showRun)
   runs.command('follow <run>').description('watch a run until it ends; Ctrl-C does not stop the run').handle(followToEnd)
+  runs
+    .command('confirm <run>')
+    .description('confirm a restore in place, a copy-back or a deletion that is waiting, and follow it')
+    .option('--preview <number>', 'do not ask: confirm the preview with this number', Number)
+    .option(...REASON_OPTION)
+    .addOption(byOption())
+    .handle(confirmAndFollow)
   runs
     .command('cancel <run>')
     .description('stop a run and roll back its steps; for a failover, use abort')
@@ -49,11 +58,26 @@ function sendUpdate(context: CommandContext, update: keyof typeof UPDATES, value
   })
 }
 
+function confirmAndFollow(context: CommandContext, { run, preview, reason, requestedBy: actor }: OptionValues): Promise<void> {
+  return withTemporalClient(context, async (client) => {
+    const { type, view } = await describeRunNow(client, run)
+    if (preview !== undefined) await confirmRun(client, run, { actor, preview, reason })
+    else if (view && view.decision?.kind !== 'confirmation')
+      throw errors.notFound(`${run} is not waiting for a confirmation`, { object: run, next: `holdfast run show ${run}` })
+    const result = await followRun(context, client.workflow.getHandle(run))
+    context.output.result(result, formatWorkflowResult(type, result))
+  })
+}
+
 /** The result fields that several workflow types share. Only the result of a verification has `ok`. */
 type CommonRunResult = Partial<{ id: string; ok: boolean; warnings: string[]; failures: string[]; guaranteesLost: string[] }>
 
 async function followToEnd(context: CommandContext, { run }: OptionValues): Promise<number> {
-  const result = await withTemporalClient(context, (client) => followRun<CommonRunResult>(context, client.workflow.getHandle(run)))
+  const result = await withTemporalClient(context, async (client) => {
+    // Refreshes the preview, if the run is waiting for a person.
+    await describeRunNow(client, run)
+    return followRun<CommonRunResult>(context, client.workflow.getHandle(run))
+  })
   const { id, ok, failures = [], warnings, guaranteesLost = [] } = result ?? {}
   context.output.result(result, [
     `${run} has finished${context.isDegraded || ok === false ? ', but something needs attention' : ''}`,
@@ -67,15 +91,22 @@ async function followToEnd(context: CommandContext, { run }: OptionValues): Prom
 
 async function showRun(context: CommandContext, { run }: OptionValues): Promise<void> {
   if (run.trim() === '') throw errors.inputInvalid('The ID of the run is empty', { object: 'run', next: 'list the runs: holdfast status' })
-  const { startedAt, endedAt, view, result: _, ...description } = await withTemporalClient(context, (client) => describeRun(client, run))
-  const { status, failure, viewProblem, progress = [] } = description
+  const { startedAt, endedAt, view, result: _, ...description } = await withTemporalClient(context, (client) => describeRunNow(client, run))
+  const { status, origin, failure, viewProblem, progress = [] } = description
+  const decision = view?.decision
   context.output.result({ ...description, started: startedAt, ended: endedAt, ...view }, [
-    `${run}: ${status}, ${endedAt === undefined ? `since ${startedAt}` : `ended ${endedAt}`}`,
+    `${run}: ${failure?.code === 'CONFIRM_EXPIRED' ? 'EXPIRED' : status}, ${endedAt === undefined ? `since ${startedAt}` : `ended ${endedAt}`}`,
+    origin && formatOrigin(origin),
     ...(failure ? [`${failure.code}: ${failure.message}`, `next: ${failure.next}`] : []),
     ...(view ? formatRunView(view) : [`Cannot read its steps: ${viewProblem}`]),
     ...progress.map(formatProgress).filter(Boolean),
+    ...(decision ? formatDecision(decision) : []),
+    decision?.kind === 'confirmation' ? `To confirm: ${formatConfirmCommand(run, decision.preview.number)}` : undefined,
   ])
 }
+
+const formatOrigin = ({ startedBy, schedule, parent, reason }: RunOrigin): string =>
+  `started by ${startedBy ?? (schedule ? `the schedule ${schedule}` : (parent ?? 'an unknown client'))}${reason ? `: ${printable(reason)}` : ''}`
 
 function formatRunView(view: RunView): string[] {
   return [

@@ -8,7 +8,7 @@ import { redact } from '../../observability/redaction.ts'
 import { resolveStateDir } from '../../process/state-lock.ts'
 import { takeReadinessNotifier } from '../../process/systemd.ts'
 import { createSignInLink, findPageUrl, SIGN_IN_LINK_TERMS } from '../../server/sessions.ts'
-import { DEFAULT_WEB_PORT } from '../../server/urls.ts'
+import { DEFAULT_WEB_PORT, temporalUiUrl } from '../../server/urls.ts'
 import { planSchedules } from '../../temporal/schedules.ts'
 import type { CliCommand } from '../global-options-and-errors.ts'
 import { byOption, type CommandContext, getCurrentUser, type ListenOptions, parsePort, withServices } from '../context.ts'
@@ -78,7 +78,7 @@ function runUp({ wiring, options, output }: CommandContext, values: OptionValues
     hasSchedules: values['schedules'],
     report: (text) => process.stderr.write(`${options.json ? JSON.stringify({ message: redact(text) }) : redact(text)}\n`),
     async onReady({ config, ...info }) {
-      const { address } = config.temporal
+      const { address, namespace } = config.temporal
       const sources = Object.keys(config.sources).length
       const schedules = values['schedules'] ? planSchedules(config).length : 0
       // A service prints no link, because more people can read the journal than the configuration.
@@ -89,7 +89,7 @@ function runUp({ wiring, options, output }: CommandContext, values: OptionValues
         `Holdfast ${VERSION} is up with ${plural(sources, 'source')} and ${plural(schedules, 'schedule')}. It reloads ${options.config} when you save it.`,
         `Page:      ${info.pageUrl}`,
         `Sign in:   ${link ? `${link.url} (${SIGN_IN_LINK_TERMS})` : 'holdfast sign-in prints a link'}`,
-        `Temporal:  ${address}${info.uiUrl ? ` and ${info.uiUrl}` : ''}, open to all users of this machine; state in ${info.stateFile}`,
+        `Temporal:  ${address}${info.uiUrl ? ` and ${temporalUiUrl(info.uiUrl, namespace)}` : ''}, open to all users of this machine; state in ${info.stateFile}`,
         notifyReady ? undefined : 'Ctrl-C stops it. To keep it running, also after a reboot: holdfast service install',
       ])
       await notifyReady?.()

@@ -1,10 +1,10 @@
 /** Implements `set`, for sets of sources that are backed up and restored together. */
 import { getConfigEntry } from '../../config/lookup.ts'
-import type { BackupSetResult, WorkflowResult } from '../../contract/results.ts'
+import type { BackupSetResult } from '../../contract/results.ts'
 import type { SetRecord } from '../../core/sets.ts'
 import { formatWarnings } from '../../temporal/runs/format.ts'
 import type { CliCommand } from '../global-options-and-errors.ts'
-import { byOption, type CommandContext, DETACH_OPTION, withServices } from '../context.ts'
+import { byOption, type CommandContext, DETACH_OPTION, REASON_OPTION, withServices } from '../context.ts'
 import { formatColumns } from '../output.ts'
 import { EXIT } from '../../core/errors.ts'
 
@@ -19,22 +19,12 @@ export function addSetCommands(program: CliCommand): void {
   sets
     .command('restore <set> [recovery-set]')
     .description('restore a set in place after a total loss; by default the newest complete one')
-    .option('--confirm <digest>', 'confirm the systems to overwrite; without it, they are only listed')
+    .option('--confirm <fingerprint>', 'do not ask: overwrite the systems that a preview listed with this fingerprint')
+    .option(...REASON_OPTION)
     .addOption(byOption())
     .option(...DETACH_OPTION)
-    .startsWorkflow('recoverSite', formatSiteRecovery)
+    .startsWorkflow('recoverSite')
   sets.command('list [set]').description('list recovery sets, newest first').handle(listRecoverySets)
-}
-
-function formatSiteRecovery({ recoverySet, seconds, members, warnings }: WorkflowResult<'recoverSite'>): string[] {
-  return [
-    `recovered ${recoverySet} in ${seconds.toFixed(1)} s`,
-    ...members.map(
-      ({ source, recoveryPoint, seconds, problem }) =>
-        `  ${source}  ${problem ? `FAILED ${problem}` : `${recoveryPoint} in ${seconds.toFixed(1)} s`}`,
-    ),
-    ...formatWarnings(warnings),
-  ]
 }
 
 function formatBackupSetResult({ id, members, warnings }: BackupSetResult): string[] {

@@ -2,15 +2,14 @@
  * Checks the confirmation of a restore in place. The operator must repeat the fingerprint of the live target before the target is replaced.
  */
 import { formatDuration } from '../../core/format.ts'
-import { amendError, errors, hasErrorCode, type HoldfastError, messageOf } from '../../core/errors.ts'
-import { omissionLines } from '../../core/omissions.ts'
+import { errors, type HoldfastError } from '../../core/errors.ts'
 import type { Manifest } from '../../core/records.ts'
 import { formatInPlaceCommand } from '../../core/shell.ts'
 import type { LiveTarget, RestoreDiff } from '../driver.ts'
 
 /**
  * Builds the CONFIRM_MISMATCH error for a restore in place whose confirmation is missing or wrong. The error suggests a minimal command
- * line with the correct `--confirm` value. The restore workflow later adds the other options of the operator's request.
+ * line with the correct `--confirm` value. The restore workflow replaces it with the command that shows a preview.
  */
 export function confirmMismatch(
   { source, id, createdAt }: Manifest,
@@ -22,7 +21,7 @@ export function confirmMismatch(
   return errors.confirmMismatch(`${reason}: ${name} has the fingerprint ${fingerprint}. ${age}`, {
     object: fingerprint,
     next: `if ${condition}: ${formatInPlaceCommand({ source, recoveryPoint: id, confirm: fingerprint })}`,
-    details: { fingerprint, confirms: { recoveryPoint: id, condition } },
+    details: { fingerprint },
   })
 }
 
@@ -33,29 +32,6 @@ export function confirmMismatch(
  */
 export function requireConfirmed(manifest: Manifest, confirm: string, target: LiveTarget): void {
   if (confirm !== target.fingerprint) throw confirmMismatch(manifest, confirm, target)
-}
-
-/**
- * Appends a list of the items that the backup omitted to the message of a CONFIRM_MISMATCH error, so that the operator sees them before
- * confirming. Returns other errors unchanged.
- */
-export function withOmissions(error: unknown, { omissions = [] }: Pick<Manifest, 'omissions'>): unknown {
-  if (!hasErrorCode(error, 'CONFIRM_MISMATCH') || omissions.length === 0) return error
-  const lines = omissionLines(omissions.map(({ next: _, ...omission }) => omission))
-  const message = [error.message, 'The backup left out the following, so the restore cannot bring it back:', ...lines].join('\n')
-  return amendError(error, { message, cause: undefined })
-}
-
-/** Adds the changes that the restore would make to the message of a CONFIRM_MISMATCH error. Returns other errors unchanged. */
-export async function withDiff(error: unknown, getDiff: () => Promise<RestoreDiff>): Promise<unknown> {
-  if (!hasErrorCode(error, 'CONFIRM_MISMATCH')) return error
-  const append = (text: string, details = error.details) =>
-    amendError(error, { message: `${error.message}. ${text}`, details, cause: undefined })
-  const difference = await getDiff().catch(messageOf)
-  if (typeof difference === 'string') return append(`Cannot preview the changes: ${difference}`)
-  const { added, changed, removed, same } = difference
-  const totals = `The restore would add ${added}, change ${changed}, remove ${removed} and leave ${same}`
-  return append(`${totals}: ${formatChangeLines(difference).join(', ') || 'nothing'}`, { ...error.details, difference })
 }
 
 const MAX_LISTED_CHANGES = 20

@@ -3,6 +3,7 @@
  */
 import { z } from 'zod'
 import { quoteShellArg } from '../../core/shell.ts'
+import { formatConfirmCommand, formatDecision } from '../../temporal/runs/format-decision.ts'
 import { runPagePath } from '../urls.ts'
 import {
   type AddTool,
@@ -19,22 +20,26 @@ const requestFields = {
   run: z.string(),
   running: z.boolean().optional(),
   pending: z
-    .object({ reason: z.string(), confirm_on_page: z.string().optional(), confirm_by_command: z.string() })
+    .object({ reason: z.string(), expires_at: z.string(), confirm_on_page: z.string().optional(), confirm_by_command: z.string() })
     .optional()
     .describe('a person must confirm the request first; tell the user'),
 }
+
+const reasonParameter = z.string().min(1).optional().describe('why you ask; shown to the person who confirms')
 
 /** Registers `backup.restore` and `backup.delete`. */
 export function addDestructiveTools(addTool: AddTool, context: McpContext): void {
   const { person, pageUrl } = context
 
-  /**
-   * If a workflow failed because it needs a person's confirmation, returns an MCP tool result with the web page and the command for
-   * confirming. Otherwise returns undefined.
-   */
-  function toPendingRequest({ run, failure }: ToolRun<unknown>, command = failure?.next) {
-    if (failure?.code !== 'CONFIRM_MISMATCH') return undefined
-    const pending = { reason: failure.message, confirm_on_page: pageUrl && `${pageUrl}${runPagePath(run)}`, confirm_by_command: command }
+  /** If a run waits for a person's confirmation, returns an MCP tool result with the preview, the web page and the command. */
+  function toPendingRequest({ run, decision }: ToolRun<unknown>) {
+    if (!decision) return undefined
+    const pending = {
+      reason: formatDecision(decision).join('\n'),
+      expires_at: decision.expiresAt,
+      confirm_on_page: pageUrl && `${pageUrl}${runPagePath(run)}`,
+      confirm_by_command: formatConfirmCommand(run),
+    }
     return { success: false, run, pending }
   }
 
@@ -44,6 +49,7 @@ export function addDestructiveTools(addTool: AddTool, context: McpContext): void
     input: {
       source: backupSourceParameter,
       backup_id: z.string(),
+      reason: reasonParameter,
       new_instance: z.boolean().default(false).describe('restore to a new instance, and leave the live system unchanged'),
       target_path: z.string().optional().describe('restore to a new instance in this folder, if the source supports it'),
     },
@@ -55,10 +61,10 @@ export function addDestructiveTools(addTool: AddTool, context: McpContext): void
     }),
     annotations: { destructiveHint: true },
     operatorAction: 'restore',
-    async handle({ source: name, backup_id: recoveryPoint, new_instance, target_path: into }) {
+    async handle({ source: name, backup_id: recoveryPoint, reason, new_instance, target_path: into }) {
       const source = await resolveBackupSource(context, name, recoveryPoint)
       const target = new_instance || into !== undefined ? 'new-instance' : 'in-place'
-      const run = await startAndWait(context, 'restore', { source, recoveryPoint, requestedBy: person.name, target, into })
+      const run = await startAndWait(context, 'restore', { source, recoveryPoint, requestedBy: person.name, reason, target, into })
       const pending = toPendingRequest(run)
       if (pending) return pending
       const result = unwrapRunResult(run)
@@ -70,16 +76,14 @@ export function addDestructiveTools(addTool: AddTool, context: McpContext): void
 
   addTool('backup.delete', {
     description: 'Request the deletion of a backup. A person must confirm it',
-    input: { source: backupSourceParameter, backup_id: z.string() },
+    input: { source: backupSourceParameter, backup_id: z.string(), reason: reasonParameter },
     output: z.object({ ...requestFields, deleted_backup_id: z.string().optional() }),
     annotations: { destructiveHint: true },
     operatorAction: 'ask for a deletion',
-    async handle({ source: name, backup_id: recoveryPoint }) {
+    async handle({ source: name, backup_id: recoveryPoint, reason }) {
       const source = await resolveBackupSource(context, name, recoveryPoint)
-      // The empty `confirm` makes the run fail with CONFIRM_MISMATCH, which creates the pending request.
-      const run = await startAndWait(context, 'deleteRecoveryPoint', { source, recoveryPoint, confirm: '', requestedBy: person.name })
-      const id = quoteShellArg(recoveryPoint)
-      const pending = toPendingRequest(run, `holdfast point delete ${source} ${id} --confirm ${id}`)
+      const run = await startAndWait(context, 'deleteRecoveryPoint', { source, recoveryPoint, requestedBy: person.name, reason })
+      const pending = toPendingRequest(run)
       if (pending) return pending
       unwrapRunResult(run)
       return { success: false, run: run.run, running: true }

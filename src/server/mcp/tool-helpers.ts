@@ -1,9 +1,13 @@
 /** Shared helpers that register MCP tools, format their errors, and start workflows that may run longer than an MCP request. */
+import { setTimeout as sleep } from 'node:timers/promises'
 import type { McpServer, ToolAnnotations } from '@modelcontextprotocol/server'
+import type { WorkflowHandle } from '@temporalio/client'
 import { z } from 'zod'
 import type { Config } from '../../config/schema.ts'
+import type { PendingDecision } from '../../contract/decisions.ts'
 import type { WorkflowInput, WorkflowType } from '../../contract/inputs.ts'
 import type { WorkflowResult } from '../../contract/results.ts'
+import { viewQuery } from '../../contract/updates-and-signals.ts'
 import { errors, HoldfastError } from '../../core/errors.ts'
 import { type Failure, toFailure } from '../../temporal/runs/convert-failure.ts'
 import { listRecoveryPoints } from '../../status/list-points.ts'
@@ -103,21 +107,43 @@ export interface ToolRun<T> {
   /** The result of the run. Absent if the run failed or is still in progress; the `recovery.status` tool reports a later outcome. */
   result?: T
   failure?: Failure
+  /** The request, if the run waits for a person. */
+  decision?: PendingDecision
 }
 
-/** Starts a workflow and waits for its result. If the `timeout` signal fires first, returns only the run ID, and the run continues. */
+/**
+ * Starts a workflow and waits until it has a result or waits for a person. If the `timeout` signal fires first, returns only the run ID,
+ * and the run continues.
+ */
 export async function startAndWait<T extends WorkflowType>(
   context: McpContext,
   type: T,
   input: WorkflowInput<T>,
   timeout = AbortSignal.timeout(MAX_WAIT_MS),
 ): Promise<ToolRun<WorkflowResult<T>>> {
-  const handle = await startRunAs(context, context.person, type, input)
+  const handle = await startRunAs(context, { ...context.person, agent: true }, type, input)
   const run = handle.workflowId
+  const answered = new AbortController()
+  const signal = AbortSignal.any([timeout, answered.signal])
   try {
-    return { run, result: await handle.client.connection.withAbortSignal(timeout, () => handle.result()) }
+    const awaitResult = async () => ({ run, result: await handle.result() })
+    const awaitRequest = async () => ({ run, decision: await waitForDecision(handle, signal) })
+    return await handle.client.connection.withAbortSignal(signal, () => Promise.race([awaitResult(), awaitRequest()]))
   } catch (error) {
     return timeout.aborted ? { run } : { run, failure: toFailure(error) }
+  } finally {
+    answered.abort()
+  }
+}
+
+const DECISION_POLL_MS = 1_000
+
+/** Polls a run until it waits for a person. Throws only if `signal` is aborted. */
+async function waitForDecision(handle: WorkflowHandle, signal: AbortSignal): Promise<PendingDecision> {
+  while (true) {
+    await sleep(DECISION_POLL_MS, undefined, { signal })
+    const view = await handle.query(viewQuery).catch(() => undefined)
+    if (view?.decision) return view.decision
   }
 }
 

@@ -7,7 +7,6 @@ import { WORKFLOWS, type WorkflowType } from '../../contract/inputs.ts'
 import { UPDATES } from '../../contract/updates-and-signals.ts'
 import { errors, messageOf } from '../../core/errors.ts'
 import { newestFirst } from '../../core/select-point.ts'
-import { describeRun } from '../../temporal/runs/describe.ts'
 import { updateRun } from '../../temporal/runs/control.ts'
 import { listRecoveryPoints } from '../../status/list-points.ts'
 import { buildUpdateInput, type WebContext } from '../api.ts'
@@ -19,15 +18,16 @@ import { addGroupPages } from './failover-group.ts'
 import { addOverviewPage } from './overview.ts'
 import { addRepositoriesPage } from './repositories.ts'
 import { type RestorePageData, restorePage } from './restore.ts'
-import { runPage } from './run.ts'
+import { addRunPageRoutes } from './run-routes.ts'
 import { addRunsPage } from './runs.ts'
 import { addSourcePage } from './source.ts'
 import { toKebabCase, runPagePath } from '../urls.ts'
 
 /** Registers the routes that render pages. */
 export function addPageRoutes(server: FastifyInstance, context: WebContext): void {
-  const { state, config, services, client } = context
+  const { state, config, services } = context
   for (const add of [addOverviewPage, addSourcePage, addGroupPages, addRunsPage, addRepositoriesPage, addAuditPage]) add(server, context)
+  addRunPageRoutes(server, context)
 
   server.get<{ Params: { name: string } }>('/sources/:name/restore', async ({ params, person }, reply) => {
     const { name: source } = params
@@ -35,15 +35,6 @@ export function addPageRoutes(server: FastifyInstance, context: WebContext): voi
     const [{ points }, choices] = await Promise.all([listRecoveryPoints(services, config, source), getRestoreChoices(source)])
     const restorable = { source, hasTables, points: points.toSorted(newestFirst), ...choices }
     return sendHtml(reply, restorePage(restorable, { person, once: new Date().toISOString() }))
-  })
-
-  server.get<{ Params: { run: string } }>('/runs/:run', async ({ params, person }, reply) => {
-    const run = await describeRun(await client(), params.run)
-    // Invalidate the cached overview, so that the next page reflects the result of this run.
-    if (run.endedAt !== undefined) state.expire(Date.parse(run.endedAt))
-    const { ui, namespace } = config.temporal
-    const temporalUi = ui && `${ui}/namespaces/${namespace}/workflows/${encodeURIComponent(run.workflowId)}`
-    return sendHtml(reply, runPage(run, { person, once: new Date().toISOString() }, temporalUi))
   })
 
   server.setNotFoundHandler(async ({ url }) => {
@@ -117,6 +108,7 @@ const LOCAL_TIME = /^\d{4}-\d\d-\d\dT\d\d:\d\d(:\d\d)?$/
  * which the page displays. JSON values come from hidden fields that repeat the input of an earlier run.
  */
 function parseFieldValue(name: string, text: string): unknown {
+  if (name === 'toSequence') return Number(text)
   if (text === 'true' || text === 'false') return text === 'true'
   try {
     if (LOCAL_TIME.test(text)) return new Date(text).toISOString()

@@ -1,104 +1,147 @@
-/** Renders the page of a run: pending decisions, progress, result and operator actions. */
+/** Renders the page of a run: who started it, pending decisions, progress, the result or failure, and operator actions. */
 import { html } from 'ghtml'
-import type { UpdateName } from '../roles.ts'
 import { WORKFLOWS, type WorkflowType } from '../../contract/inputs.ts'
-import { UPDATES } from '../../contract/updates-and-signals.ts'
-import { quoteShellArg } from '../../core/shell.ts'
-import { formatLocalTime, formatDuration } from '../../core/format.ts'
 import type { RestoreReport } from '../../contract/results.ts'
-import { formatProgress, type RunDescription } from '../../temporal/runs/describe.ts'
+import type { RunView } from '../../contract/updates-and-signals.ts'
+import { formatDuration, formatLocalTime } from '../../core/format.ts'
+import { quoteShellArg } from '../../core/shell.ts'
+import { needsAbort } from '../../temporal/runs/control.ts'
+import type { RunDescription } from '../../temporal/runs/describe.ts'
 import { formatWorkflowResult, listTablesToCopyBack, runName } from '../../temporal/runs/format.ts'
-import { runApiPath } from '../urls.ts'
-import { type FormContext, type UpdateButton, inputField, startForm, updateForm } from './forms.ts'
-import { commandSnippet, renderNextStep, renderTable } from './components.ts'
+import { hasRole } from '../roles.ts'
+import { runApiPath, runPagePath, temporalUiUrl } from '../urls.ts'
+import { badge, commandSnippet, figureList, notice, OUTCOME_BADGES, pageHeading, panel, renderNextStep, type Tone } from './components.ts'
+import { type FormContext, inputField, startForm, updateForm } from './forms.ts'
 import { renderPage } from './layout.ts'
+import { renderDecision } from './run-decision.ts'
+import { renderProgress, renderSteps } from './run-steps.ts'
 
-const STATUS_PHRASES: Record<string, string> = {
-  RUNNING: 'is running',
-  COMPLETED: 'has succeeded',
-  FAILED: 'has failed',
-  CANCELLED: 'was cancelled',
-  TERMINATED: 'was terminated',
-  TIMED_OUT: 'timed out',
+/** Renders the complete page of a run. `temporal.ui` is the address of the Temporal UI, if it has one. */
+export function runPage(run: RunDescription, context: FormContext, temporal?: { ui?: string | undefined; namespace: string }): string {
+  const { workflowId, type, input, endedAt, view, viewProblem, result } = run
+  const now = Date.now()
+  const isRunning = endedAt === undefined
+  const { phrase, status } = describeState(run)
+  const title = `${runName({ type, subject: (input?.['source'] ?? input?.['group'] ?? input?.['set'])?.toString() })} ${phrase}`
+  const description = Object.hasOwn(WORKFLOWS, type) ? html`${WORKFLOWS[type as WorkflowType].description}` : undefined
+  const decision = isRunning ? renderDecision(run, context) : ''
+  const isWorking = isRunning && decision === ''
+  const resultLines = formatWorkflowResult(type, result).map(renderResultLine)
+  const main = [
+    pageHeading(title, {
+      parent: ['Runs', '/runs'],
+      status: badge(...status),
+      description,
+      actions: isWorking ? renderCancel(run, context) : '',
+    }),
+    decision,
+    renderFailure(run, context),
+    renderCopyBackForm(result, context),
+    isRunning &&
+      !view &&
+      notice('neutral', undefined, html`<p>The steps of this run are unknown, because no worker responds: ${viewProblem ?? ''}</p>`),
+    isWorking && view && renderProgress(run),
+    resultLines.length > 0 && panel('Result', [...resultLines, renderDiscardForm(result, context)]),
+    !view?.decision && panel(undefined, renderOrigin(run, now)),
+    renderSteps(run, now),
+    isWorking && renderAbort(run, context),
+    view && view.log.length > 0 && renderActionLog(view.log),
+    panel('More details', [
+      html`<p>!${commandSnippet(`holdfast run ${isRunning ? 'follow' : 'show'} ${quoteShellArg(workflowId)}`)}</p>`,
+      temporal?.ui === undefined ? '' : renderTemporalLinks(temporal.ui, temporal.namespace, workflowId),
+    ]),
+  ]
+  const events = isRunning ? `${runApiPath(workflowId)}/events` : undefined
+  return renderPage({ section: 'runs', title, person: context.person, events }, main.filter(Boolean).join(''))
 }
 
-/** Renders the complete page of a run. `temporalUi` is the URL of the run in the Temporal UI. */
-export function runPage(run: RunDescription, context: FormContext, temporalUi?: string): string {
-  const { workflowId, type, startedAt, endedAt, view, viewProblem, progress = [], result } = run
-  const at = new Date().toISOString()
-  const duration = formatDuration((Date.parse(endedAt ?? at) - Date.parse(startedAt)) / 1000)
-  const progressLines = progress.map(formatProgress).filter(Boolean)
-  const main = html`<h1>${formatRunHeadline(run)}</h1><p class="quiet">${describeWorkflowType(type)}. Started ${formatLocalTime(startedAt)}, ${endedAt === undefined ? `${duration} ago` : `took ${duration}`}</p>
-!${view && endedAt === undefined ? renderPendingDecision(workflowId, view, context) : ''}!${renderFailure(run, context)}
-!${renderCopyBackForm(result, context)}!${formatWorkflowResult(type, result).map(renderResultLine)}!${renderDiscardForm(result, context)}
-!${view && view.steps.length > 0 ? stepTable(view.steps) : ''}!${progressLines.map((line) => html`<p>${line}</p>`)}
-!${endedAt === undefined && !view ? html`<p class="notice neutral">The steps of this run are unknown, because no worker responds: ${viewProblem ?? ''}</p>` : ''}
-!${view && view.log.length > 0 ? renderActionLog(view.log) : ''}
-<h2>More details</h2><p>!${commandSnippet(`holdfast run ${endedAt === undefined ? 'follow' : 'show'} ${quoteShellArg(workflowId)}`)}!${temporalUi === undefined ? '' : html` <a href="${temporalUi}">This run in the Temporal UI</a>`}</p>`
-  const events = endedAt === undefined ? `${runApiPath(workflowId)}/events` : undefined
-  return renderPage({ section: 'runs', title: formatRunHeadline(run), at, person: context.person, events }, main)
+/** The codes with which a run ends because of a person's decision, or the lack of one. They are not shown as errors. */
+const ENDINGS: Record<string, readonly [phrase: string, label: string]> = {
+  CONFIRM_EXPIRED: ['was not confirmed', 'Expired'],
+  CANCELLED: ['was cancelled', 'Cancelled'],
+  ABORTED: ['was aborted', 'Aborted'],
+  REJECTED: ['was rejected', 'Rejected'],
 }
 
-function formatRunHeadline({ type, status, input, result, view, failure }: RunDescription): string {
-  const name = runName({ type, subject: (input?.['source'] ?? input?.['group'] ?? input?.['set'])?.toString() })
-  if (failure?.fingerprint !== undefined) return `${name}: nothing has changed yet`
-  if (status === 'RUNNING' && (view?.awaiting !== undefined || isAskingForApproval(view))) return `${name} is waiting for an operator`
-  if ((result as { outcome?: string } | undefined)?.outcome === 'degraded') return `${name} finished, but is incomplete`
-  return `${name} ${STATUS_PHRASES[status] ?? status}`
-}
-
-const describeWorkflowType = (type: string): string => (Object.hasOwn(WORKFLOWS, type) ? WORKFLOWS[type as WorkflowType].description : type)
-
-type View = NonNullable<RunDescription['view']>
-const isAskingForApproval = (view: View | undefined): boolean =>
-  view?.phase === 'approval' && view.plan !== undefined && view.plan.approvals.length < view.plan.requiredApprovals
-
-const BUTTONS: Partial<Record<UpdateName, string>> = {
-  resume: 'Resume',
-  abort: 'Abort and roll back',
-  retryStep: 'Retry the step',
-  skipStep: 'Skip the step',
-  attestFenced: 'Attest that the old primary site accepts no writes',
-}
-
-function renderPendingDecision(run: string, view: View, context: FormContext): string {
-  const { plan, awaiting } = view
-  const lines = awaiting ? [`${awaiting.subject}: ${awaiting.reason}`] : []
-  const buttons: UpdateButton[] = []
-  if (plan && isAskingForApproval(view)) {
-    lines.push(...plan.text, `Approved by ${plan.approvals.join(', ') || 'nobody yet'}; ${plan.requiredApprovals} needed`)
-    const approve = { update: 'approve', button: 'Approve this plan', field: ['planHash', plan.hash] } as const
-    if (!awaiting) buttons.push(approve, { update: 'reject', button: 'Reject' })
+function describeState({ status, result, view, failure }: RunDescription): { phrase: string; status: readonly [Tone, string] } {
+  if (status === 'RUNNING') {
+    if (view?.decision?.kind === 'confirmation')
+      return { phrase: 'is waiting for a confirmation', status: ['warn', 'Nothing has changed yet'] }
+    if (view?.decision || view?.awaiting) return { phrase: 'is waiting for an operator', status: OUTCOME_BADGES.waiting }
+    return { phrase: 'is running', status: OUTCOME_BADGES.running }
   }
-  if (lines.length === 0) return ''
-  const stepField: [string, string] = ['step', awaiting?.subject ?? '']
-  for (const update of (awaiting?.actions ?? []).filter((name): name is UpdateName => Object.hasOwn(UPDATES, name)))
-    buttons.push({ update, button: BUTTONS[update] ?? update, field: update.endsWith('Step') ? stepField : undefined })
-  // `attestFenced` gets a separate form, because only that update needs a second person's token.
-  const { attest = [], other = [] } = Object.groupBy(buttons, ({ update }) => (update === 'attestFenced' ? 'attest' : 'other'))
-  const secondToken = inputField('secondToken', "The second person's token", { type: 'password', required: true })
-  const forms = [updateForm(context, run, other), updateForm(context, run, attest, secondToken)]
-  return html`<section class="notice warn"><h2>Decision required</h2><ul>!${lines.map((line) => html`<li>${line}</li>`)}</ul>!${forms}</section>`
+  const ending = ENDINGS[failure?.code ?? '']
+  if (ending) return { phrase: ending[0], status: ['neutral', ending[1]] }
+  if (status !== 'COMPLETED') return { phrase: status === 'TIMED_OUT' ? 'timed out' : 'has failed', status: OUTCOME_BADGES.failed }
+  if ((result as { outcome?: string } | undefined)?.outcome === 'degraded')
+    return { phrase: 'finished, but is incomplete', status: OUTCOME_BADGES.degraded }
+  return { phrase: 'has succeeded', status: OUTCOME_BADGES.success }
 }
 
-/**
- * Renders the error of a failed workflow run. If the run failed only because overwriting or deleting data needs confirmation, renders the
- * consequences and a form that starts the workflow again with the confirmation.
- */
-function renderFailure({ type, input, failure }: RunDescription, context: FormContext): string {
-  if (!failure) return ''
-  const { code, message, next, fingerprint: confirm } = failure
-  const hint = renderNextStep(next)
-  if (confirm === undefined || !input)
-    return html`<section class="notice warn"><p class="problem">${message}</p>!${hint}<p class="quiet">${code}</p></section>`
-  const button = type === 'deleteRecoveryPoint' ? 'Yes, delete it' : 'Yes, replace it'
-  const form = startForm(context, type as WorkflowType, button, { ...toFormFields(input), confirm })
-  return html`<section class="notice warn"><h2>Confirmation required</h2>!${message.split('\n').map((line) => html`<p>${line}</p>`)}!${form || hint}</section>`
+function renderOrigin({ origin = {}, startedAt, endedAt }: RunDescription, now: number): string {
+  const { startedBy, schedule, parent, reason } = origin
+  const starter = [
+    startedBy && html`${startedBy}`,
+    schedule && html`the schedule ${schedule}`,
+    parent && html`<a href="${runPagePath(parent)}">another run</a>`,
+  ]
+  const seconds = ((endedAt === undefined ? now : Date.parse(endedAt)) - Date.parse(startedAt)) / 1000
+  return figureList([
+    ['Started by', starter.filter(Boolean).join(', through ') || 'unknown'],
+    ['Reason', reason === undefined ? html`<span class="quiet">${schedule ? 'it was due' : 'none given'}</span>` : html`${reason}`],
+    ['Started', formatLocalTime(startedAt, 'seconds')],
+    [endedAt === undefined ? 'Running for' : 'Duration', formatDuration(seconds)],
+  ])
 }
 
-/** Converts the input of a run to form fields, without `requestedBy`. */
-const toFormFields = ({ requestedBy: _, ...input }: Record<string, unknown>): Record<string, string> =>
-  Object.fromEntries(Object.entries(input).map(([key, value]) => [key, typeof value === 'string' ? value : JSON.stringify(value)]))
+function renderCancel({ workflowId, type, view }: RunDescription, { person }: FormContext): string {
+  if (view?.isIrreversible) return html`<span class="quiet">This run can no longer be cancelled.</span>`
+  if (needsAbort(type) || !hasRole(person, 'operator')) return ''
+  return html`<form method="post" action="${runPagePath(workflowId)}/cancel"><button class="second">Cancel</button></form>`
+}
+
+/** Renders the form that stops a failover, which needs a reason. A child run accepts no operator actions. */
+function renderAbort({ workflowId, type, view, origin }: RunDescription, context: FormContext): string {
+  if (!needsAbort(type) || !view || view.isIrreversible || origin?.parent) return ''
+  const form = updateForm(context, workflowId, [{ update: 'abort', button: 'Abort and roll back' }])
+  return form && panel('Cancel', form)
+}
+
+function renderFailure(run: RunDescription, context: FormContext): string {
+  if (!run.failure) return ''
+  const { code, message, next } = run.failure
+  const cause = message.split('\n').map((line) => html`<p>${line}</p>`)
+  if (code in ENDINGS)
+    return notice('neutral', undefined, [...cause, code === 'CONFIRM_EXPIRED' ? renderRestartForm(run, context, 'Ask again') : ''])
+  return notice('bad', 'Cause', [...cause, renderNextStep(next), html`<p class="quiet">${code}</p>`]) + renderCredentialsForm(run, context)
+}
+
+/** Offers to repeat a failed write to the live system with a privileged login, if the login may have been the cause. */
+function renderCredentialsForm(run: RunDescription, context: FormContext): string {
+  const { type, input = {}, failure } = run
+  if (type !== 'copyBack' && input['target'] !== 'in-place') return ''
+  if (input['credentials'] === undefined && !failure?.next.includes('restore.connection')) return ''
+  const source = String(input['source'])
+  const field = inputField('credentials', 'Secret reference', {
+    required: true,
+    hint: `Like \${file:${source}}. Never the password itself.`,
+  })
+  const form = renderRestartForm(run, context, 'Try again with this login', field)
+  const howTo = html`<p>On the worker, write the login to the file <code>credentials/${source}</code> next to <code>holdfast.yaml</code>. For PostgreSQL, that is
+<code>user=postgres password=…</code>. No restart is needed. Delete the file afterwards.</p>`
+  return form && panel('Use a privileged login for one run', [howTo, form])
+}
+
+/** Renders a form that starts a run again with the same input. A destructive request asks for a confirmation again. */
+function renderRestartForm({ type, input = {} }: RunDescription, context: FormContext, button: string, credentialsField = ''): string {
+  const { requestedBy: _, confirm: __, confirmWithinSeconds: ___, ...kept } = input
+  if (credentialsField) delete kept['credentials']
+  const fields = Object.entries(kept).map(([key, value]) => [key, typeof value === 'string' ? value : JSON.stringify(value)])
+  return startForm(context, type as WorkflowType, button, Object.fromEntries(fields), credentialsField)
+}
+
+const renderTemporalLinks = (ui: string, namespace: string, run: string): string =>
+  html`<p>In the Temporal UI: <a href="${temporalUiUrl(ui, namespace, run)}">this run</a>, <a href="${temporalUiUrl(ui, namespace)}">all runs</a></p>`
 
 /**
  * Renders the form that copies restored tables into the live database. The form appears above the result, because the restore has succeeded
@@ -110,7 +153,13 @@ function renderCopyBackForm(result: unknown, context: FormContext): string {
   if (source === undefined || instance === undefined || names.length === 0) return ''
   const lines = tables.flatMap(({ name, changes = [] }) => changes.map((change) => html`<li><b>${name}</b>: ${change}</li>`))
   const into = names.length === 1 ? inputField('into', 'Or name a new table for all rows', { hint: 'Optional, like orders_before.' }) : ''
-  const form = startForm(context, 'copyBack', 'Copy back to the live database', { source, instance, tables: JSON.stringify(names) }, into)
+  const form = startForm(
+    context,
+    'copyBack',
+    'Copy back to the live database',
+    { source, instance, tables: JSON.stringify(names), review: 'true' },
+    into,
+  )
   return html`<section class="notice warn"><h2>This run has not changed the live database</h2><ul>!${lines}</ul>!${form}</section>`
 }
 
@@ -127,16 +176,10 @@ function renderResultLine(line: string): string {
   return code === undefined ? html`<p>${line}</p>` : html`<p>${before ?? ''}!${commandSnippet(code)}</p>`
 }
 
-function stepTable(steps: View['steps']): string {
-  const rows = steps.map(({ name, status, seconds, detail = '' }) => {
-    const duration = seconds === undefined ? '' : formatDuration(seconds)
-    return [html`${name}`, html`<b class="outcome ${status}">${status}</b>`, duration, html`${detail}`]
-  })
-  return renderTable('Steps', ['Step', 'State', 'Duration', 'Details'], rows)
-}
-
-const renderActionLog = (log: View['log']): string =>
-  html`<h2>Operator actions</h2><ul>!${log.map(
+function renderActionLog(log: RunView['log']): string {
+  const entries = log.map(
     ({ at, actor, action, reason, refused }) =>
       html`<li>${formatLocalTime(at)}: ${actor}, ${action}: ${reason}${refused === undefined ? '' : ` (refused: ${refused})`}</li>`,
-  )}</ul>`
+  )
+  return panel('Operator actions', html`<ul>!${entries}</ul>`)
+}

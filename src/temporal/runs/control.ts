@@ -1,7 +1,14 @@
 /** Starts, updates and cancels runs for the CLI, the API, the web UI and MCP. */
 import { hash } from 'node:crypto'
-import { type Client, WorkflowExecutionAlreadyStartedError, type WorkflowHandle, WorkflowNotFoundError } from '@temporalio/client'
+import {
+  type Client,
+  WorkflowExecutionAlreadyStartedError,
+  type WorkflowHandle,
+  WorkflowNotFoundError,
+  WorkflowUpdateFailedError,
+} from '@temporalio/client'
 import { z } from 'zod'
+import { type Confirmation, confirmUpdate } from '../../contract/decisions.ts'
 import { WORKFLOWS, type WorkflowType } from '../../contract/inputs.ts'
 import type { UpdateResponse, UPDATES } from '../../contract/updates-and-signals.ts'
 import { SEARCH_ATTRIBUTES } from '../../contract/search-attributes.ts'
@@ -18,7 +25,7 @@ const SINGLETON_ID_PREFIXES: Partial<Record<WorkflowType, string>> = {
 
 /**
  * Validates the input and starts a workflow on the control task queue. A repeated request with the same `idempotencyKey` returns the
- * run that the first request started.
+ * run that the first request started. `startedBy` names the user, also for workflows whose input has no such field.
  *
  * @throws INPUT_INVALID if the input is invalid, or the idempotency key belongs to a different request.
  * @throws NOT_READY if the namespace lacks the search attributes.
@@ -28,7 +35,7 @@ export async function startRun(
   client: Client,
   type: WorkflowType,
   input: Record<string, unknown>,
-  { idempotencyKey }: { idempotencyKey?: string } = {},
+  { idempotencyKey, startedBy }: { idempotencyKey?: string; startedBy?: string } = {},
 ): Promise<WorkflowHandle> {
   validateWorkflowInput(type, input)
   await requireSearchAttributes(client)
@@ -43,7 +50,7 @@ export async function startRun(
       taskQueue: CONTROL_QUEUE,
       workflowId,
       args: [input],
-      memo: idempotency,
+      memo: { ...idempotency, ...(startedBy && { startedBy }) },
       workflowIdReusePolicy,
     })
   } catch (error) {
@@ -133,6 +140,33 @@ export async function updateRun(client: Client, run: string, update: keyof typeo
 }
 
 /**
+ * Confirms a request that waits for its confirmation.
+ *
+ * @param authorize - Receives the type of the run, and throws if the user may not confirm it.
+ * @throws NOT_FOUND if the run has ended, for example because the request has expired.
+ * @throws INPUT_INVALID if the run has not shown this preview.
+ */
+export async function confirmRun(client: Client, run: string, confirmation: Confirmation, authorize?: (type: WorkflowType) => void) {
+  const handle = client.workflow.getHandle(run)
+  const { status, type } = await handle.describe()
+  requireHoldfastRun(type, run)
+  authorize?.(type as WorkflowType)
+  if (status.name !== 'RUNNING')
+    throw errors.notFound(`Cannot confirm ${run}: it has expired or ended`, {
+      object: run,
+      next: `holdfast run show ${quoteShellArg(run)}`,
+    })
+  await handle.executeUpdate(confirmUpdate, { args: [confirmation] }).catch((cause: unknown) => {
+    if (!(cause instanceof WorkflowUpdateFailedError)) throw cause
+    throw errors.inputInvalid(`Cannot confirm ${run}: it has not asked to confirm a preview ${confirmation.preview}`, {
+      object: run,
+      next: `holdfast run show ${quoteShellArg(run)}`,
+      cause,
+    })
+  })
+}
+
+/**
  * Requests the cancellation of a run.
  *
  * @throws NOT_FOUND if the run has ended or is not a Holdfast run.
@@ -147,13 +181,16 @@ export async function cancelRun(client: Client, run: string): Promise<void> {
       object: run,
       next: `holdfast run show ${quoteShellArg(run)}`,
     })
-  if (type === 'failover' || type === 'failback' || type === 'rebuildStandby')
+  if (needsAbort(type))
     throw errors.inputInvalid(`Cannot cancel a ${type}: it must be aborted, with a reason`, {
       object: run,
       next: `holdfast run abort ${quoteShellArg(run)} --reason <text>`,
     })
   await handle.cancel()
 }
+
+/** True for the workflow types that are stopped with the update `abort` instead of a cancellation. */
+export const needsAbort = (type: string): boolean => Object.hasOwn(SINGLETON_ID_PREFIXES, type)
 
 /**
  * Checks that a workflow is a Holdfast run. Rejects internal lock workflows and workflows of other applications in the namespace.

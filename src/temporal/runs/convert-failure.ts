@@ -20,8 +20,8 @@ export function toFailure(error: unknown): Failure {
   const rootCause = missingNamespace(error) ?? findRootCause(error)
   if (rootCause instanceof HoldfastError) return failure(rootCause.code, rootCause.message, rootCause)
   if (rootCause instanceof ApplicationFailure && isErrorCode(rootCause.type)) {
-    const { reason, fingerprint, ...parts } = readFailureParts(rootCause)
-    return { ...failure(rootCause.type, reason, parts), ...(fingerprint !== undefined && { fingerprint }) }
+    const { reason, ...parts } = readFailureParts(rootCause)
+    return failure(rootCause.type, reason, parts)
   }
   if (rootCause instanceof CancelledFailure) return failure('CANCELLED', 'the run was cancelled')
   if (rootCause instanceof TerminatedFailure) return failure('CANCELLED', `the run was terminated: ${messageOf(rootCause)}`)

@@ -1,8 +1,10 @@
 /** Reads the state and progress of one run from Temporal and, if a worker answers, from the workflow's query handler. */
 import type { Client, WorkflowExecutionDescription, WorkflowHandle } from '@temporalio/client'
 import { defaultPayloadConverter } from '@temporalio/common'
+import { refreshPreviewUpdate } from '../../contract/decisions.ts'
+import type { RunPhase } from '../../contract/search-attributes.ts'
 import { type RunView, viewQuery } from '../../contract/updates-and-signals.ts'
-import { formatBytes } from '../../core/format.ts'
+import { formatBytes, formatDuration } from '../../core/format.ts'
 import { messageOf } from '../../core/errors.ts'
 import type { Progress } from '../../core/progress.ts'
 import { type Failure, toFailure } from './convert-failure.ts'
@@ -13,12 +15,23 @@ export interface RunListing {
   workflowId: string
   type: string
   /** The current phase, or the last phase that the run reached. */
-  phase?: string
+  phase?: RunPhase
   /** The name of the source or failover group that the run works on. */
   subject?: string
   startedAt: string
   endedAt?: string
   outcome: 'running' | 'waiting' | 'success' | 'degraded' | 'failed' | 'cancelled' | 'skipped'
+}
+
+/** Who or what started a run, and why. */
+export interface RunOrigin {
+  /** The user, or else the identity of the Temporal client. Absent for most runs that a schedule or a parent run started. */
+  startedBy?: string
+  reason?: string
+  /** The ID of the schedule that started the run. */
+  schedule?: string
+  /** The workflow ID of the parent run. */
+  parent?: string
 }
 
 /** The state of one run. Times are in ISO 8601 format. */
@@ -27,10 +40,11 @@ export interface RunDescription extends Pick<RunListing, 'workflowId' | 'type' |
   status: string
   /** The workflow input. */
   input?: Record<string, unknown>
+  origin?: RunOrigin
   failure?: Failure
   /** The workflow result, with the shape that src/contract/results.ts defines for the type. */
   result?: unknown
-  /** The progress of the running activities. */
+  /** The progress of the running activities, including those of child runs. */
   progress?: ActivityProgress[]
   view?: RunView
   /** The reason why the run's steps (`view`) could not be queried. Usually no worker answered. */
@@ -54,22 +68,71 @@ export async function describeRun(client: Client, run: string): Promise<RunDescr
   const description = await handle.describe()
   const { status, type, startTime, closeTime } = description
   requireHoldfastRun(type, run)
-  const pending = readActivityProgress(description)
-  const progress = pending.length > 0 ? pending : undefined
-  const [end, view, input] = await Promise.all([
-    status.name === 'RUNNING' ? {} : readOutcome(handle),
+  const isRunning = status.name === 'RUNNING'
+  const [end, { view, viewProblem }, start, pending] = await Promise.all([
+    isRunning ? {} : readOutcome(handle),
     queryView(client, handle),
-    readInput(client, run),
+    readStart(client, description),
+    isRunning ? readProgressWithChildren(client, description) : [],
   ])
   const times = { startedAt: startTime.toISOString(), endedAt: closeTime?.toISOString() }
-  return { workflowId: run, type, status: status.name, input, ...times, ...end, progress, ...view }
+  const progress = pending.length > 0 ? pending : undefined
+  const state = { ...start, ...times, ...end, progress, view: view && !isRunning ? toEndedView(view) : view, viewProblem }
+  return { workflowId: run, type, status: status.name, ...state }
 }
 
-async function readInput({ connection, options }: Client, workflowId: string): Promise<Record<string, unknown> | undefined> {
-  const request = { namespace: options.namespace, execution: { workflowId }, maximumPageSize: 1 }
+/** A preview that is younger than this is not computed again. Without this limit, each new preview would cause a reload and another one. */
+const PREVIEW_MAX_AGE_MS = 10_000
+const PREVIEW_TIMEOUT_MS = 4_000
+
+/**
+ * Like {@link describeRun}, but first computes the preview of a waiting request again. If that takes longer than a few seconds, it
+ * continues in the background, and the result has the previous preview with its time.
+ */
+export async function describeRunNow(client: Client, run: string): Promise<RunDescription> {
+  const description = await describeRun(client, run)
+  const decision = description.view?.decision
+  if (!decision || Date.now() - Date.parse(decision.refreshedAt) < PREVIEW_MAX_AGE_MS) return description
+  const refresh = () => client.workflow.getHandle(run).executeUpdate(refreshPreviewUpdate)
+  return client.withDeadline(Date.now() + PREVIEW_TIMEOUT_MS, refresh).then(
+    () => describeRun(client, run),
+    () => description,
+  )
+}
+
+/** Removes all pending work from the view of an ended run. A run that was terminated or timed out could not do that itself. */
+function toEndedView({ decision: _, awaiting: __, blockedBy: ___, ...view }: RunView): RunView {
+  return { ...view, paused: false, steps: view.steps.map((step) => (step.status === 'running' ? { ...step, status: 'stopped' } : step)) }
+}
+
+/** Reads the input and the origin of a run from the first event of its history. */
+async function readStart(
+  { connection, options }: Client,
+  run: WorkflowExecutionDescription,
+): Promise<Pick<RunDescription, 'input' | 'origin'>> {
+  const request = { namespace: options.namespace, execution: { workflowId: run.workflowId }, maximumPageSize: 1 }
   const { history } = await connection.workflowService.getWorkflowExecutionHistory(request)
-  const [payload] = history?.events?.[0]?.workflowExecutionStartedEventAttributes?.input?.payloads ?? []
-  return payload ? defaultPayloadConverter.fromPayload(payload) : undefined
+  const started = history?.events?.[0]?.workflowExecutionStartedEventAttributes
+  const [payload] = started?.input?.payloads ?? []
+  const input: Record<string, unknown> | undefined = payload ? defaultPayloadConverter.fromPayload(payload) : undefined
+  const firstText = (...values: unknown[]) => values.find((value): value is string => typeof value === 'string' && value !== '')
+  const schedule = firstText(run.searchAttributes['TemporalScheduledById']?.[0])
+  const parent = firstText(run.parentExecution?.workflowId)
+  const clientName = !schedule && !parent && started?.identity && `the Temporal client ${started.identity}`
+  const startedBy = firstText(input?.['requestedBy'], input?.['actor'], run.memo?.['startedBy'], clientName)
+  return { input, origin: { startedBy, reason: firstText(input?.['reason'], input?.['description']), schedule, parent } }
+}
+
+async function readProgressWithChildren(client: Client, run: WorkflowExecutionDescription): Promise<ActivityProgress[]> {
+  const children = (run.raw.pendingChildren ?? []).map(async ({ workflowId }) => {
+    // A child that was requested but has not started yet cannot be described.
+    const child = await client.workflow
+      .getHandle(workflowId ?? '')
+      .describe()
+      .catch(() => undefined)
+    return child ? readProgressWithChildren(client, child) : []
+  })
+  return [...readActivityProgress(run), ...(await Promise.all(children)).flat()]
 }
 
 /** Reads the result or failure from the workflow history, which needs no worker. */
@@ -89,7 +152,7 @@ async function queryView({ connection }: Client, handle: WorkflowHandle): Promis
   }
 }
 
-export type ActivityProgress = Partial<Pick<Progress, 'phase' | 'bytes' | 'totalBytes' | 'behind'>>
+export type ActivityProgress = Partial<Pick<Progress, 'phase' | 'bytes' | 'totalBytes' | 'behind'> & { secondsLeft: number }>
 
 /** Decodes the progress from the last heartbeat of each pending activity. */
 export function readActivityProgress({ raw }: Pick<WorkflowExecutionDescription, 'raw'>): ActivityProgress[] {
@@ -100,8 +163,14 @@ export function readActivityProgress({ raw }: Pick<WorkflowExecutionDescription,
 }
 
 /** Formats the progress of an activity: its phase, the processed bytes, and any other runs that it is waiting for. */
-export function formatProgress({ phase, bytes, totalBytes, behind }: ActivityProgress): string {
+export function formatProgress(progress: ActivityProgress): string {
+  const { phase, behind } = progress
+  return [phase, formatAmount(progress), behind && `behind ${behind.join(', ')}`].filter(Boolean).join(' ')
+}
+
+/** Formats the processed bytes of an activity, with the total and the remaining time if they are known. */
+export function formatAmount({ bytes, totalBytes, secondsLeft }: ActivityProgress): string {
+  if (bytes === undefined) return ''
   const total = totalBytes ? ` of about ${formatBytes(totalBytes)}` : ''
-  const amount = bytes === undefined ? '' : `${formatBytes(bytes)}${total}`
-  return [phase, amount, behind && `behind ${behind.join(', ')}`].filter(Boolean).join(' ')
+  return `${formatBytes(bytes)}${total}${secondsLeft === undefined ? '' : `, about ${formatDuration(secondsLeft)} left`}`
 }

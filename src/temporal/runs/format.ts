@@ -9,6 +9,8 @@ import type {
   RecoveryReport,
   RestoreReport,
   RestoredTable,
+  RetentionReport,
+  SiteRecoveryResult,
   VerificationResult,
   WorkflowResults,
 } from '../../contract/results.ts'
@@ -25,6 +27,8 @@ const RESULT_FORMATTERS: { [T in WorkflowType]?: (result: WorkflowResults[T]) =>
   restore: formatRestoreReport,
   pointInTimeRecovery: formatRecoveryReport,
   copyBack: (result) => [...formatCopyBackResult(result), formatDiscardHint(result)],
+  recoverSite: formatSiteRecovery,
+  deleteRecoveryPoint: formatDeletion,
   failover: formatFailoverReport,
   failback: formatFailbackReport,
   rebuildStandby: formatStandbyReport,
@@ -155,9 +159,31 @@ export function formatRecoveryReport(recovered: RecoveryReport): string[] {
 const formatStopPosition = ({ time = '', lsn = '', sequence }: RecoveryReport['stoppedAt']) =>
   sequence === undefined ? `${time} ${lsn}` : `event ${sequence}`
 
+function formatSiteRecovery({ recoverySet, seconds, members, warnings }: SiteRecoveryResult): string[] {
+  return [
+    `recovered ${recoverySet} in ${seconds.toFixed(1)} s`,
+    ...members.map(
+      ({ source, recoveryPoint, seconds, problem }) =>
+        `  ${source}  ${problem ? `FAILED ${problem}` : `${recoveryPoint} in ${seconds.toFixed(1)} s`}`,
+    ),
+    ...formatWarnings(warnings),
+  ]
+}
+
+function formatDeletion({ delete: points, locked, held, withDependents = [] }: RetentionReport): string[] {
+  return points.map(({ id }) => {
+    if (locked.includes(id)) return `warning: ${id} was not deleted completely, because of an object lock`
+    if (held.includes(id)) return `warning: ${id} was not deleted, because it is on hold`
+    return withDependents.some((point) => point.id === id)
+      ? `warning: ${id} was not deleted, because other backups need it`
+      : `deleted ${id}`
+  })
+}
+
 const DISPLAY_NAMES: Record<string, string> = {
   backupSet: 'Backup of the set',
   checkKeys: 'Key check',
+  deleteRecoveryPoint: 'Deletion of a recovery point',
   copyBack: 'Copy-back',
   replicate: 'Replication',
   discardInstance: 'Removal of an instance',

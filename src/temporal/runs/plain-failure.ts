@@ -12,8 +12,6 @@ export interface Failure {
   /** The name of the affected object, or null. */
   object: string | null
   exitCode: number
-  /** The value that the user must pass with `--confirm`. Only set if the run failed for lack of confirmation. */
-  fingerprint?: string
 }
 
 /** Creates a `Failure` with the exit code of `code`. `next` defaults to the standard hint for that code. */

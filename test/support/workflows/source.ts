@@ -1,7 +1,9 @@
 /** Fake activities for a source, and a gate that blocks an activity until the test releases it. */
 import { ApplicationFailure } from '@temporalio/common'
-import { ActivityFailure, ChildWorkflowFailure, WorkflowFailedError } from '@temporalio/client'
+import { ActivityFailure, ChildWorkflowFailure, WorkflowFailedError, type WorkflowHandle } from '@temporalio/client'
 import { withProgress } from '../../../activities/runtime/heartbeat-context.ts'
+import type { PendingDecision } from '../../../src/contract/decisions.ts'
+import { viewQuery } from '../../../src/contract/updates-and-signals.ts'
 import { asFailure } from '../../../src/core/errors.ts'
 import { until } from '../../../src/process/wait.ts'
 import type { Fakes } from './stage.ts'
@@ -53,13 +55,13 @@ export function sourceFakes(own: Fakes = {}): Fakes {
           'CONFIRM_MISMATCH',
           `confirm is "${confirm ?? ''}", the live target is ${FINGERPRINT}`,
           `if so: ${CONFIRMED}`,
-          {
-            fingerprint: FINGERPRINT,
-            confirms: { recoveryPoint: POINT, condition: 'so' },
-          },
+          { fingerprint: FINGERPRINT },
         )
       return { fingerprint: target === 'in-place' ? FINGERPRINT : '' }
     },
+    previewRestore: async ({ id }) => ({ action: `Restore ${id}`, loss: ['All changes.'], fingerprint: FINGERPRINT }),
+    previewDeletion: async ({ id }) => ({ action: `Delete ${id}`, loss: ['This backup.'], fingerprint: id }),
+    previewCopyBack: async () => ({ action: 'Copy back', loss: ['Nothing.'] }),
     stageRestore: async ({ source, id, target, instance }) => ({ source, id, target, instance, database: 'shop', bytes: 1000 }),
     commitRestore: async () => ({ database: 'shop', keptAs: 'shop_pre_restore' }),
     rollBackRestore: async () => undefined,
@@ -95,6 +97,16 @@ export function nonRetryableFailure(code: string, message: string, next = 'look'
   const { details } = asFailure(message, { object: 'shop', next, ...more })
   return ApplicationFailure.create({ type: code, nonRetryable: true, message, details })
 }
+
+/** Waits until a run asks a person, with a preview whose number is at least `preview`. */
+export const awaitDecision = (run: WorkflowHandle, preview = 1): Promise<PendingDecision> =>
+  until(
+    async () => {
+      const { decision } = await run.query(viewQuery)
+      return decision !== undefined && decision.preview.number >= preview && decision
+    },
+    { timeoutMs: 120_000, everyMs: 100, label: 'the request' },
+  )
 
 export interface Gate {
   /** Resolves when an activity has reached the gate. */

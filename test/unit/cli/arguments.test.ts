@@ -74,7 +74,7 @@ describe('invalid arguments', () => {
     [['backup', 'orders', '--all'], /cannot be combined with a source/],
     [['backup', 'orders', '--bogus'], /unknown option/],
     [['point', 'list', '--kind', 'weekly'], /one of manual, /],
-    [['point', 'delete', 'orders', 'x'], /--confirm/],
+    [['point', 'hold', 'orders', 'x'], /--reason/],
     [['failover', 'orders'], /--reason/],
     [['run', 'attest-fenced', 'run', '--reason', 'gone'], /--second/],
   ])('%j are refused with exit code 2', async (args, message) => {

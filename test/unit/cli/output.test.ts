@@ -92,7 +92,7 @@ describe('the progress of a run', () => {
 
 describe('a detached run', () => {
   it('prints the commands to follow and cancel it', () => {
-    expect(new Detached('backup/orders/1').answer().lines).toEqual([
+    expect(new Detached('backup/orders/1').lines).toEqual([
       'backup/orders/1 continues in the background',
       'to watch it: holdfast run follow backup/orders/1',
       'to stop it:  holdfast run cancel backup/orders/1',
@@ -100,7 +100,7 @@ describe('a detached run', () => {
   })
 
   it.each(['failover/shop', 'failback/shop', 'rebuild-standby/shop'])('suggests abort instead of cancel for %s', (id) => {
-    expect(new Detached(id).answer().value).toMatchObject({ stop: `holdfast run abort ${id} --reason <text>` })
+    expect(new Detached(id).value).toMatchObject({ stop: `holdfast run abort ${id} --reason <text>` })
   })
 })
 

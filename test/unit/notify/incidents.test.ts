@@ -1,5 +1,4 @@
 import { describe, expect, it } from 'vitest'
-import { FIRST_WRITE_PHASE } from '../../../src/contract/failover.ts'
 import type { GroupOverview } from '../../../src/status/failover-groups.ts'
 import { groupIncidents, healthIncidents, runIncidents } from '../../../src/notify/incidents.ts'
 import { planNotifications } from '../../../src/notify/due-messages.ts'
@@ -139,8 +138,8 @@ describe('a failover', () => {
   })
 
   it('is still an interruption until the first write on the new primary has succeeded', () => {
-    expect(told({ phase: FIRST_WRITE_PHASE }).map(([, state]) => state)).toEqual(['running', 'interrupted'])
-    const failed = { phase: FIRST_WRITE_PHASE, outcome: 'failed', endedAt: minutesLater(-1) }
+    expect(told({ phase: 'first successful write' }).map(([, state]) => state)).toEqual(['running', 'interrupted'])
+    const failed = { phase: 'first successful write', outcome: 'failed', endedAt: minutesLater(-1) }
     expect(told(failed).map(([, state]) => state)).toEqual(['failed', 'interrupted'])
   })
 

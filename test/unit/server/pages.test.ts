@@ -51,12 +51,17 @@ describe('the restore page', () => {
 it('escapes HTML on the run, failover group and restore pages', () => {
   const run = {
     ...{ workflowId: EVIL, type: EVIL, status: EVIL, startedAt: AT, input: { source: EVIL }, viewProblem: EVIL },
-    failure: { code: EVIL, message: EVIL, next: EVIL, fingerprint: EVIL },
+    failure: { code: EVIL, message: EVIL, next: EVIL },
+    origin: { startedBy: EVIL, reason: EVIL, schedule: EVIL, parent: EVIL },
     view: {
       phase: 'approval',
       steps: [{ name: EVIL, status: EVIL, detail: EVIL }],
       log: [{ at: AT, actor: EVIL, action: EVIL, reason: EVIL }],
       plan: { text: [EVIL], hash: EVIL, approvals: [EVIL], requiredApprovals: 2 },
+      decision: {
+        ...{ kind: 'approval', requestedBy: EVIL, reason: EVIL, notice: EVIL, expiresAt: AT },
+        preview: { action: EVIL, loss: [EVIL], notes: [EVIL], details: [EVIL], fingerprint: EVIL, computedAt: AT },
+      },
       awaiting: { subject: EVIL, reason: EVIL, actions: ['retryStep', EVIL] },
     },
   } as unknown as RunDescription
@@ -72,7 +77,7 @@ it('escapes HTML on the run, failover group and restore pages', () => {
   } satisfies LastSwitch
   const group = { group: EVIL, command: EVIL, lastSwitch: seen }
   const pages = [
-    runPage(run, act, `javascript:"${EVIL}`),
+    runPage(run, act, { ui: `javascript:"${EVIL}`, namespace: EVIL }),
     groupPage(overviewOf({ groups: [group] }), group, act),
     restorePage({ source: EVIL, points: [point], partsHint: EVIL, windowProblem: EVIL }, act),
   ]
@@ -88,23 +93,4 @@ it('escapes shell substitutions in a database name in printed commands', () => {
 it('does not treat lock workflows or workflows of other applications as Holdfast runs', () => {
   for (const type of ['resourceLock', 'shipOrder']) expect(() => requireHoldfastRun(type, 'x')).toThrow('x is not a Holdfast run')
   expect(() => requireHoldfastRun('backup', 'x')).not.toThrow()
-})
-
-it('an unconfirmed restore shows that nothing has changed, and its form submits the plan fingerprint', () => {
-  const refused = {
-    code: 'CONFIRM_MISMATCH',
-    message: 'orders would be replaced',
-    object: 'orders',
-    next: 'holdfast restore',
-    exitCode: 4,
-    fingerprint: 'ab12',
-  }
-  const input = { source: 'orders', target: 'in-place', requestedBy: 'somebody' }
-  const page = runPage(
-    { workflowId: 'restore/orders', type: 'restore', status: 'FAILED', startedAt: AT, endedAt: AT, input, failure: refused },
-    act,
-  )
-  expect(page).toContain('Restore of orders: nothing has changed yet')
-  expect(page).toContain('<input type="hidden" name="confirm" value="ab12">')
-  expect(page).not.toContain('somebody')
 })

@@ -56,7 +56,7 @@ describe('a failover group', () => {
 })
 
 describe('a run that waits for an operator', () => {
-  const view = { phase: 'approval', steps: [], paused: false, log: [], isIrreversible: false }
+  const view: RunView = { phase: 'approval', steps: [], paused: false, log: [], isIrreversible: false }
   const waiting = run('failover', 'waiting')
 
   it('shows its plan and the command that approves exactly that plan', () => {

@@ -1,0 +1,86 @@
+/** Describes what a restore in place or a copy-back would change, for the person who confirms it. Performs no I/O. */
+import type { ItemsAtRisk, Preview } from '../../src/contract/decisions.ts'
+import type { CopyBackInput } from '../../src/contract/inputs.ts'
+import { formatDuration } from '../../src/core/format.ts'
+import { omissionLines, printable } from '../../src/core/omissions.ts'
+import type { Manifest } from '../../src/core/records.ts'
+import type { LiveTarget, RestoreDiff } from '../../src/drivers/driver.ts'
+import type { DriverRestoreOptions } from '../../src/drivers/job.ts'
+import { formatChangeLines } from '../../src/drivers/kit/confirm-in-place.ts'
+import type { TablesPreview } from '../../src/table-restore/preview.ts'
+
+interface InPlaceFacts {
+  manifest: Manifest
+  options: DriverRestoreOptions
+  safetyBackup: boolean
+  target: LiveTarget
+  /** The comparison with the live data, or the reason why the driver did not compare them. Absent if the driver cannot compare. */
+  difference?: RestoreDiff | string
+}
+
+/** Builds the preview of a restore in place. */
+export function describeRestorePreview({ manifest, options, safetyBackup, target, difference }: InPlaceFacts): Preview {
+  const { id, createdAt, omissions = [] } = manifest
+  const age = formatDuration((Date.now() - Date.parse(createdAt)) / 1000)
+  const choices = Object.entries(options).flatMap(([name, value]) => (value === undefined ? [] : `${name}: ${[value].flat().join(', ')}`))
+  // The safety backup contains the source, which is not the destination if `into` is set.
+  const isBackedUp = safetyBackup && options.into === undefined
+  const omitted = omissionLines(omissions.map(({ next: _, ...omission }) => omission))
+  const preview = {
+    action: `Restore ${id}, taken ${age} ago, over ${target.name}${choices.length > 0 ? ` (${choices.join('; ')})` : ''}`,
+    fingerprint: target.fingerprint,
+    notes: [
+      `Confirm only if ${target.condition}.`,
+      ...(omitted.length > 0 ? ['The backup left out the following, so the restore cannot bring it back:', ...omitted] : []),
+    ],
+  }
+  const protection = isBackedUp
+    ? 'A safety backup of the live data is taken first. It does not contain writes that arrive after it.'
+    : 'NO SAFETY BACKUP of this data is taken.'
+  if (typeof difference !== 'object') {
+    const notListed = difference === undefined ? [] : [`The changes are not listed: ${difference}.`]
+    return { ...preview, loss: [describeLostChanges(options, age), ...notListed, protection] }
+  }
+  const { added, changed, removed, same, changes } = difference
+  const unlisted = added + changed + removed - changes.length
+  return {
+    ...preview,
+    loss: [`The restore would overwrite ${changed} and remove ${removed} items. It would add ${added} and leave ${same}.`, protection],
+    details: [...formatChangeLines(difference).map(printable), ...(unlisted > 0 ? [`and ${unlisted} more`] : [])],
+    atRisk: listItemsAtRisk(difference, isBackedUp),
+  }
+}
+
+function describeLostChanges({ to, toSequence, mode, parts }: DriverRestoreOptions, age: string): string {
+  const scope = parts ? 'to the restored parts' : 'to the live data'
+  if (mode === 'empty') return 'Nothing: the restore fails if the destination has data.'
+  if (mode === 'upsert') return 'The current value of every item that is also in the recovery point.'
+  if (to === 'latest') return `All changes ${scope} that are not in the archived WAL.`
+  const start = to ?? (toSequence === undefined ? `the backup, ${age} ago` : `event ${toSequence}`)
+  return `All changes ${scope} since ${start}, including those made after this preview.`
+}
+
+/** Returns the live items that a restore would overwrite or remove. */
+export const listItemsAtRisk = ({ changed, removed, changes }: RestoreDiff, isBackedUp: boolean): ItemsAtRisk => ({
+  count: changed + removed,
+  names: changes.flatMap(({ change, name }) => (change === 'added' ? [] : printable(name))),
+  isBackedUp,
+})
+
+/** Builds the preview of a copy-back. */
+export function describeCopyBackPreview(input: CopyBackInput, { tables, dependents = [] }: TablesPreview): Preview {
+  const copied = input.dependents === 'only' ? [] : tables.filter(({ isRelated }) => !isRelated)
+  const subject = `${input.dependents === 'only' ? 'the dependent objects of ' : ''}${input.tables.join(', ')}`
+  return {
+    action: `Copy ${subject} from ${input.instance} into the live database of ${input.source}`,
+    loss: ['Nothing: a copy-back only adds rows, tables and their dependent objects.'],
+    details: [
+      ...copied.flatMap(({ name, changes = [] }) => changes.map((change) => `${name}: ${change}`)),
+      ...(input.dependents ? dependents.map((name) => `Recreates ${name}`) : []),
+    ],
+    notes: [
+      ...tables.flatMap(({ name, isRelated }) => (isRelated ? `${name} has lost rows too, and is not copied back.` : [])),
+      ...(!input.dependents && dependents.length > 0 ? [`These dependent objects are not recreated: ${dependents.join(', ')}`] : []),
+    ],
+  }
+}

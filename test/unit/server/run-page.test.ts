@@ -1,0 +1,44 @@
+import { expect, it } from 'vitest'
+import type { PendingDecision } from '../../../src/contract/decisions.ts'
+import type { RunView } from '../../../src/contract/updates-and-signals.ts'
+import { formatRestoreLoginHint } from '../../../src/core/shell.ts'
+import { runPage } from '../../../src/server/pages/run.ts'
+import { type Principal, requireRoleToConfirm } from '../../../src/server/roles.ts'
+import type { RunDescription } from '../../../src/temporal/runs/describe.ts'
+
+const AT = '2026-03-10T12:00:00.000Z'
+const operator: Principal = { name: 'op', role: 'operator', by: 'token' }
+const view: RunView = { phase: 'restore', steps: [], paused: false, log: [], isIrreversible: false }
+const input = { source: 'orders', target: 'in-place', requestedBy: 'somebody', confirm: 'ab12' }
+const render = (run: Partial<RunDescription>) =>
+  runPage({ workflowId: 'r', type: 'restore', status: 'RUNNING', startedAt: AT, input, view, ...run }, { person: operator, once: AT })
+
+const preview = { number: 3, computedAt: AT, action: 'Replace orders', loss: ['Everything.'] }
+const decision: PendingDecision = { kind: 'confirmation', requestedBy: 'bot', expiresAt: AT, refreshedAt: AT, preview }
+
+it('shows a waiting request without an error, and its form names the preview that it shows', () => {
+  const page = render({ view: { ...view, decision } })
+  expect(page).toContain('Restore of orders is waiting for a confirmation')
+  expect(page).toContain('<input type="hidden" name="preview" value="3">')
+  expect(page).not.toMatch(/class="[^"]*(bad|problem)/)
+})
+
+it('lets only admins confirm a deletion, and no agent confirm anything', () => {
+  expect(render({ type: 'deleteRecoveryPoint', view: { ...view, decision } })).not.toContain('/confirm')
+  expect(() => requireRoleToConfirm(operator, 'deleteRecoveryPoint')).toThrow('admin')
+  expect(() => requireRoleToConfirm({ ...operator, agent: true }, 'restore')).toThrow('agent')
+})
+
+it('shows the progress with the remaining time, and offers Cancel only before the point of no return', () => {
+  const page = render({ progress: [{ bytes: 250, totalBytes: 1000, secondsLeft: 90 }] })
+  expect(page).toMatch(/about 1 min 30 s left.*value="0.250"/)
+  expect(page).toContain('/cancel')
+  expect(render({ view: { ...view, isIrreversible: true } })).not.toContain('/cancel')
+})
+
+it('offers a secret reference if a restore lacks privileges, and does not repeat its confirmation or its requester', () => {
+  const failure = { code: 'SOURCE_UNFIT', message: 'no superuser', next: formatRestoreLoginHint('a superuser'), object: null, exitCode: 1 }
+  const page = render({ status: 'FAILED', endedAt: AT, failure })
+  expect(page).toContain('name="credentials"')
+  expect(page).not.toMatch(/ab12|somebody/)
+})
