@@ -74,7 +74,7 @@ export async function openSamplePage(
   const unreachable = async () => {
     throw new HoldfastError('TEMPORAL_UNREACHABLE', 'the sample page has no Temporal server')
   }
-  const services = { catalog: catalog ?? unreachable, repositoryDriver: unreachable }
+  const services = { store: unreachable, catalog: catalog ?? unreachable, repositoryDriver: unreachable }
   const server = await createWebServer({
     state,
     config,

@@ -1,7 +1,7 @@
 /** Writes the signed audit record of a run. Records form one numbered chain per host, and outlive the workflow history. */
 import { Context } from '@temporalio/activity'
-import { hostname } from 'node:os'
 import { errors } from '../../src/core/errors.ts'
+import { getLocalAuditWriter } from '../../src/repository/catalog/audit-log.ts'
 import { type Services, getSourceConfig } from './services.ts'
 
 export interface AuditRecordInput {
@@ -25,9 +25,7 @@ export function createAuditActivities(services: Services) {
       if (!repository) throw errors.configInvalid('Cannot write the audit record of this run: no repository is configured')
       const { workflowId = '', runId = '' } = Context.current().info.workflowExecution ?? {}
       const catalog = await services.catalog(repository)
-      const writer = hostname()
-        .toLowerCase()
-        .replace(/[^a-z0-9-]/g, '-')
+      const writer = getLocalAuditWriter()
       const record = { at: new Date().toISOString(), workflow, workflowId, runId, outcome, report }
       return { writer, number: await catalog.appendAuditRecord(writer, record) }
     },

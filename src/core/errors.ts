@@ -101,6 +101,7 @@ export const ERRORS = {
     EXIT.refused,
     'retrieve it from the archive storage class with holdfast verify --retrieve or holdfast restore, or choose a recovery point or replica that is not archived',
   ),
+  DOWNLOAD_UNSUPPORTED: entry(false, EXIT.refused, 'restore the recovery point to a new instance instead'),
   POINT_PROTECTED: entry(false, EXIT.refused, 'release the hold, or first delete the recovery points that depend on it'),
   BUSY: entry(false, EXIT.busy, 'wait for the other run to finish, or cancel it'),
   PREEMPTED: entry(false, EXIT.busy, 'start the run again after the failover has finished'),

@@ -26,6 +26,8 @@ import type { CollectorOptions } from '../status/collect.ts'
 import type { Overview } from '../status/health.ts'
 import type { RefreshingCache } from '../status/cache.ts'
 import * as responses from './api-responses.ts'
+import { addDownloadRoutes } from './download.ts'
+import type { RepositoryOpener } from '../download/send-point.ts'
 import { addOpenApi, describeStream } from './openapi.ts'
 import { ACTOR_FIELDS, startRunAs } from './start-run.ts'
 
@@ -33,7 +35,7 @@ import { ACTOR_FIELDS, startRunAs } from './start-run.ts'
 export interface WebContext {
   state: RefreshingCache<Overview>
   config: Config
-  services: CollectorOptions['services']
+  services: CollectorOptions['services'] & RepositoryOpener
   /** Returns the shared Temporal client. Throws TEMPORAL_UNREACHABLE if the connection fails. */
   client(): Promise<Client>
 }
@@ -42,6 +44,7 @@ export interface WebContext {
 export async function addApi(server: FastifyInstance, context: WebContext): Promise<void> {
   await addOpenApi(server)
   addBackupRoutes(server, context)
+  addDownloadRoutes(server, context)
   addStartRoutes(server, context)
   addRunRoutes(server, context)
 }

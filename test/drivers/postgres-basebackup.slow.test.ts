@@ -5,7 +5,7 @@ import { afterAll, beforeAll, describe, expect, it, onTestFinished, vi } from 'v
 import { lookUpProgram } from '../../scripts/toolbox/find.ts'
 import { freePort } from '../../scripts/toolbox/ports.ts'
 import { openCluster, OS_USER, formatPostgresSettings } from '../../scripts/toolbox/postgres.ts'
-import { restoreFiles } from '../../src/cli/offline/download-artifacts.ts'
+import { restoreFiles } from '../../src/download/plain-files.ts'
 import type { Manifest } from '../../src/core/records.ts'
 import type { ReplayStopTarget, RestoreOutput } from '../../src/drivers/job.ts'
 import { getPhysicalBackup } from '../../src/drivers/postgres-physical/pitr-bases.ts'

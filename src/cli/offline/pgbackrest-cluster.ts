@@ -16,7 +16,7 @@ import { giveToPostgres, resolvePostgresUser, scratchSocketDir } from '../../pos
 import { findBinDir } from '../../postgres/programs.ts'
 import { pathExists } from '../../repository/stores/missing-files.ts'
 import type { ArtifactSource } from '../../repository/stream/artifact-source.ts'
-import type { OfflineTarget } from './download-artifacts.ts'
+import type { OfflineTarget } from '../../download/plain-files.ts'
 
 export interface OfflineClusterOptions extends OfflineTarget {
   signal: AbortSignal

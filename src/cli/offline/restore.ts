@@ -12,7 +12,7 @@ import { errors, hasErrorCode } from '../../core/errors.ts'
 import type { Manifest } from '../../core/records.ts'
 import { createArtifactSource } from '../../repository/stream/artifact-source.ts'
 import { openStore } from '../../repository/stores/open.ts'
-import { type OfflineTarget, restoreFiles } from './download-artifacts.ts'
+import { type OfflineTarget, restoreFiles } from '../../download/plain-files.ts'
 import { restoreCluster } from './pgbackrest-cluster.ts'
 
 export interface OfflineRequest extends OfflineTarget {

@@ -4,6 +4,7 @@
  * Each record contains the digest of its predecessor, which reveals edits and gaps. To detect truncation, the number and digest of the last
  * record (the head) are published in another store.
  */
+import { hostname } from 'node:os'
 import { z } from 'zod'
 import { errors, HoldfastError, ignoreErrorCodes } from '../../core/errors.ts'
 import { type AuditRecord, auditRecordSchema, defineRecord } from '../../core/records.ts'
@@ -23,6 +24,12 @@ const auditHeadSchema = defineRecord('audit-head', {
   at: z.iso.datetime({ offset: true }),
 })
 type AuditLogHead = z.infer<typeof auditHeadSchema>
+
+/** Returns the name under which this machine writes its chain of audit records. */
+export const getLocalAuditWriter = (): string =>
+  hostname()
+    .toLowerCase()
+    .replace(/[^a-z0-9-]/g, '-')
 
 type ChainProblem = { key: string; problem: string }
 

@@ -9,6 +9,7 @@ import { mkdir, open, rm } from 'node:fs/promises'
 import { join } from 'node:path'
 import { buffer } from 'node:stream/consumers'
 import { Blake3Hasher } from '@napi-rs/blake-hash'
+import { errors } from '../../../core/errors.ts'
 import { parsePointId } from '../../../core/ids.ts'
 import type { Artifact, DumpBlock, Manifest } from '../../../core/records.ts'
 import { createTocParser, type DataOffsetLookup, type TocEntry } from '../../../postgres/dump-toc.ts'
@@ -18,6 +19,7 @@ import { mapConcurrently, mapOrdered } from '../../../process/concurrency.ts'
 import { parsePointKey } from '../../../repository/catalog/layout.ts'
 import type { ArtifactSource } from '../../../repository/stream/artifact-source.ts'
 import type { BackupJob } from '../../job.ts'
+import { ByteReader } from '../../kit/byte-reader.ts'
 import { parseLines } from '../../kit/sorted-index.ts'
 import type { SplitSizes } from '../config.ts'
 import type { ArchiveVisitor } from './measure-archive.ts'
@@ -252,7 +254,44 @@ interface AssembleOptions {
  *
  * @returns The length of the header and TOC in bytes.
  */
-export async function assembleArchive({ contents, data }: SplitArchive, { source, file, choose, gap = 0 }: AssembleOptions) {
+export async function assembleArchive(archive: SplitArchive, { file, ...options }: AssembleOptions) {
+  const { source } = options
+  const { head, reading } = await planArchive(archive, options)
+  const written = await open(file, 'wx', 0o600)
+  try {
+    await written.write(head, 0, head.length, 0)
+    const read = async ({ artifact, slices }: (typeof reading)[number]): Promise<void> => {
+      const [first] = slices
+      for (const { before, at } of slices) if (before) await written.write(before, 0, before.length, at)
+      if (first && first.bytes === artifact.plainBytes) return source.feed(artifact, writeAtCommand(file, sliceDataOffset(first)))
+      const bytes = await readArtifact(source, artifact)
+      for (const slice of slices) await written.write(bytes, slice.from, slice.bytes, sliceDataOffset(slice))
+    }
+    await mapConcurrently(reading, read, TRANSFER_CONCURRENCY)
+    return head.length
+  } finally {
+    await written.close()
+  }
+}
+
+/** Yields the same bytes as {@link assembleArchive} writes for a whole archive, in order and without a file. */
+export async function* streamArchive(archive: SplitArchive, source: ArtifactSource): AsyncGenerator<Buffer> {
+  const { head, reading } = await planArchive(archive, { source })
+  yield head
+  for (const { artifact, slices } of reading) {
+    const truncated = () => errors.integrity(`${artifact.key} is shorter than its manifest says`, { object: artifact.key })
+    const reader = new ByteReader(await source.read(artifact), truncated)
+    for (const { before, bytes } of slices) {
+      if (before) yield before
+      yield* reader.stream(bytes)
+    }
+    // The digest of an artifact is checked at the end of its stream.
+    yield* reader.rest()
+  }
+}
+
+/** Returns the header and TOC with the data offsets filled in, and the position of each slice of the objects that must be read. */
+async function planArchive({ contents, data }: SplitArchive, { source, choose, gap = 0 }: Omit<AssembleOptions, 'file'>) {
   const head = await readArtifact(source, contents)
   const chosen = choose?.(parseToc(head))
   const offsets = new Map<number, number>()
@@ -275,21 +314,7 @@ export async function assembleArchive({ contents, data }: SplitArchive, { source
     if (slices.length > 0) reading.push({ artifact, slices })
   }
   parseToc(head, (id) => offsets.get(id))
-  const written = await open(file, 'wx', 0o600)
-  try {
-    await written.write(head, 0, head.length, 0)
-    const read = async ({ artifact, slices }: (typeof reading)[number]): Promise<void> => {
-      const [first] = slices
-      for (const { before, at } of slices) if (before) await written.write(before, 0, before.length, at)
-      if (first && first.bytes === artifact.plainBytes) return source.feed(artifact, writeAtCommand(file, sliceDataOffset(first)))
-      const bytes = await readArtifact(source, artifact)
-      for (const slice of slices) await written.write(bytes, slice.from, slice.bytes, sliceDataOffset(slice))
-    }
-    await mapConcurrently(reading, read, TRANSFER_CONCURRENCY)
-    return head.length
-  } finally {
-    await written.close()
-  }
+  return { head, reading }
 }
 
 export const readTocEntries = async ({ contents }: SplitArchive, source: ArtifactSource): Promise<TocEntry[]> =>

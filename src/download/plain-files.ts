@@ -1,12 +1,12 @@
 /** Downloads the artifacts of a recovery point as plain files, and generates the commands that load them by hand. */
 import { mkdir } from 'node:fs/promises'
 import { dirname, join, relative, resolve } from 'node:path'
-import { errors } from '../../core/errors.ts'
-import type { Artifact, Manifest } from '../../core/records.ts'
-import { quoteShellArg } from '../../core/shell.ts'
-import type { ArtifactSource } from '../../repository/stream/artifact-source.ts'
-import type { Progress } from '../../core/progress.ts'
-import { findSplitArchive, assembleArchive } from '../../drivers/postgres-logical/dump/split-and-reuse-tables.ts'
+import { errors } from '../core/errors.ts'
+import type { Artifact, Manifest } from '../core/records.ts'
+import { quoteShellArg } from '../core/shell.ts'
+import type { ArtifactSource } from '../repository/stream/artifact-source.ts'
+import type { Progress } from '../core/progress.ts'
+import { findSplitArchive, assembleArchive } from '../drivers/postgres-logical/dump/split-and-reuse-tables.ts'
 
 export interface OfflineTarget {
   /** The target directory, which the restore creates. */
@@ -34,7 +34,12 @@ export async function restoreFiles(manifest: Manifest, source: ArtifactSource, {
   return { files, next: listManualSteps(manifest, into) }
 }
 
-function resolveArtifactPath({ part, key }: Artifact, into: string): string {
+/**
+ * Returns the absolute path of an artifact's file in the directory `into`.
+ *
+ * @throws INTEGRITY if the artifact's name points outside that directory.
+ */
+export function resolveArtifactPath({ part, key }: Artifact, into: string): string {
   const file = resolve(into, part)
   if (relative(into, file).startsWith('..') || file === into)
     throw errors.integrity(`the part ${key} refers to a file outside its folder`, { object: key })

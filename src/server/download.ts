@@ -1,0 +1,84 @@
+/** Serves the download of a recovery point to admins, in the web UI and in the API. */
+import type { FastifyInstance, FastifyReply, FastifyRequest } from 'fastify'
+import type { ZodTypeProvider } from 'fastify-type-provider-zod'
+import { html } from 'ghtml'
+import { z } from 'zod'
+import type { Config } from '../config/schema.ts'
+import { formatBytes } from '../core/format.ts'
+import { omittedNames } from '../core/omissions.ts'
+import type { PointSummary } from '../core/records.ts'
+import type { PreparedDownload, RepositoryOpener } from '../download/send-point.ts'
+import { describeStream } from './openapi.ts'
+import { actionBar, figureList, linkButton, notice, pageHeading, panel, renderTime } from './pages/components.ts'
+import { renderPage, sendHtml } from './pages/layout.ts'
+import { hasRole, type Principal } from './roles.ts'
+
+type DownloadContext = { config: Config; services: RepositoryOpener }
+
+const nameSchema = z.string().regex(/^[\w-]+$/)
+const paramsSchema = z.object({ source: nameSchema, id: nameSchema })
+type PointRequest = FastifyRequest<{ Params: z.infer<typeof paramsSchema> }>
+
+/** Agents are refused earlier, because their tokens are valid only for MCP. A HEAD request must not start an audited download. */
+const ROUTE_OPTIONS = { config: { role: 'admin' }, exposeHeadRoute: false } as const
+
+/** Returns true if the web UI should offer the download. A recovery point with a `label` has its data in pgBackRest's repository. */
+export const canDownload = (person: Principal, { label }: Pick<PointSummary, 'label'>): boolean =>
+  hasRole(person, 'admin') && !person.agent && label === undefined
+
+/** Registers the API route, and the page with its form. `server` must be the scope of the API, which validates Zod schemas. */
+export function addDownloadRoutes(server: FastifyInstance, context: DownloadContext): void {
+  const routes = server.withTypeProvider<ZodTypeProvider>()
+  const send = async (request: PointRequest, reply: FastifyReply): Promise<void> => {
+    const { sendDownload } = await loadDownloadModule()
+    await sendDownload(await prepare(context, request, reply), (fileName) => {
+      reply.type('application/zip').header('content-disposition', `attachment; filename="${fileName}"`).hijack()
+      return reply.raw.writeHead(200, reply.getHeaders() as Record<string, string>)
+    })
+  }
+  const schema = {
+    tags: ['Recovery points'],
+    summary: 'Download a recovery point, decrypted; for admins, and audited',
+    params: paramsSchema,
+    response: { 200: describeStream('application/zip', 'A ZIP file. If the data is damaged, the connection is closed before its end') },
+  }
+  routes.get('/api/v1/admin/backups/:source/:id/download', { ...ROUTE_OPTIONS, schema }, send)
+
+  // Only the form starts the download, so that a link on another site or a prefetch cannot.
+  const page = { ...ROUTE_OPTIONS, schema: { hide: true, params: paramsSchema } }
+  routes.post('/sources/:source/points/:id/download', page, send)
+  routes.get('/sources/:source/points/:id/download', page, async (request, reply) =>
+    sendHtml(reply, downloadPage(await prepare(context, request, reply), request.person)),
+  )
+}
+
+/** Imported lazily, so that an idle server does not load the ZIP library and the dump parser. */
+const loadDownloadModule = () => import('../download/send-point.ts')
+
+async function prepare({ services, config }: DownloadContext, { params, person, ip }: PointRequest, { raw }: FastifyReply) {
+  const disconnected = new AbortController()
+  if (raw.destroyed) disconnected.abort()
+  raw.once('close', () => disconnected.abort())
+  const { prepareDownload } = await loadDownloadModule()
+  return prepareDownload(services, config, { ...params, requestedBy: person.name, address: ip, signal: disconnected.signal })
+}
+
+function downloadPage({ manifest, repository }: PreparedDownload, person: Principal): string {
+  const { source, id, createdAt, sizeBytes, omissions = [] } = manifest
+  const title = `Download ${id}`
+  const figures = figureList([
+    ['Taken', renderTime(createdAt)],
+    ['Size of the data', formatBytes(sizeBytes)],
+    ['Repository', html`${repository}`],
+  ])
+  const omitted = omissions.map((omission) => html`<p>${omittedNames(omission)} <span class="quiet">(${omission.reason})</span></p>`)
+  const main = html`!${pageHeading(title, { parent: [source, `/sources/${source}`] })}
+!${notice('warn', 'The download is not encrypted', html`<p>Anyone who gets the file can read all data in this backup. The audit log records the download under your name.</p>`)}
+!${omitted.length > 0 ? notice('neutral', 'Not in this backup', omitted) : ''}
+!${panel(undefined, [
+    figures,
+    html`<p>You get one ZIP file. Its <code>RESTORE.txt</code> explains how to load the data without Holdfast. If the backup turns out to be damaged, the download fails, and the audit log has the cause.</p>`,
+    html`<form method="post">!${actionBar([html`<button>Download ZIP file</button>`, linkButton('Back', `/sources/${source}`)])}</form>`,
+  ])}`
+  return renderPage({ title, section: 'sources', person }, main)
+}
