@@ -139,6 +139,7 @@ export const ERRORS = {
   WORKER_UNREACHABLE: entry(true, EXIT.unreachable, 'start a worker on that host: holdfast worker --roles host:<name>'),
   UNAUTHENTICATED: entry(false, EXIT.refused, 'send a token as "Authorization: Bearer <token>"; to create one: holdfast token create'),
   PERMISSION_DENIED: entry(false, EXIT.refused, 'ask a user who has the required role'),
+  PROVIDER_UNREACHABLE: entry(true, EXIT.unreachable, 'check access.oidc.issuer, or get a one-time link: holdfast sign-in'),
   RECEIVER_UNREACHABLE: entry(true, EXIT.unreachable, 'check the address of the channel: holdfast notify --test'),
   MESSAGE_REFUSED: entry(false, EXIT.refused, 'correct the channel in holdfast.yaml, then: holdfast notify --test'),
   TEMPORAL_UNREACHABLE: entry(true, EXIT.unreachable, 'check that Temporal is running and that temporal.address is correct'),

@@ -5,6 +5,7 @@ import type { Config } from '../config/schema.ts'
 import { resolveSecret } from '../config/secrets.ts'
 import type { Role } from '../contract/queues-and-roles.ts'
 import { errors } from '../core/errors.ts'
+import { findOidcRole } from './oidc-users.ts'
 import { type Principal, requireRole } from './roles.ts'
 import { readSession } from './sessions.ts'
 import { authenticateToken, readTokens, TOKEN_PATTERN } from './tokens.ts'
@@ -24,7 +25,7 @@ declare module 'fastify' {
 
 /** The name of the cookie with the session ID, or with the token of a user who signed in by token. */
 export const SESSION_COOKIE = 'holdfast'
-/** The read-only user that local requests are assigned to while no token or proxy is configured. */
+/** The read-only user that local requests are assigned to while no token, OIDC provider or proxy is configured. */
 const LOCAL_VIEWER: Principal = { name: 'somebody on this machine', role: 'viewer', by: 'local' }
 
 /** Registers the hook that authenticates and authorizes every request. */
@@ -55,12 +56,14 @@ export async function authenticateRequest(request: FastifyRequest, access: Confi
   const person = credential && (authenticateToken(tokens, credential) ?? (await authenticateSession(access, credential)))
   if (person) return person
   if (access.proxy) return authenticateProxyUser(request, access.proxy)
-  return tokens.length === 0 && isLocalRequest(request) ? LOCAL_VIEWER : undefined
+  return tokens.length === 0 && !access.oidc && isLocalRequest(request) ? LOCAL_VIEWER : undefined
 }
 
 async function authenticateSession(access: Config['access'], id: string): Promise<Principal | undefined> {
   const user = await readSession(access, id)
-  return user && { name: user.name, role: 'admin', by: 'link' }
+  if (!user?.oidc) return user && { name: user.name, role: 'admin', by: 'link' }
+  const role = access.oidc && findOidcRole(access.oidc, user.oidc)
+  return role && { name: user.name, role, by: 'oidc' }
 }
 
 async function authenticateProxyUser(

@@ -36,7 +36,7 @@ export interface WebServerOptions extends WebSettings {
 /** A listening web server. */
 export interface RunningWebServer {
   url: string
-  /** True if users can sign in and start runs. If neither a token nor a proxy is configured, the web UI is read-only. */
+  /** True if users can sign in and start runs. If no token, OIDC provider or proxy is configured, the web UI is read-only. */
   canAct: boolean
   /**
    * Serves new requests with other settings. Requests in progress, such as downloads, finish with the old settings.
@@ -95,8 +95,10 @@ function formatUrl({ address, family, port }: AddressInfo, scheme: string): stri
 
 /** Creates the routes for one version of the configuration. `close` waits for the requests in progress. */
 async function createRequestHandler({ services, config, onClose }: WebSettings, host: string, hasTls: boolean) {
-  const canAct = config.access.proxy !== undefined || (await readTokens(config.access.tokensFile)).length > 0
-  if (!isLoopback(host)) requireSecureListener(host, { canAct, isEncrypted: hasTls || config.access.proxy !== undefined })
+  const { proxy, oidc, tokensFile } = config.access
+  const canAct = proxy !== undefined || oidc !== undefined || (await readTokens(tokensFile)).length > 0
+  const isBehindProxy = proxy !== undefined || oidc?.redirectUrl.startsWith('https:') === true
+  if (!isLoopback(host)) requireSecureListener(host, { canAct, isEncrypted: hasTls || isBehindProxy })
   const client = createConnection(config.temporal)
   const state = createOverviewCache(createOverviewCollector({ config, services, client: client.connected }))
   // Warm the cache, so that the first visitor does not wait.
@@ -147,7 +149,10 @@ function requireSecureListener(host: string, { canAct, isEncrypted }: { canAct: 
   const refuse = (reason: string, next: string) => errors.inputInvalid(`Cannot listen on ${host}: ${reason}`, { object: host, next })
   if (!canAct) throw refuse('no token exists yet, so access would be unauthenticated', 'holdfast token create --name ana --role admin')
   if (!isEncrypted)
-    throw refuse('tokens would be sent unencrypted', 'pass --tls-cert and --tls-key, or use a reverse proxy and set access.proxy')
+    throw refuse(
+      'tokens would be sent unencrypted',
+      'pass --tls-cert and --tls-key, or use a reverse proxy and set access.proxy or access.oidc',
+    )
 }
 
 async function readTls({ cert, key }: { cert: string; key: string }): Promise<{ cert: Buffer; key: Buffer }> {

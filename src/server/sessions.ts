@@ -9,6 +9,7 @@ import { errors, ignoreErrno, messageOf } from '../core/errors.ts'
 import { parseDurationSeconds } from '../core/format.ts'
 import { readJson, removeDurably, syncFolder } from '../repository/stores/durable-files.ts'
 import { generateCredential, hashCredential, writeCredentialFile } from './credentials.ts'
+import type { OidcAccount } from './oidc-users.ts'
 import { DEFAULT_WEB_PORT } from './urls.ts'
 
 type Access = Config['access']
@@ -16,6 +17,8 @@ type Access = Config['access']
 /** The owner of a session or a sign-in link. */
 export interface SessionUser {
   name: string
+  /** Set for a user who signed in by OIDC. Any other user has used a sign-in link, and is an admin. */
+  oidc?: OidcAccount
 }
 
 interface SessionRecord {
@@ -119,6 +122,7 @@ export const recordPageUrl = (access: Access, url: string): Promise<void> =>
 
 /** Returns the base URL of the web UI: the configured one, or the address of the server that started last, or the default address. */
 export async function findPageUrl({ access, notifications }: Pick<Config, 'access' | 'notifications'>): Promise<string> {
-  const url = notifications.pageUrl ?? (await readFile(pageUrlPath(access), 'utf8').catch(ignoreErrno('ENOENT', 'EACCES')))
+  const configured = notifications.pageUrl ?? (access.oidc && new URL(access.oidc.redirectUrl).origin)
+  const url = configured ?? (await readFile(pageUrlPath(access), 'utf8').catch(ignoreErrno('ENOENT', 'EACCES')))
   return url?.replace(/\/$/, '') ?? `http://127.0.0.1:${DEFAULT_WEB_PORT}`
 }

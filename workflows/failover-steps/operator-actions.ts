@@ -5,6 +5,7 @@ import type { Preview } from '../../src/contract/decisions.ts'
 import type { FailoverPlan } from '../../src/contract/failover.ts'
 import { type Attestation, type StepAction, UPDATES, type UpdateResponse } from '../../src/contract/updates-and-signals.ts'
 import type { ErrorCode } from '../../src/core/errors.ts'
+import { isSamePerson } from '../../src/core/person-names.ts'
 import { openDecision } from '../lib/await-decision.ts'
 import { workflowFailure } from '../lib/failure.ts'
 import type { Run } from '../lib/run-state.ts'
@@ -113,9 +114,9 @@ function registerUpdates(run: Run, state: OperatorState): void {
     const { approval } = state
     if (!approval) throw refuse('no plan is waiting for approval')
     if (planHash !== approval.hash) throw refuse(`the plan has changed: it is now ${approval.hash}, not ${planHash}`)
-    if (actor === approval.requestedBy) throw refuse(`${actor} started this run, so another person must approve it`)
+    if (isSamePerson(actor, approval.requestedBy)) throw refuse(`${actor} started this run, so another person must approve it`)
     if (approval.isExpired) throw refuse('the approval period has expired: reopen it with holdfast run resume')
-    if (approval.approvers.includes(actor)) throw refuse(`${actor} has already approved`)
+    if (approval.approvers.some((approver) => isSamePerson(actor, approver))) throw refuse(`${actor} has already approved`)
     approval.approvers.push(actor)
     return `${approval.approvers.length} of ${approval.count}`
   })
@@ -150,7 +151,7 @@ function registerUpdates(run: Run, state: OperatorState): void {
   handleUpdate(run, 'skipStep', (input, refuse) => decide('skip', input, refuse))
   handleUpdate(run, 'attestFenced', (attestation, refuse) => {
     if (!state.waitingStep?.actions.includes('attestFenced')) throw refuse('no fence waits for a confirmation')
-    if (attestation.actor === attestation.secondPerson) throw refuse('two different people must confirm')
+    if (isSamePerson(attestation.actor, attestation.secondPerson)) throw refuse('two different people must confirm')
     state.waitingStep.attestation = attestation
     return 'the manual confirmation is recorded; it will be rejected if the site is still running'
   })

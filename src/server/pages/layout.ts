@@ -2,6 +2,7 @@
 import type { FastifyReply } from 'fastify'
 import { html } from 'ghtml'
 import { getLocalTimeZone } from '../../core/format.ts'
+import { getDisplayName } from '../../core/person-names.ts'
 import type { Principal } from '../roles.ts'
 import { renderTime } from './components.ts'
 
@@ -53,7 +54,7 @@ function renderNavigation(current: PageOptions['section']): string {
 
 function renderCurrentUser({ name, role, by }: Principal): string {
   if (by === 'local') return html`<div class="user"><span class="quiet">Read only</span> <a href="/sign-in">Sign in</a></div>`
-  const user = html`<span class="quiet">${name}, ${role}</span>`
+  const user = html`<span class="quiet">${getDisplayName(name)}, ${role}</span>`
   if (by === 'proxy') return html`<div class="user">!${user}</div>`
   return html`<form class="user" method="post" action="/sign-out">!${user} <button class="plain">Sign out</button></form>`
 }

@@ -1,0 +1,23 @@
+/**
+ * Builds and compares the names of people, as the workflow history and the audit log record them.
+ *
+ * The name of an OIDC user ends with the ID of the account, like `ana@example.com (oidc:3f9a1c2b7d4e)`. The name of a token cannot have
+ * parentheses, so the two are never mistaken for each other.
+ */
+
+const OIDC_NAME = /^(.*) \(oidc:([0-9a-f]+)\)$/
+
+/** Returns the recorded name of an OIDC user. `accountId` is in hex, and must not change when the user renames the account. */
+export const formatOidcName = (displayName: string, accountId: string): string => `${displayName} (oidc:${accountId})`
+
+/** Returns a name without the ID of an OIDC account. */
+export const getDisplayName = (name: string): string => OIDC_NAME.exec(name)?.[1] ?? name
+
+/**
+ * Returns true if two names may belong to one person, for the rules that need two people. Neither a renamed OIDC account nor a token with
+ * the display name of that account counts as a second person.
+ */
+export function isSamePerson(first: string, second: string): boolean {
+  const accountId = OIDC_NAME.exec(first)?.[2]
+  return getDisplayName(first) === getDisplayName(second) || (accountId !== undefined && accountId === OIDC_NAME.exec(second)?.[2])
+}
