@@ -6,6 +6,7 @@ import type { PointKind } from '../../core/ids.ts'
 import type { SourceOverview } from '../../status/health.ts'
 import type { LocatedPoint } from '../../status/list-points.ts'
 import { getBackupSeconds } from '../../status/overview.ts'
+import { canDownload } from '../download.ts'
 import { hasRole, roleToStart } from '../roles.ts'
 import { sourcePagePath } from '../urls.ts'
 import { toLocalDay } from './calendar.ts'
@@ -89,7 +90,7 @@ function renderActions(point: LocatedPoint, overview: SourceOverview, context: F
     hasRole(context.person, roleToStart('restore')) ? linkButton('Restore', withQuery(`${path}/restore`, { point: id })) : '',
     startForm(context, 'verifyRestore', 'Verify', { source, recoveryPoint: id }),
     renderHoldDialog(point, overview, context),
-    hasRole(context.person, 'admin') ? linkButton('Download', `${path}/points/${encodeURIComponent(id)}/download`) : '',
+    canDownload(context.person, point) ? linkButton('Download', `${path}/points/${encodeURIComponent(id)}/download`) : '',
   ])
 }
 
