@@ -250,7 +250,10 @@ describe('redis', () => {
     const secured = (more: Record<string, unknown>) => redisDriver(redisConfig(`rediss://127.0.0.1:${port}`, dir, more))
     const driver = secured({ tls: { caFile } })
     expect(await restoreAndVerify(driver, await take(driver))).toEqual([])
-    await expect(secured({}).preflight(contextFor())).rejects.toMatchObject({ code: 'SOURCE_UNREACHABLE' })
+    await expect(secured({}).preflight(contextFor())).rejects.toMatchObject({
+      code: 'SOURCE_UNREACHABLE',
+      next: expect.stringContaining('set tls.caFile'),
+    })
   })
 
   it('does not put the password in redis-cli arguments or the manifest', async () => {

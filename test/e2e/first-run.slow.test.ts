@@ -147,7 +147,7 @@ describe('the first run', { timeout: 400_000 }, () => {
   it('no workflow history and no log line contains a password', async () => {
     const client = await connectClient({ address, namespace: 'default' })
     const histories = await Array.fromAsync(client.workflow.list().intoHistories()).finally(() => client.connection.close())
-    const json = histories.map(({ history }) => historyToJSON(history)).join()
+    const json = histories.map(({ history }) => historyToJSON(history as Parameters<typeof historyToJSON>[0])).join()
     const payloads = Array.from(json.matchAll(/"data": "([^"]*)"/g), ([, data = '']) => Buffer.from(data, 'base64').toString()).join()
     expect(payloads).toContain('${file:orders}')
     expect(`${json}${payloads}${up?.output()}`).not.toMatch(/(weak|strong)-word/)

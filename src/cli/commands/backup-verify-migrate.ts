@@ -64,7 +64,6 @@ async function runBackup(context: CommandContext, { all, detach, tag: tags, ...o
   const input = { ...options, tags }
   if (all === (options['source'] !== undefined))
     throw errors.inputInvalid(all ? '--all cannot be combined with a source' : "missing required argument 'source', or --all", {
-      object: 'source',
       next: 'holdfast backup --help',
     })
   if (!all) return runAndPrint(context, 'backup', input, { detach }).then(() => EXIT.ok)

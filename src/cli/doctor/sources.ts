@@ -150,7 +150,7 @@ export async function checkServers(config: Config, recorder: DoctorRecorder): Pr
   }
 }
 
-/** Tests `restore.connection` before an emergency needs it. A missing superuser is no problem, because a run can bring its own login. */
+/** Tests `restore.connection` before an emergency needs it. A missing superuser is only a hint, because a run can bring its own login. */
 async function checkRestoreLogin({ access }: Config, name: string, source: PostgresSourceConfig, recorder: DoctorRecorder): Promise<void> {
   const { config, secret } = await applyRestoreLogin(access, source, { source: name })
   const sql = `select current_user::text as role, current_setting('is_superuser') = 'on' as ok`

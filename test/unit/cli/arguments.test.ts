@@ -125,6 +125,7 @@ describe('invalid arguments', () => {
     [['--offline', '--mode', 'upsert'], '--mode cannot be combined with --offline, which restores the whole recovery point'],
     [['--confirm', 'abc'], '--confirm needs --in-place'],
     [['--no-safety-backup'], '--no-safety-backup needs --in-place'],
+    [['--credentials', '${file:orders}'], '--credentials needs --in-place, or --table with --into'],
     [['--offline', '--confirm', 'abc'], '--confirm needs --in-place'],
     [['--offline', '--in-place'], '--in-place and --offline cannot be combined'],
   ])('restore with %j is refused instead of ignoring the option', async (args, message) => {
