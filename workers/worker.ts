@@ -9,6 +9,7 @@ import { createBackupActivities } from '../activities/backup/backup.ts'
 import { HeartbeatInterceptor } from '../activities/runtime/heartbeat-context.ts'
 import { createReplicationActivities } from '../activities/replicas/replicate.ts'
 import { createCopyBackActivities } from '../activities/restore/copy-back.ts'
+import { createInstanceActivities, startInstanceExpiry } from '../activities/restore/instances.ts'
 import { ErrorInterceptor } from '../activities/runtime/error-interceptor.ts'
 import { createAuditActivities } from '../activities/runtime/audit-log.ts'
 import { createKeyActivities } from '../activities/keys/check-and-rotate.ts'
@@ -26,7 +27,7 @@ import { StaleAttemptInterceptor } from '../activities/runtime/stale-attempt.ts'
 import { createHostActivities } from '../activities/failover/host-steps.ts'
 import { WatchdogInterceptor } from '../activities/runtime/watchdog-interceptor.ts'
 import type { Config } from '../src/config/schema.ts'
-import { CONTROL_QUEUE, DATA_QUEUE, hostQueue } from '../src/contract/queues-and-roles.ts'
+import { CONTROL_QUEUE, DATA_QUEUE, hostOfQueue, hostQueue } from '../src/contract/queues-and-roles.ts'
 import { errors } from '../src/core/errors.ts'
 import { logger } from '../src/observability/logger.ts'
 import { createSemaphore, type Semaphore } from '../src/repository/stream/semaphore.ts'
@@ -112,10 +113,15 @@ export async function startWorker(config: Config, roles: WorkerRoles): Promise<R
       workers.set(worker.options.taskQueue, { worker, running: worker.run().finally(stop) })
   }
   await pollQueues(listQueues(roles))
+  const stopExpiry = startInstanceExpiry(() => ({
+    services: generations.current.services,
+    hosts: [...workers.keys()].filter((queue) => queue !== CONTROL_QUEUE).map(hostOfQueue),
+  }))
   const ended = stopping.promise
     .then(() => Promise.all([...workers.values()].map(({ running }) => running)))
     .then(() => undefined)
     .finally(async () => {
+      await stopExpiry()
       await generations.close()
       await connection.close()
       await tracing?.close()
@@ -176,6 +182,7 @@ function createGeneration(services: WiredServices) {
     ...interruptible,
     ...createApplicationActivities(services),
     ...createCopyBackActivities(services),
+    ...createInstanceActivities(services),
     ...createMigrateActivities(services),
   }
   const control = {

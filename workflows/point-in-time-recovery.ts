@@ -4,6 +4,7 @@ import type { ParsedInput } from '../src/contract/inputs.ts'
 import type { RecoveryReport } from '../src/contract/results.ts'
 import { cleanupWorker, findRepositoryWorker } from './lib/activity-options.ts'
 import { defineWorkflow } from './lib/define-workflow.ts'
+import { getRunStarter } from './lib/instance-host.ts'
 import { withReplicaFallback } from './lib/retry-on-replica.ts'
 import { requireReadable, withLocksAndRetrieval } from './lib/await-retrieval.ts'
 import type { Run } from './lib/run-state.ts'
@@ -39,7 +40,7 @@ async function recover(run: Run, input: ParsedInput<'pointInTimeRecovery'>): Pro
     // Uses a new instance name per repository, so that a stale attempt cannot delete the new instance.
     const instance = `pitr-${runId.slice(-12)}${attempts++ || ''}`
     run.onRollback('discardInstance', () => cleanupWorker(host).discardInstance({ source, instance }))
-    return run.step('recoverToPoint', () => worker.recoverToPoint({ ...input, base, repository, instance }, summary), {
+    return run.step('recoverToPoint', () => worker.recoverToPoint({ ...input, base, repository, instance, owner: getRunStarter() }, summary), {
       detail: summary,
       describe: ({ stoppedAt: { time, lsn, sequence } }) => `stopped at ${sequence === undefined ? (time ?? lsn) : `event ${sequence}`}`,
     })

@@ -170,7 +170,7 @@ async function selectAndCheckPoint({ run, input, options, host }: RestoreJob) {
  * live data. If reading from one repository fails, falls back to the other repositories that have a copy of the backup.
  */
 async function stageRestore(
-  { run, input: { source, target, credentials, relatedTables }, options, host }: RestoreJob,
+  { run, input: { source, target, credentials, relatedTables, requestedBy: owner }, options, host }: RestoreJob,
   point: PointLocation,
 ) {
   const { id } = point
@@ -187,7 +187,7 @@ async function stageRestore(
     if (attempts > 0) await cleanupWorker(host)[cleanup](step)
     // Uses a new instance name per repository, so that a stale attempt cannot delete the new instance.
     step.instance = `${name}${attempts++ || ''}`
-    return dataWorker(host, 'restore').stageRestore({ ...step, target, relatedTables }, `${id} ${target}`)
+    return dataWorker(host, 'restore').stageRestore({ ...step, target, relatedTables, owner }, `${id} ${target}`)
   })
   const { staged, warnings = [], notes = [], ...report } = result
   run.setStep('restore the data', 'done', formatBytes(report.bytes))

@@ -8,6 +8,7 @@ import { control, findRepositoryWorker } from './lib/activity-options.ts'
 import { describeMissingRecord } from './lib/audit.ts'
 import { defineWorkflow } from './lib/define-workflow.ts'
 import { rootFailure, workflowFailure } from './lib/failure.ts'
+import { getRunStarter } from './lib/instance-host.ts'
 import { withReplicaFallback } from './lib/retry-on-replica.ts'
 import { requireReadable, withLocksAndRetrieval } from './lib/await-retrieval.ts'
 import { type Run, unlessEmpty } from './lib/run-state.ts'
@@ -46,7 +47,7 @@ async function verifyPoint(run: Run, input: ParsedInput<'verifyRestore'>): Promi
 
   const verifyIn = async (repository: string | undefined) => {
     const verifyAt = (depth: VerificationDepth) =>
-      worker.verifyPoint({ source, id, repository, depth, keep, workflowId, runId }, `${id} ${depth}`)
+      worker.verifyPoint({ source, id, repository, depth, keep, workflowId, runId, owner: keep ? getRunStarter() : undefined }, `${id} ${depth}`)
     try {
       return await verifyAt(depth)
     } catch (error) {

@@ -7,13 +7,16 @@ import { ifMissing } from '../../src/repository/stores/missing-files.ts'
 import type { AttemptContext } from '../runtime/heartbeat-context.ts'
 import { type Services, getSourceConfig } from '../runtime/services.ts'
 
+/** Matches the name of a restored instance, which is also the name of its directory. */
+export const INSTANCE_NAME = /^(pitr|restore|verify)-[0-9a-zA-Z-]+$/
+
 /**
  * Returns the directory of an instance below the source's scratch directory.
  *
  * @throws INPUT_INVALID if the name is not an instance name. This also prevents path traversal.
  */
 export function instanceDir(services: Services, source: string, instance: string): string {
-  if (!/^(pitr|restore|verify)-[0-9a-zA-Z-]+$/.test(instance)) {
+  if (!INSTANCE_NAME.test(instance)) {
     throw errors.inputInvalid(`"${instance}" is not the name of a restored instance`, {
       object: instance,
       next: 'use the name that the recovery printed, like pitr-20260115T120000000Z',

@@ -11,6 +11,7 @@ import { type AttemptContext, withContext } from '../runtime/heartbeat-context.t
 import { prepareCopyBack } from './copy-back.ts'
 import { type PointOrigin, type RepositoryListing, searchRepositories } from '../../src/repository/select-readable-replica.ts'
 import { instanceDir, listInstanceDirs, withAttemptInstance } from './instance-dirs.ts'
+import { recordInstance } from './instance-records.ts'
 import { listSourceHosts } from '../backup/source-host.ts'
 import { markPointIfDamaged } from './mark-damaged-point.ts'
 import { openRecoveryPoint, type RepositoryDriver, type Services } from '../runtime/services.ts'
@@ -18,6 +19,8 @@ import { openRecoveryPoint, type RepositoryDriver, type Services } from '../runt
 interface RecoverToPointInput extends ParsedInput<'pointInTimeRecovery'> {
   base: SelectedBaseBackup
   instance: string
+  /** The person who requested the recovery. */
+  owner?: string
 }
 
 interface InstanceRef {
@@ -70,9 +73,11 @@ async function recoverToPoint(services: Services, context: AttemptContext, input
       })
     const { connection, database } = restored.target
     const preview = await prepareCopyBack(services, { source, instance, connection, tables: input.tables, signal })
+    const recoveredTo = stoppedAt.sequence === undefined ? (stoppedAt.time ?? stoppedAt.lsn) : `event ${stoppedAt.sequence}`
+    const expiresAt = await recordInstance(services, restored.target, { source, host, recoveryPoint: base.id, recoveredTo, owner: input.owner })
     const warnings = [...base.warnings, ...(restored.warnings ?? []), ...preview.warnings]
     const recovery = { source, base: base.id, target, stoppedAt, walSwitched: base.walSwitched, seconds: (Date.now() - started) / 1000 }
-    return { ...recovery, ...preview, instance, host, connection, database, notes, warnings }
+    return { ...recovery, ...preview, instance, host, expiresAt, connection, database, notes, warnings }
   })
 }
 

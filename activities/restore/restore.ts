@@ -11,6 +11,7 @@ import { getActivityHost, type AttemptContext, withContext } from '../runtime/he
 import { listRelatedTables, prepareCopyBack } from './copy-back.ts'
 import { describeRestorePreview, listItemsAtRisk } from './describe-preview.ts'
 import { instanceDir, withAttemptInstance } from './instance-dirs.ts'
+import { recordInstance } from './instance-records.ts'
 import { markPointIfDamaged } from './mark-damaged-point.ts'
 import { trySwitchWal } from './point-in-time.ts'
 import { getSourceConfig, openRecoveryPoint, type RecoveryPointRef, type Services } from '../runtime/services.ts'
@@ -22,6 +23,8 @@ interface RestoreStepInput extends RestorePointRef {
   instance: string
   /** If false, the tables that refer to the requested tables are not restored. */
   relatedTables?: boolean
+  /** The person who requested the restore. */
+  owner?: string
 }
 
 type RestoreTarget = RestoreReport['target']
@@ -148,7 +151,7 @@ async function requireInPlaceSupport(services: Services, { source, credentials }
   })
 }
 
-/** Restores a recovery point to a new instance. The instance keeps running until it is discarded. */
+/** Restores a recovery point to a new instance. The instance keeps running until it expires or is discarded. */
 async function restoreToNewInstance(
   services: Services,
   step: RestoreStepInput,
@@ -164,7 +167,9 @@ async function restoreToNewInstance(
     const { target, bytes, notes, warnings = [] } = await driver.restore(context, manifest, artifacts, request)
     const { connection, database, connect } = target
     const preview = await prepareCopyBack(services, { source, instance, connection, tables, relatedTables, signal })
-    const report = { ...preview, source, id, instance, host, connection, connect, database, bytes, notes }
+    const destination = target.kind === 'new-instance' && options.into !== undefined ? connection : undefined
+    const expiresAt = await recordInstance(services, target, { source, host, recoveryPoint: id, owner: step.owner, destination })
+    const report = { ...preview, source, id, instance, host, expiresAt, destination, connection, connect, database, bytes, notes }
     return { ...report, target: 'new-instance', tables: tables && preview.tables, warnings: [...warnings, ...preview.warnings] }
   })
 }

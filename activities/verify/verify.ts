@@ -5,6 +5,7 @@ import type { VerificationResult } from '../../src/contract/results.ts'
 import { hasErrorCode, HoldfastError } from '../../src/core/errors.ts'
 import type { VerificationCheck, VerificationDepth } from '../../src/core/records.ts'
 import { readAndDiscardArtifact } from '../../src/repository/stream/artifact-source.ts'
+import { recordInstance } from '../restore/instance-records.ts'
 import { createRetrievalActivities } from '../restore/retrieve-archived.ts'
 import { createPointSelectionActivities } from '../restore/resolve-point.ts'
 import { type AttemptContext, withContext } from '../runtime/heartbeat-context.ts'
@@ -14,6 +15,8 @@ import { recordVerification } from './record-result.ts'
 interface VerifyPointInput extends RecoveryPointRef {
   depth: VerificationDepth
   keep: boolean
+  /** The person for whom the instance is kept. */
+  owner?: string
   workflowId: string
   runId: string
 }
@@ -88,6 +91,7 @@ async function restoreAndCompare(job: VerificationJob, depth: 'restore' | 'full'
     if ('checks' in restored) return restored
     const { target, warnings: notes } = restored
     const checks = await driver.verify(context, manifest, target, { depth, checks: source.verify.checks.map(withDefaultName) })
+    if (job.keep) await recordInstance(services, target, { source: job.source, host: context.host, recoveryPoint: job.id, owner: job.owner })
     isKept = job.keep
     return isKept ? { checks, notes, connection: target.connection, instance: basename(dir) } : { checks, notes }
   } finally {

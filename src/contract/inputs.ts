@@ -213,6 +213,11 @@ export const WORKFLOWS = {
     schema: discardInput,
     example: { source: 'orders', instance: 'pitr-20260115T120000000Z' },
   },
+  keepInstance: {
+    description: 'Keep a restored instance until it is discarded, instead of letting it expire',
+    schema: discardInput.extend({ reason: reason.optional(), requestedBy: person }),
+    example: { source: 'orders', instance: 'restore-0a1b2c3d4e5f', requestedBy: 'ana' },
+  },
   failover: {
     description: 'Move a failover group to its other site: checks, approval, fence, promotion, DNS, first successful write',
     schema: z.strictObject({

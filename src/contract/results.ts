@@ -92,6 +92,10 @@ interface InstanceReport extends LostDependents {
   repository?: string
   /** The host that a new instance runs on. */
   host?: string
+  /** When a new instance is removed unless it is kept (ISO 8601). Absent if it never expires. */
+  expiresAt?: string
+  /** The folder that the user chose to restore into. It is not removed with the instance. */
+  destination?: string
   database: string
   /** Information and follow-up actions for the operator. */
   notes?: string[]
@@ -384,6 +388,7 @@ export interface WorkflowResults {
   rebuildProjection: ProjectionResult & RunCompletion
   migrate: MigrationResult & RunCompletion
   discardInstance: DiscardResult
+  keepInstance: { source: string; instance: string; host?: string } & RunCompletion
   failover: FailoverReport & RunCompletion
   failback: FailbackReport & RunCompletion
   rebuildStandby: StandbyReport & RunCompletion

@@ -9,11 +9,13 @@ import { authenticateToken, readTokens } from './tokens.ts'
 import { getConfigEntry } from '../config/lookup.ts'
 import { confirmationInput } from '../contract/decisions.ts'
 import { WORKFLOWS, type WorkflowType } from '../contract/inputs.ts'
+import { instanceListingSchema } from '../contract/instances.ts'
 import { UPDATES } from '../contract/updates-and-signals.ts'
 import { SEARCH_ATTRIBUTES } from '../contract/search-attributes.ts'
 import { POINT_KINDS } from '../contract/queues-and-roles.ts'
 import { errors } from '../core/errors.ts'
 import { newestFirst } from '../core/select-point.ts'
+import { listInstances } from '../temporal/list-instances.ts'
 import { describeRun, describeRunNow, type RunListing } from '../temporal/runs/describe.ts'
 import { cancelRun, confirmRun, updateRun } from '../temporal/runs/control.ts'
 import { openPoint, listRecoveryPoints } from '../status/list-points.ts'
@@ -47,6 +49,20 @@ export async function addApi(server: FastifyInstance, context: WebContext): Prom
   addDownloadRoutes(server, context)
   addStartRoutes(server, context)
   addRunRoutes(server, context)
+  addInstanceRoutes(server, context)
+}
+
+function addInstanceRoutes(server: FastifyInstance, { client, config }: Pick<WebContext, 'client' | 'config'>): void {
+  const schema = {
+    tags: ['Restored instances'],
+    summary: 'List the restored instances of all hosts',
+    querystring: z.object({ source: z.string().optional() }),
+    response: { 200: instanceListingSchema },
+  }
+  server.withTypeProvider<ZodTypeProvider>().get('/api/v1/instances', { schema }, async ({ query: { source } }) => {
+    if (source !== undefined) getConfigEntry('source', config.sources, source)
+    return listInstances(await client(), config, source)
+  })
 }
 
 const POINT_TAGS = ['Recovery points']

@@ -195,6 +195,8 @@ function recoveries(): Scenario[] {
       input: { ...source, instance: 'pitr-1', tables: ['t'], requestedBy: 'ana' },
       fakes: sourceFakes(),
     },
+    { name: 'keepInstance', type: 'keepInstance', input: { ...source, instance: 'pitr-1', requestedBy: 'ana' }, fakes: sourceFakes() },
+    { name: 'listInstances', type: 'listInstances', input: { queues: ['holdfast-data'] }, fakes: sourceFakes() },
     { name: 'discardInstance', type: 'discardInstance', input: { ...source, instance: 'pitr-1' }, fakes: sourceFakes() },
   ]
 }

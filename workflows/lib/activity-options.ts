@@ -9,6 +9,7 @@ import type { KeyActivities } from '../../activities/keys/check-and-rotate.ts'
 import type { ReplicationActivities } from '../../activities/replicas/replicate.ts'
 import type { ApplicationActivities } from '../../activities/restore/applications.ts'
 import type { CopyBackActivities } from '../../activities/restore/copy-back.ts'
+import type { InstanceActivities } from '../../activities/restore/instances.ts'
 import type { MigrateActivities } from '../../activities/restore/migrate.ts'
 import type { PitrActivities } from '../../activities/restore/point-in-time.ts'
 import type { RestoreActivities } from '../../activities/restore/restore.ts'
@@ -23,6 +24,7 @@ type DataActivities = ApplicationActivities &
   BackupActivities &
   CopyBackActivities &
   ImportActivities &
+  InstanceActivities &
   KeyActivities &
   MigrateActivities &
   PitrActivities &

@@ -1,5 +1,5 @@
 /** Finds the host of a restored instance. An instance stays on its host even if the primary moves. */
-import { isCancellation } from '@temporalio/workflow'
+import { isCancellation, workflowInfo } from '@temporalio/workflow'
 import type { ParsedInput } from '../../src/contract/inputs.ts'
 import { control, dataWorker, siteWorker } from './activity-options.ts'
 import { rootFailure, workflowFailure } from './failure.ts'
@@ -24,9 +24,12 @@ export async function findInstanceHost({ source, instance, host: named }: Parsed
     })
   throw workflowFailure('NOT_FOUND', `There is no instance "${instance}" of ${source} on ${hosts.join(', ') || 'the data worker'}`, {
     object: instance,
-    next: 'check the name and the host in the report of the recovery',
+    next: 'it may have expired. To see the instances: holdfast instance list',
   })
 }
+
+/** Returns the name of the person who started this run, if the client recorded it. */
+export const getRunStarter = (): string | undefined => workflowInfo().memo?.['startedBy'] as string | undefined
 
 async function probeHost(host: string | undefined, source: string, instance: string): Promise<{ found: boolean; problem?: string }> {
   const worker = host

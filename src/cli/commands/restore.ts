@@ -8,7 +8,6 @@ import { formatProgress } from '../../temporal/runs/describe.ts'
 import {
   formatCopyBackResult,
   formatDiscardHint,
-  formatHostSuffix,
   formatWarnings,
   formatWorkflowResult,
 } from '../../temporal/runs/format.ts'
@@ -16,6 +15,7 @@ import type { CliCommand } from '../global-options-and-errors.ts'
 import { byOption, collectRepeated, type CommandContext, DETACH_OPTION, REASON_OPTION, withInterruptSignal } from '../context.ts'
 import { runWorkflow } from '../follow.ts'
 import { restoreOffline } from '../offline/restore.ts'
+import { addInstanceLifecycleCommands } from './instances.ts'
 
 interface RestoreCommandOptions {
   source?: string
@@ -216,7 +216,7 @@ async function runOfflineRestore({ output }: CommandContext, options: RestoreCom
 }
 
 function addInstanceCommands(program: CliCommand): void {
-  const instances = program.command('instance').description('copy tables from a restored instance, or discard it')
+  const instances = program.command('instance').description('list, keep and discard restored instances, or copy tables from one')
   instances
     .command('copy-back <source> <instance>')
     .description('copy dropped tables or missing rows from a restored instance')
@@ -237,14 +237,7 @@ function addInstanceCommands(program: CliCommand): void {
       review: !yes,
       dependents: onlyDependents ? 'only' : withDependents && 'with',
     }))
-  instances
-    .command('discard <source> <instance>')
-    .description('stop and delete an instance that a restore created')
-    .option('--host <name>', 'search only this host')
-    .handle(async (context, { source, instance, host }) => {
-      const result = await runWorkflow(context, 'discardInstance', { source, instance, host })
-      context.output.result(result ?? { source, instance }, [`discarded ${instance}${formatHostSuffix(result?.host)}`])
-    })
+  addInstanceLifecycleCommands(instances)
 }
 
 function addProjectionCommands(program: CliCommand): void {

@@ -80,6 +80,9 @@ export const buildStallTimeoutSchema = (fallback: string) =>
     .default(fallback)
     .describe('a step of a backup, verification, replication or restore fails if it makes no progress for this long')
 
+/** The default time after which a restored instance is removed (`instanceExpiry`). */
+export const DEFAULT_INSTANCE_EXPIRY = '24h'
+
 /** The settings that all sources share. Every driver includes them in its source schema. */
 export const commonSourceFields = {
   host: taskHost.optional(),
@@ -115,5 +118,10 @@ export const commonSourceFields = {
     .record(name, migration)
     .default({})
     .describe('named migrations for `holdfast migrate`, which run on the host of the source'),
+  instanceExpiry: z
+    .string()
+    .regex(/^([1-9]\d{0,5}[smhd]|never)$/, 'write a duration above zero, like 24h, or never')
+    .optional()
+    .describe(`time after which a restored instance is removed unless it is kept, or never; by default ${DEFAULT_INSTANCE_EXPIRY}`),
   scratchDir: z.string().optional().describe("folder for temporary restored instances; by default the system's temporary folder"),
 }

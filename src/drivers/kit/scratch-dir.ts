@@ -12,6 +12,8 @@ import { run } from '../../process/run.ts'
 import { ifMissing, pathExists } from '../../repository/stores/missing-files.ts'
 
 const MARKER_FILE = '.holdfast-scratch'
+/** The file in a scratch directory that describes a restored instance, and says when it expires. */
+export const INSTANCE_RECORD_FILE = `${MARKER_FILE}.json`
 
 /**
  * Creates an empty temporary directory with mode 0700, and deletes any contents from an earlier attempt. Adds a marker file that identifies
@@ -43,9 +45,11 @@ export async function removeMarkedDir(dir: string): Promise<void> {
   await requireMarkedDir(dir)
   await unlinkShortPath(dir)
   if (!(await pathExists(dir))) return
-  // The marker is removed last, so that a retry after a kill still recognizes the directory. Node's `rm` would list all files in memory.
-  const contents = [resolve(dir), '-mindepth', '1', '-maxdepth', '1', '!', '-name', MARKER_FILE]
+  // The record and the marker are removed last, so that a retry after a kill still recognizes the directory.
+  // Node's `rm` would list all files in memory.
+  const contents = [resolve(dir), '-mindepth', '1', '-maxdepth', '1', '!', '-name', MARKER_FILE, '!', '-name', INSTANCE_RECORD_FILE]
   await run({ program: 'find', args: [...contents, '-exec', 'rm', '-rf', '--', '{}', '+'] })
+  await rm(join(dir, INSTANCE_RECORD_FILE), { force: true })
   await rm(dir, { recursive: true, force: true })
 }
 

@@ -1,6 +1,7 @@
 /** Formats the names and results of runs as text for the terminal, the web UI and notifications. */
 import type { FailbackReport, FailoverReport, LostWrites, StandbyReport } from '../../contract/failover.ts'
 import type { WorkflowType } from '../../contract/inputs.ts'
+import type { ListedInstance } from '../../contract/instances.ts'
 import type {
   BackupResult,
   CopyBackResult,
@@ -29,6 +30,8 @@ const RESULT_FORMATTERS: { [T in WorkflowType]?: (result: WorkflowResults[T]) =>
   copyBack: (result) => [...formatCopyBackResult(result), formatDiscardHint(result)],
   recoverSite: formatSiteRecovery,
   deleteRecoveryPoint: formatDeletion,
+  discardInstance: ({ discarded, host }) => [`discarded ${discarded}${formatHostSuffix(host)}`],
+  keepInstance: (result) => [`${result.instance} no longer expires`, formatDiscardHint(result)],
   failover: formatFailoverReport,
   failback: formatFailbackReport,
   rebuildStandby: formatStandbyReport,
@@ -86,6 +89,7 @@ function formatRestoreReport(result: RestoreReport): Lines {
     ...formatRestoredTables(result),
     safetyBackup && `safety backup ${safetyBackup}`,
     ...notes,
+    formatKeepHint(result),
     !isInPlace && instance ? formatDiscardHint({ source, instance }) : undefined,
   ]
 }
@@ -140,11 +144,22 @@ export const describeCopiedObjects = ({ tables, createdDependents = [] }: CopyBa
 export const formatDiscardHint = ({ source, instance }: { source: string; instance: string }): string =>
   `to remove the restored instance: holdfast instance discard ${source} ${instance}`
 
+const formatKeepHint = ({ source, instance, expiresAt, destination }: RestoreReport | RecoveryReport): string | undefined =>
+  expiresAt && !destination ? `it expires at ${expiresAt}; to keep it: holdfast instance keep ${source} ${instance}` : undefined
+
+/** Says when a restored instance expires, or why it does not. `now` is in epoch milliseconds. */
+export function describeExpiry({ expiresAt, keptBecause, destination }: ListedInstance, now: number): string {
+  if (expiresAt === undefined) return `kept, because ${keptBecause}`
+  const seconds = (Date.parse(expiresAt) - now) / 1000
+  const expiry = seconds > 0 ? `expires in ${formatDuration(seconds)}` : 'expired, and is removed once it is idle'
+  return destination === undefined ? expiry : `this entry ${expiry}; ${destination} is never deleted`
+}
+
 /** Returns ` on <host>`, or an empty string. Restored instances listen only on a Unix socket, so the user needs the host name. */
 export const formatHostSuffix = (host: string | undefined) => (host === undefined ? '' : ` on ${host}`)
 
 /** Formats the report of a point-in-time recovery. */
-export function formatRecoveryReport(recovered: RecoveryReport): string[] {
+export function formatRecoveryReport(recovered: RecoveryReport): Lines {
   const { source, base, repository, stoppedAt, seconds, connection, notes = [], warnings, instance, host } = recovered
   return [
     `recovered from ${base} ${repository ? `in ${repository} ` : ''}to ${formatStopPosition(stoppedAt)} in ${seconds.toFixed(1)} s`,
@@ -152,8 +167,9 @@ export function formatRecoveryReport(recovered: RecoveryReport): string[] {
     ...formatRestoredTables(recovered),
     ...notes,
     ...formatWarnings(warnings),
+    formatKeepHint(recovered),
     formatDiscardHint({ source, instance }),
-  ]
+  ].filter((line) => line !== undefined)
 }
 
 const formatStopPosition = ({ time = '', lsn = '', sequence }: RecoveryReport['stoppedAt']) =>
@@ -188,6 +204,7 @@ const DISPLAY_NAMES: Record<string, string> = {
   replicate: 'Replication',
   discardInstance: 'Removal of an instance',
   evaluateReadiness: 'Readiness check',
+  keepInstance: 'Keeping an instance',
   pointInTimeRecovery: 'Point-in-time recovery',
   recoverSite: 'Recovery of the site',
   rotateKeys: 'Key rotation',

@@ -87,6 +87,8 @@ export function sourceFakes(own: Fakes = {}): Fakes {
     listInstanceHosts: async () => ({ hosts: [] }),
     findInstance: async () => ({ found: true }),
     discardInstance: async () => undefined,
+    keepInstance: async () => undefined,
+    listHostInstances: async () => [],
     writeAuditRecord: async () => ({ writer: 'test', number: 1 }),
     ...own,
   }

@@ -1,0 +1,31 @@
+/** The description of restored instances, for the command line, the web UI and the API. */
+import { z } from 'zod'
+import { isoTime } from '../core/records.ts'
+
+export const listedInstanceSchema = z.object({
+  source: z.string(),
+  instance: z.string(),
+  host: z.string().optional().describe('absent if the instance is on a worker of the shared data queue'),
+  recoveryPoint: z.string().describe('the restored recovery point, or the base backup of a point-in-time recovery'),
+  recoveredTo: z.string().optional().describe('the time or position at which a point-in-time recovery stopped'),
+  owner: z.string().optional().describe('who started the restore'),
+  createdAt: isoTime,
+  connect: z.string().describe('a shell command that opens the instance on its host'),
+  destination: z.string().optional().describe('the folder that the user chose; Holdfast never deletes it'),
+  expiresAt: isoTime.optional().describe('absent if the instance is kept until it is discarded'),
+  keptBecause: z.string().optional(),
+  state: z
+    .enum(['running', 'in use', 'stopped', 'stored', 'unknown'])
+    .describe('observed now. in use: a client is connected. stopped: its server is gone, as after a reboot. stored: it has no server of its own'),
+})
+/** A restored instance with its current state. */
+export type ListedInstance = z.infer<typeof listedInstanceSchema>
+
+export const instanceListingSchema = z
+  .object({
+    instances: z.array(listedInstanceSchema),
+    problems: z.array(z.string()).describe('the hosts that did not answer, whose instances are missing from the list'),
+  })
+  .describe('The restored instances of all hosts, newest first')
+/** The result of listing the restored instances of all hosts. */
+export type InstanceListing = z.infer<typeof instanceListingSchema>
