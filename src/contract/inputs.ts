@@ -148,6 +148,7 @@ export const WORKFLOWS = {
       into: z.enum(['new-instance', 'scratch']).default('new-instance'),
       tables: z.array(z.string()).default([]),
       repository,
+      reason: reason.optional(),
     }),
     example: { source: 'orders', target: { time: '2026-01-15T12:00:00Z' } },
   },

@@ -61,12 +61,17 @@ export function selectDefaultPoint(points: readonly PointSummary[], now = Number
   return { id: chosen.id, warnings: [...wrongClock, ...skipped, ...listPointWarnings(chosen, points)] }
 }
 
-/** Returns a note that names the newest verified recovery point, if the selected recovery point `id` is newer and not verified. */
-export function describeUnverifiedChoice(id: string, points: readonly PointSummary[]): string | undefined {
+/** Returns the newest verified recovery point, if the selected recovery point `id` is newer and not verified. */
+export function findVerifiedAlternative(id: string, points: readonly PointSummary[]): PointSummary | undefined {
   const chosen = points.find((point) => point.id === id)
   const verified = findNewestPoint(points.filter((point) => point.verified && point.kind !== 'pre_restore'))
-  if (!chosen || !verified || newestFirst(chosen, verified) > 0 || chosen.verified) return undefined
-  return `${id} is not verified yet. The newest verified recovery point is ${verified.id}, which lacks the writes since ${verified.createdAt}`
+  return chosen && verified && !chosen.verified && newestFirst(chosen, verified) < 0 ? verified : undefined
+}
+
+/** Returns the note that the selected recovery point `id` is newer than the newest verified one, if it is. */
+export function describeUnverifiedChoice(id: string, points: readonly PointSummary[]): string | undefined {
+  const verified = findVerifiedAlternative(id, points)
+  return verified && `${id} is not verified yet. The newest verified recovery point is ${verified.id}, which lacks the writes since then`
 }
 
 /** Throws NOT_FOUND if a source has only safety backups, which are restored only if the user names them. */

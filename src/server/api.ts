@@ -37,7 +37,8 @@ import { ACTOR_FIELDS, startRunAs } from './start-run.ts'
 export interface WebContext {
   state: RefreshingCache<Overview>
   config: Config
-  services: CollectorOptions['services'] & RepositoryOpener
+  /** `liveConnection` resolves the connection string of a PostgreSQL source. It fails if this process lacks the source's secrets. */
+  services: CollectorOptions['services'] & RepositoryOpener & { liveConnection?(source: string): Promise<string> }
   /** Returns the shared Temporal client. Throws TEMPORAL_UNREACHABLE if the connection fails. */
   client(): Promise<Client>
 }

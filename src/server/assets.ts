@@ -16,5 +16,6 @@ export function addAssets(server: FastifyInstance): void {
   serve('/style.css', 'text/css', readStyleSheet())
   serve('/live.js', 'text/javascript', readAsset('live.js'))
   serve('/plots.js', 'text/javascript', `${readUplot('uPlot.iife.min.js')}\n${readAsset('plots.js')}`)
+  serve('/table-filter.js', 'text/javascript', readAsset('table-filter.js'))
   serve('/icon.svg', 'image/svg+xml', readAsset('icon.svg'))
 }

@@ -84,3 +84,9 @@ export const radioGroup = (name: string, legend: string, all: readonly (readonly
 
 export const checkbox = (name: string, label: string): string =>
   html`<label class="choice"><input type="checkbox" name="${name}" value="true"> ${label}</label>`
+
+/** Renders the optional field for a reference to a privileged login, which the worker resolves for one run. */
+export const credentialsField = (source: string): string =>
+  inputField('credentials', 'Secret reference', {
+    hint: `Optional, like \${file:${source}}: the worker's file credentials/${source}, which has a privileged login for this run. Never the password itself.`,
+  })

@@ -1,112 +1,204 @@
-/** Renders the restore page of a source: a timeline, and forms to select the recovery point, the content and the target. */
+/** The restore page of a source: selects a recovery point or a time, and what to restore where. */
+import type { FastifyInstance } from 'fastify'
 import { html } from 'ghtml'
-import { formatBytes, formatLocalTime, plural } from '../../core/format.ts'
+import { getConfigEntry } from '../../config/lookup.ts'
+import { isPostgres } from '../../config/schema.ts'
+import { errors, messageOf } from '../../core/errors.ts'
+import { formatBytes, formatDuration, formatLocalTime, getLocalTimeZone, plural } from '../../core/format.ts'
 import type { RecoveryWindows } from '../../core/pitr-plan.ts'
 import type { PointSummary } from '../../core/records.ts'
+import { choosePoint, describePointKind, findVerifiedAlternative, newestFirst, type PointSelection } from '../../core/select-point.ts'
+import { chooseForRestore } from '../../core/shrink.ts'
+import { listRecoveryPoints } from '../../status/list-points.ts'
+import type { WebContext } from '../api.ts'
 import { hasRole, roleToStart } from '../roles.ts'
-import { type FormContext, radioGroup, inputField, startForm } from './forms.ts'
-import { renderPage } from './layout.ts'
+import { badge, commandSnippet, emptyState, figureList, linkButton, notice, pageHeading, panel, renderTable, renderTime } from './components.ts'
+import { credentialsField, type FormContext, inputField, startForm } from './forms.ts'
+import { renderPage, sendHtml } from './layout.ts'
+import { readTableChoices, renderTablePicker, type TableChoices } from './restore-tables.ts'
 
 /** The data that the restore page shows. */
 export interface RestorePageData {
   source: string
   /** The recovery points of the source, newest first. */
   points: readonly PointSummary[]
+  /** The recovery point to restore. Absent if the source has none, or only safety backups. */
+  selected?: PointSelection | undefined
+  /** True to offer a point-in-time recovery instead of the selected recovery point. */
+  isPointInTime?: boolean
   /** A description of the parts of a recovery point that can be restored individually. Absent if the driver cannot restore parts. */
-  partsHint?: string
-  /** True if individual tables can be restored and then copied into the live database. */
-  hasTables?: boolean
+  partsHint?: string | undefined
+  /** Set if individual tables can be restored and then copied into the live database. */
+  tables?: TableChoices | undefined
   /** The point-in-time recovery windows, if the source archives WAL. */
   windows?: RecoveryWindows | undefined
   /** The error message if the point-in-time recovery windows could not be read. */
   windowProblem?: string | undefined
 }
 
-const MAX_POINTS_OFFERED = 30
-const RESTORE_TARGETS = [
-  ['new-instance', 'To a new instance. The live system is not touched'],
-  ['in-place', 'In place. You see what would be replaced, and confirm it, before anything happens'],
-] as const
+type RestoreRequest = { Params: { name: string }; Querystring: { point?: string; time?: string } }
 
-/** Renders the complete restore page. The forms appear only for users who may start a restore. */
-export function restorePage(restorable: RestorePageData, context: FormContext): string {
-  const { source, points, windows, windowProblem } = restorable
-  const main = html`<h1>Restore ${source}</h1>
-!${canRestore(context) ? '' : html`<p class="notice neutral">Restoring needs the role operator. The command is: holdfast restore ${source}</p>`}
-!${points.length === 0 ? html`<p>There is no recovery point yet.</p>` : renderTimeline(points, windows, Date.parse(context.once))}
-!${renderRestoreForm(restorable, context)}!${windows ? renderPitrForm(source, windows, context) : ''}
-!${windowProblem === undefined ? '' : html`<p class="notice neutral">The point-in-time recovery windows are unknown: ${windowProblem}</p>`}`
-  return renderPage({ section: 'sources', title: `Restore ${source}`, at: context.once, person: context.person }, main)
-}
-
-const canRestore = (context: FormContext): boolean => hasRole(context.person, roleToStart('restore'))
-
-function renderRestoreForm({ source, points, partsHint, hasTables }: RestorePageData, context: FormContext): string {
-  if (points.length === 0 || !canRestore(context)) return ''
-  const verified = points.find(({ verified }) => verified)
-  const offered = [...(verified ? [verified] : []), ...points.filter((point) => point !== verified)].slice(0, MAX_POINTS_OFFERED)
-  const choices = offered.map((point) => [point.id, pointLabel(point)] as const)
-  const fields = [radioGroup('recoveryPoint', 'Recovery point', choices)]
-  if (partsHint) fields.push(inputField('parts[]', 'Parts', { hint: `${partsHint}, separated by commas. Default: everything.` }))
-  else if (hasTables) fields.push(tablesField())
-  fields.push(radioGroup('target', 'Target', RESTORE_TARGETS))
-  return html`<h2>Restore a recovery point</h2><section class="panel">!${startForm(context, 'restore', 'Restore', { source }, fields.join(''))}</section>`
-}
-
-const tablesField = (): string =>
-  inputField('tables[]', 'Tables', {
-    hint: 'Tables like public.orders, separated by commas. You see what would change before you copy them back. Default: everything.',
+/** Registers the restore page. `?point=ID` selects a recovery point, and `?time` switches to point-in-time recovery. */
+export function addRestorePage(server: FastifyInstance, context: WebContext): void {
+  const { config, services } = context
+  server.get<RestoreRequest>('/sources/:name/restore', async ({ params: { name: source }, query, person }, reply) => {
+    const form = { person, once: new Date().toISOString() }
+    const settings = getConfigEntry('source', config.sources, source)
+    const [listing, choices] = await Promise.all([listRecoveryPoints(services, config, source), readDriverChoices(context, source)])
+    const points = listing.points.toSorted(newestFirst)
+    const { point = 'latest' } = query
+    const selected = point === 'latest' ? chooseForRestore(points, Date.now()) : choosePoint(points, source, point)
+    const tables = selected && isPostgres(settings) && canRestore(form) ? await readTableChoices(context, { source, id: selected.id }) : undefined
+    return sendHtml(reply, restorePage({ source, points, selected, tables, isPointInTime: query.time !== undefined, ...choices }, form))
   })
-
-const POINT_STATE_LABELS = { verified: 'verified', failed: 'VERIFICATION FAILED', backup: 'not verified' }
-
-function getPointState({ verified, verification }: PointSummary): keyof typeof POINT_STATE_LABELS {
-  if (verified) return 'verified'
-  return verification?.ok === false ? 'failed' : 'backup'
 }
 
-const pointLabel = (point: PointSummary): string =>
-  `${formatLocalTime(point.createdAt)}, ${POINT_STATE_LABELS[getPointState(point)]}, ${formatBytes(point.sizeBytes)}`
+async function readDriverChoices({ services }: WebContext, source: string): Promise<Partial<RestorePageData>> {
+  const driver = await services.repositoryDriver(source)
+  const partsHint = driver.restoreOptions?.includes('parts') ? (driver.partsHint ?? 'names of its parts') : undefined
+  try {
+    return { partsHint, windows: await driver.pointInTime?.window?.() }
+  } catch (error) {
+    return { partsHint, windowProblem: messageOf(error) }
+  }
+}
 
-/** Renders the form for point-in-time recovery, with the available windows. */
-function renderPitrForm(source: string, { windows, gaps }: RecoveryWindows, context: FormContext): string {
-  const continuous = windows.filter(({ isBackupOnly }) => !isBackupOnly)
-  if (continuous.length === 0) return ''
-  const isForked = new Set(continuous.map((window) => window.timeline)).size > 1
-  const lines = continuous.map(
-    ({ from, to, timeline: number }) =>
-      html`<li>${formatLocalTime(from.time, 'seconds')} to ${formatLocalTime(to.time, 'seconds')}${isForked ? `, on timeline ${number}` : ''}</li>`,
+const canRestore = ({ person }: FormContext): boolean => hasRole(person, roleToStart('restore'))
+const listContinuousWindows = ({ windows }: RestorePageData) => (windows?.windows ?? []).filter(({ isBackupOnly }) => !isBackupOnly)
+
+/** Renders the complete restore page. The form appears only for users who may start a restore. */
+export function restorePage(data: RestorePageData, context: FormContext): string {
+  const { source, points, windowProblem } = data
+  const now = Date.parse(context.once)
+  const path = `/sources/${source}`
+  const hasWindows = listContinuousWindows(data).length > 0
+  const isPointInTime = hasWindows && data.isPointInTime === true
+  const otherMode = isPointInTime
+    ? linkButton('Restore a recovery point', `${path}/restore`)
+    : linkButton('Restore to a point in time', `${path}/restore?time`)
+  const main = [pageHeading(`Restore ${source}`, { parent: [source, path], actions: hasWindows ? otherMode : '' })]
+  if (windowProblem !== undefined)
+    main.push(notice('warn', undefined, html`<p>The point-in-time recovery windows are unknown: ${windowProblem}</p>`))
+  if (points.length === 0) main.push(panel(undefined, emptyState('There is no recovery point yet', 'Take a backup first.')))
+  else main.push(isPointInTime ? renderWindows(data, now) : renderPointChoice(data, now), renderForm({ ...data, isPointInTime }, context))
+  return renderPage({ title: `Restore ${source}`, section: 'sources', at: context.once, person: context.person }, main.join(''))
+}
+
+const MAX_POINTS_LISTED = 15
+
+function renderPointChoice(data: RestorePageData, now: number): string {
+  const { source, points, selected } = data
+  const point = points.find(({ id }) => id === selected?.id)
+  const link = (id: string, text: string) => html`<a href="/sources/${source}/restore?point=${encodeURIComponent(id)}">!${text}</a>`
+  const rows = points
+    .slice(0, MAX_POINTS_LISTED)
+    .map((other) => [link(other.id, renderTime(other.createdAt)), renderKind(other), renderVerification(other), formatBytes(other.sizeBytes)])
+  const others = html`<details!${point ? '' : ' open'}><summary>Choose another recovery point</summary>
+!${renderTable('Recovery points', ['Taken', 'Kind', 'Verification', 'Size'], rows)}
+!${points.length > rows.length ? html`<p><a href="/sources/${source}">All ${points.length} recovery points</a></p>` : ''}</details>`
+  if (!point || !selected)
+    return panel('Recovery point', [html`<p>There are only safety backups, which hold data that a restore replaced.</p>`, others])
+  const age = formatDuration((now - Date.parse(point.createdAt)) / 1000)
+  const figures = figureList([
+    ['Taken', html`!${renderTime(point.createdAt)} <span class="quiet">${age} ago</span>`],
+    ['Kind', renderKind(point)],
+    ['Verification', renderVerification(point)],
+    ['Size', formatBytes(point.sizeBytes)],
+    ['ID', html`<code>${point.id}</code>`],
+  ])
+  const verified = findVerifiedAlternative(point.id, points)
+  const verifiedNote =
+    verified &&
+    html`<p>This recovery point is not verified yet. The newest verified one is from !${link(verified.id, renderTime(verified.createdAt))}, and lacks the writes since then.</p>`
+  return panel('Recovery point', [
+    figures,
+    ...selected.warnings.map((warning) => notice('warn', undefined, html`<p>${warning}</p>`)),
+    verifiedNote ? notice('info', undefined, verifiedNote) : '',
+    points.length > 1 ? others : '',
+  ])
+}
+
+const renderKind = ({ kind }: PointSummary): string =>
+  kind === 'pre_restore' ? badge('warn', describePointKind(kind)) : html`${describePointKind(kind)}`
+
+function renderVerification({ verified, verification }: PointSummary): string {
+  if (verified) return badge('good', 'Verified')
+  return verification?.ok === false ? badge('bad', 'Failed') : badge('neutral', 'Not verified')
+}
+
+function renderWindows(data: RestorePageData, now: number): string {
+  const windows = listContinuousWindows(data)
+  const isForked = new Set(windows.map(({ timeline }) => timeline)).size > 1
+  const lines = windows.map(
+    ({ from, to, timeline }) =>
+      html`<li>${formatLocalTime(from.time, 'seconds')} to ${formatLocalTime(to.time, 'seconds')}${isForked ? `, on timeline ${timeline}` : ''}</li>`,
   )
-  const missing = gaps.filter(({ expired }) => !expired).length
-  const timeField = inputField('target.time', 'Target time', { type: 'datetime-local', required: true, hint: 'A time before the mistake.' })
-  return html`<h2>Point-in-time recovery</h2><section class="panel"><p>To a new instance. The live system is not touched. You can restore to any time in these windows:</p><ul>!${lines}</ul>
-!${isForked ? html`<p class="quiet">Each failover and each restore in place begins a new timeline.</p>` : ''}
-!${missing === 0 ? '' : html`<p class="problem">The WAL has ${plural(missing, 'gap')}. Times in a gap cannot be restored.</p>`}
-!${startForm(context, 'pointInTimeRecovery', 'Restore to this time', { source }, timeField + tablesField())}</section>`
+  const gaps = data.windows?.gaps.filter(({ expired }) => !expired).length ?? 0
+  return panel('Recovery windows', [
+    renderTimeline(windows, now),
+    html`<p>You can restore to any time in these windows:</p><ul>!${lines}</ul>`,
+    isForked ? html`<p class="quiet">Each failover and each restore in place begins a new timeline.</p>` : '',
+    gaps === 0 ? '' : html`<p class="problem">The WAL has ${plural(gaps, 'gap')}. Times in a gap cannot be restored.</p>`,
+  ])
 }
 
 const TIMELINE_WIDTH = 1000
-const TIMELINE_HEIGHT = 36
-const TIMELINE_Y = 18
+const AXIS_FRACTIONS = [0, 0.25, 0.5, 0.75, 1]
 
-/** Renders the recovery points and recovery windows on a time axis that ends at `now`, in epoch milliseconds. */
-function renderTimeline(points: readonly PointSummary[], windows: RecoveryWindows | undefined, now: number): string {
-  const spans = (windows?.windows ?? [])
-    .filter(({ isBackupOnly }) => !isBackupOnly)
-    .map(({ from, to }) => [Date.parse(from.time), Date.parse(to.time)] as const)
-  const first = Math.min(...spans.map(([from]) => from), ...points.map(({ createdAt }) => Date.parse(createdAt)))
-  if (!Number.isFinite(first) || first >= now) return ''
-  const x = (at: number) => Math.round(((at - first) * (TIMELINE_WIDTH - 12)) / (now - first)) + 6
-  const covered = spans.map(([from, to]) => {
-    const title = `Recovery window from ${formatLocalTime(from)} to ${formatLocalTime(to)}`
-    return html`<path class="verified" d="M${x(from)} ${TIMELINE_Y}H${Math.max(x(to), x(from) + 2)}"><title>${title}</title></path>`
-  })
-  const marks = points.map(
-    (point) =>
-      html`<path class="${getPointState(point)} point" d="M${x(Date.parse(point.createdAt))} 4V32"><title>${formatLocalTime(point.createdAt)}</title></path>`,
-  )
-  const windowsNote = spans.length > 0 ? `, and ${plural(spans.length, 'recovery window')}` : ''
-  const ariaLabel = `${plural(points.length, 'recovery point')} since ${formatLocalTime(first)}${windowsNote}`
-  return html`<svg class="timeline" viewBox="0 0 ${TIMELINE_WIDTH} ${TIMELINE_HEIGHT}" preserveAspectRatio="none" role="img" aria-label="${ariaLabel}">!${covered}!${marks}</svg>
-<p class="quiet ends"><span>${formatLocalTime(first)}</span><span>now</span></p>`
+/** Renders the recovery windows on a time axis that ends at `now`, in epoch milliseconds. */
+function renderTimeline(windows: RecoveryWindows['windows'], now: number): string {
+  const first = Math.min(...windows.map(({ from }) => Date.parse(from.time)))
+  if (first >= now) return ''
+  const x = (time: string) => Math.round(((Date.parse(time) - first) * TIMELINE_WIDTH) / (now - first))
+  const bars = windows.map(({ from, to }) => html`<rect x="${x(from.time)}" width="${Math.max(x(to.time) - x(from.time), 2)}" height="16"/>`)
+  const ticks = AXIS_FRACTIONS.map((fraction) => `M${fraction * TIMELINE_WIDTH} 20v6`)
+  const labels = AXIS_FRACTIONS.map((fraction) => html`<span>${formatLocalTime(first + fraction * (now - first))}</span>`)
+  return html`<div class="recovery-windows" aria-hidden="true"><svg viewBox="0 0 ${TIMELINE_WIDTH} 26" preserveAspectRatio="none">!${bars}<path d="M0 20H${TIMELINE_WIDTH}${ticks}"/></svg><p class="quiet">!${labels}</p></div>`
+}
+
+function renderForm({ source, selected, isPointInTime, partsHint, tables }: RestorePageData, context: FormContext): string {
+  if (!selected) return ''
+  if (!canRestore(context))
+    return panel(undefined, html`<p>Restoring needs the role operator. The command is: !${commandSnippet(`holdfast restore ${source} ${selected.id}`)}</p>`)
+  const hasMissingTables = tables?.tables.some(({ isMissing }) => isMissing) === true
+  const choices = [
+    renderScope('new-instance', 'To a new instance', 'A private copy next to the live system, which is not changed.', !hasMissingTables),
+    tables
+      ? renderScope('tables', 'Some tables', 'You see what is missing, and then copy it back.', hasMissingTables, renderTablePicker(tables, isPointInTime === true))
+      : '',
+    isPointInTime
+      ? ''
+      : renderScope('in-place', 'In place', 'Replaces the live data, after you have confirmed a preview. A safety backup is taken first.', false, credentialsField(source)),
+  ]
+  const timeHint = `A time before the mistake, in ${getLocalTimeZone()}.`
+  const fields = [
+    isPointInTime ? inputField('target.time', 'Target time', { type: 'datetime-local', required: true, hint: timeHint }) : '',
+    html`<fieldset class="scopes"><legend class="visually-hidden">What to restore</legend>!${choices}</fieldset>`,
+    partsHint && !isPointInTime ? inputField('parts[]', 'Parts', { hint: `Optional: ${partsHint}, separated by commas.` }) : '',
+    inputField('reason', 'Reason', { hint: 'Optional. It is shown with the run and stored in the audit log.' }),
+  ].join('')
+  const form = isPointInTime
+    ? startForm(context, 'pointInTimeRecovery', 'Restore to this time', { source }, fields)
+    : startForm(context, 'restore', 'Restore', { source, recoveryPoint: selected.id }, fields)
+  return panel('What to restore', form)
+}
+
+/** Renders one choice of the restore form. The style sheet shows its `fields` only while it is selected. */
+const renderScope = (value: string, title: string, explanation: string, isSelected: boolean, fields = ''): string =>
+  html`<div><label class="choice"><input type="radio" name="scope" value="${value}"!${isSelected ? ' checked' : ''}><span><b>${title}</b> <span class="quiet">${explanation}</span></span></label>
+!${fields && html`<div class="scope-fields">!${fields}</div>`}</div>`
+
+/**
+ * Converts the field `scope` of the restore form to workflow input, and drops the fields of the other choices. Returns the input of other
+ * forms unchanged.
+ *
+ * @throws INPUT_INVALID if tables are to be restored and none is selected.
+ */
+export function applyRestoreScope({ scope, ...input }: Record<string, unknown>): Record<string, unknown> {
+  if (scope === undefined) return input
+  const { tables, credentials, ...shared } = input
+  if (scope === 'in-place') return { ...shared, target: 'in-place', credentials }
+  if (scope !== 'tables') return shared
+  if (tables === undefined) throw errors.inputInvalid('No table is selected', { object: 'tables', next: 'go back and select a table' })
+  return { ...shared, parts: undefined, tables }
 }

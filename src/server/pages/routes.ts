@@ -1,23 +1,19 @@
 /** Registers the routes of the web UI: its pages and its form handlers. */
 import type { FastifyInstance } from 'fastify'
 import { roleToStart, roleToUpdate, type UpdateName } from '../roles.ts'
-import { getConfigEntry } from '../../config/lookup.ts'
-import { isPostgres } from '../../config/schema.ts'
 import { WORKFLOWS, type WorkflowType } from '../../contract/inputs.ts'
 import { UPDATES } from '../../contract/updates-and-signals.ts'
 import { errors, messageOf } from '../../core/errors.ts'
-import { newestFirst } from '../../core/select-point.ts'
 import { updateRun } from '../../temporal/runs/control.ts'
-import { listRecoveryPoints } from '../../status/list-points.ts'
 import { buildUpdateInput, type WebContext } from '../api.ts'
 import { startRunAs } from '../start-run.ts'
 import { addEventsRoute } from '../live-updates.ts'
-import { sendHtml } from './layout.ts'
 import { addAuditPage } from './audit.ts'
 import { addGroupPages } from './failover-group.ts'
+import { addInstancesPage } from './instances.ts'
 import { addOverviewPage } from './overview.ts'
 import { addRepositoriesPage } from './repositories.ts'
-import { type RestorePageData, restorePage } from './restore.ts'
+import { addRestorePage, applyRestoreScope } from './restore.ts'
 import { addRunPageRoutes } from './run-routes.ts'
 import { addRunsPage } from './runs.ts'
 import { addSourcePage } from './source.ts'
@@ -25,38 +21,20 @@ import { toKebabCase, runPagePath } from '../urls.ts'
 
 /** Registers the routes that render pages. */
 export function addPageRoutes(server: FastifyInstance, context: WebContext): void {
-  const { state, config, services } = context
   for (const add of [addOverviewPage, addSourcePage, addGroupPages, addRunsPage, addRepositoriesPage, addAuditPage]) add(server, context)
-  addRunPageRoutes(server, context)
-
-  server.get<{ Params: { name: string } }>('/sources/:name/restore', async ({ params, person }, reply) => {
-    const { name: source } = params
-    const hasTables = isPostgres(getConfigEntry('source', config.sources, source))
-    const [{ points }, choices] = await Promise.all([listRecoveryPoints(services, config, source), getRestoreChoices(source)])
-    const restorable = { source, hasTables, points: points.toSorted(newestFirst), ...choices }
-    return sendHtml(reply, restorePage(restorable, { person, once: new Date().toISOString() }))
-  })
+  for (const add of [addRunPageRoutes, addRestorePage, addInstancesPage]) add(server, context)
 
   server.setNotFoundHandler(async ({ url }) => {
     throw notFoundError('page', url)
   })
-  addEventsRoute(server, state)
-
-  async function getRestoreChoices(source: string): Promise<Pick<RestorePageData, 'partsHint' | 'windows' | 'windowProblem'>> {
-    const driver = await services.repositoryDriver(source)
-    const partsHint = driver.restoreOptions?.includes('parts') ? (driver.partsHint ?? 'names of its parts') : undefined
-    try {
-      return { partsHint, windows: await driver.pointInTime?.window?.() }
-    } catch (error) {
-      return { partsHint, windowProblem: messageOf(error) }
-    }
-  }
+  addEventsRoute(server, context.state)
 }
 
 const notFoundError = (kind: string, name: string) =>
   errors.notFound(`There is no ${kind} ${name}`, { object: name, next: 'choose one on the start page' })
 
-type FormFields = Record<string, string>
+/** A field that a form sends several times, such as a group of checkboxes, is a list. */
+type FormFields = Record<string, string | string[]>
 type FormRequest = { Body: FormFields; Params: { run: string } }
 
 /** Registers the form handlers. Each handler starts or updates a run, and then redirects to the page of that run. */
@@ -64,7 +42,8 @@ export function addFormRoutes(server: FastifyInstance, { client, config }: Pick<
   for (const type of Object.keys(WORKFLOWS) as WorkflowType[])
     server.post<FormRequest>(`/start/${toKebabCase(type)}`, { config: { role: roleToStart(type) } }, async ({ body, person }, reply) => {
       const { once, ...fields } = body ?? {}
-      const run = await startRunAs({ client, config }, person, type, parseFormInput(fields), once && JSON.stringify([once, fields]))
+      const input = applyRestoreScope(parseFormInput(fields))
+      const run = await startRunAs({ client, config }, person, type, input, once && JSON.stringify([once, fields]))
       return reply.redirect(runPagePath(run.workflowId), 303)
     })
 
@@ -78,20 +57,17 @@ export function addFormRoutes(server: FastifyInstance, { client, config }: Pick<
 
 /**
  * Converts form fields to workflow input. Empty fields are omitted, `target.time` becomes a nested property, and `parts[]` becomes a list
- * split at commas.
+ * split at commas outside double quotes.
  *
  * @throws INPUT_INVALID if a field contains malformed JSON or an impossible time.
  */
 export function parseFormInput(fields: FormFields): Record<string, unknown> {
   const input: Record<string, unknown> = {}
-  for (const [name, text] of Object.entries(fields)) {
+  for (const [name, value] of Object.entries(fields)) {
+    const text = [value].flat().filter(Boolean).join()
     if (text === '') continue
     const [outer = name, inner] = name.split('.')
-    if (name.endsWith('[]'))
-      input[name.slice(0, -2)] = text
-        .trim()
-        .split(/\s*,\s*/)
-        .filter(Boolean)
+    if (name.endsWith('[]')) input[name.slice(0, -2)] = (text.match(LIST_ITEM) ?? []).map((item) => item.trim()).filter(Boolean)
     else if (FREE_TEXT_FIELDS.includes(name)) input[name] = text
     else if (inner === undefined) input[outer] = parseFieldValue(name, text)
     else input[outer] = { ...(input[outer] as object | undefined), [inner]: parseFieldValue(name, text) }
@@ -101,6 +77,7 @@ export function parseFormInput(fields: FormFields): Record<string, unknown> {
 
 /** Free-text fields, which are never parsed as JSON, booleans or times. */
 const FREE_TEXT_FIELDS = ['reason', 'description']
+const LIST_ITEM = /(?:"[^"]*"|[^,])+/g
 const LOCAL_TIME = /^\d{4}-\d\d-\d\dT\d\d:\d\d(:\d\d)?$/
 
 /**

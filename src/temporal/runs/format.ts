@@ -172,7 +172,8 @@ export function formatRecoveryReport(recovered: RecoveryReport): Lines {
   ].filter((line) => line !== undefined)
 }
 
-const formatStopPosition = ({ time = '', lsn = '', sequence }: RecoveryReport['stoppedAt']) =>
+/** Formats the position at which a point-in-time recovery stopped. */
+export const formatStopPosition = ({ time = '', lsn = '', sequence }: RecoveryReport['stoppedAt']) =>
   sequence === undefined ? `${time} ${lsn}` : `event ${sequence}`
 
 function formatSiteRecovery({ recoverySet, seconds, members, warnings }: SiteRecoveryResult): string[] {

@@ -7,14 +7,17 @@ import { formatWorkflowResult } from '../../../src/temporal/runs/format.ts'
 import { requireHoldfastRun } from '../../../src/temporal/runs/control.ts'
 import { parseFormInput } from '../../../src/server/pages/routes.ts'
 import { groupPage } from '../../../src/server/pages/failover-group.ts'
-import { restorePage } from '../../../src/server/pages/restore.ts'
+import { instancesPage } from '../../../src/server/pages/instances.ts'
+import { applyRestoreScope, restorePage } from '../../../src/server/pages/restore.ts'
+import { buildTableChoices } from '../../../src/server/pages/restore-tables.ts'
 import { runPage } from '../../../src/server/pages/run.ts'
 import { overviewOf } from '../notify/support.ts'
 
 const EVIL = '<img src=x onerror=alert(1)>'
 const AT = '2026-03-10T12:00:00.000Z'
 const act = { person: { name: EVIL, role: 'admin', by: 'token' }, once: AT } as const
-const point = { id: '20260310_090000_manual', createdAt: '2026-03-10T09:00:00Z', verified: true, sizeBytes: 1 } as PointSummary
+const point = { id: '20260310_090000_manual', createdAt: '2026-03-10T09:00:00Z', kind: 'manual', verified: true, sizeBytes: 1 } as PointSummary
+const selected = { id: point.id, warnings: [] }
 const end = { lsn: '0/1', time: '2026-03-10T11:00:00Z' }
 const windows: RecoveryWindows = {
   windows: [{ timeline: 1, from: { ...end, time: point.createdAt, label: 'x' }, to: { ...end, wal: 'x' } }],
@@ -23,13 +26,41 @@ const windows: RecoveryWindows = {
 
 describe('the restore page', () => {
   it('offers parts only if the driver supports them, and a target time only if there is WAL', () => {
-    const files = restorePage({ source: 'etc', points: [point], partsHint: 'files' }, act)
+    const files = restorePage({ source: 'etc', points: [point], selected, partsHint: 'files', isPointInTime: true }, act)
     expect(files).toContain('name="parts[]"')
     expect(files).not.toContain('name="target.time"')
-    const database = restorePage({ source: 'orders', points: [point], hasTables: true, windows }, act)
+    const database = restorePage({ source: 'orders', points: [point], selected, windows, isPointInTime: true }, act)
     expect(database).not.toContain('name="parts[]"')
     expect(database).toContain('name="target.time"')
     expect(database).toContain('The WAL has 1 gap.')
+  })
+
+  it('labels a safety backup, and links to the newest verified recovery point if the selected one is newer', () => {
+    const newer = { ...point, id: 'newer', createdAt: '2026-03-10T10:00:00Z', verified: false }
+    const safety = { ...point, id: 'safety', kind: 'pre_restore', createdAt: '2026-03-10T11:00:00Z' } as const
+    const page = restorePage({ source: 'shop', points: [safety, newer, point], selected: { id: 'newer', warnings: [] } }, act)
+    expect(page).toContain('safety backup of replaced data')
+    expect(page).toContain(`The newest verified one is from <a href="/sources/shop/restore?point=${point.id}">`)
+  })
+
+  it('lists missing tables first, and partitioned tables with the rows of their partitions', () => {
+    const tables = { 's.a': { rows: 1, digest: '' }, 's.p1': { rows: 2, digest: '' }, 's.p2': { rows: 3, digest: '' } }
+    expect(buildTableChoices({ tables, partitionParents: { 's.p1': 's.p', 's.p2': 's.p' } }, ['s.a', 's.p', 's.p1']).tables).toEqual([
+      { name: 's.p2', rows: 3, isMissing: true },
+      { name: 's.a', rows: 1, isMissing: false },
+      { name: 's.p', rows: 5, isMissing: false },
+      { name: 's.p1', rows: 2, isMissing: false },
+    ])
+    expect(buildTableChoices({ tables }, undefined).tables.filter(({ isMissing }) => isMissing)).toEqual([])
+  })
+
+  it('sends only the fields of the selected choice', () => {
+    const submit = (scope: string, tables = ['public."a,b"', 'public.c', '']) =>
+      applyRestoreScope(parseFormInput({ scope, 'tables[]': tables, credentials: 'ref' }))
+    expect(submit('tables')).toEqual({ tables: ['public."a,b"', 'public.c'] })
+    expect(submit('in-place')).toEqual({ target: 'in-place', credentials: 'ref' })
+    expect(submit('new-instance')).toEqual({})
+    expect(() => submit('tables', [''])).toThrow('No table is selected')
   })
 
   it('converts form fields to workflow input', () => {
@@ -76,10 +107,15 @@ it('escapes HTML on the run, failover group and restore pages', () => {
     approvals: [EVIL],
   } satisfies LastSwitch
   const group = { group: EVIL, command: EVIL, lastSwitch: seen }
+  const tables = [{ name: EVIL, target: EVIL, rows: 1, isMissing: true, changes: [EVIL] }]
+  const instance = { source: EVIL, instance: EVIL, host: EVIL, owner: EVIL, connect: EVIL, keptBecause: EVIL, destination: EVIL }
+  const losses = { id: EVIL, tables, warnings: [EVIL], relatedTables: [EVIL], dependents: [EVIL], dependentsSql: EVIL }
   const pages = [
     runPage(run, act, { ui: `javascript:"${EVIL}`, namespace: EVIL }),
     groupPage(overviewOf({ groups: [group] }), group, act),
-    restorePage({ source: EVIL, points: [point], partsHint: EVIL, windowProblem: EVIL }, act),
+    restorePage({ source: EVIL, points: [point], selected, tables: { tables, isCompared: true }, partsHint: EVIL, windowProblem: EVIL }, act),
+    instancesPage({ instances: [{ ...instance, state: 'running', createdAt: AT, recoveryPoint: EVIL }], problems: [EVIL] }, act),
+    ...['restore', 'copyBack'].map((type) => runPage({ ...run, type, result: { ...instance, ...losses } }, act)),
   ]
   for (const page of pages) expect(page).not.toContain('<img')
 })

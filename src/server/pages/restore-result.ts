@@ -1,0 +1,103 @@
+/** Renders the results of restores to a new instance and of copy-backs, with the forms for the next steps. */
+import { html } from 'ghtml'
+import type { CopyBackResult, LostDependents, RecoveryReport, RestoreReport } from '../../contract/results.ts'
+import { plural } from '../../core/format.ts'
+import { doubleQuote } from '../../core/shell.ts'
+import type { RunDescription } from '../../temporal/runs/describe.ts'
+import { describeCopiedObjects, formatStopPosition } from '../../temporal/runs/format.ts'
+import { badge, figureList, notice, panel, renderTime } from './components.ts'
+import { credentialsField, type FormContext, inputField, selectField, startForm } from './forms.ts'
+import { renderConnectCommand, renderDestinationNote, renderInstanceActions } from './instances.ts'
+import { formatRowCount } from './restore-tables.ts'
+
+type InstanceReport = RestoreReport | RecoveryReport
+
+/** Renders the result of a run that created or used a restored instance. Returns undefined for all other runs. */
+export function renderRestoreResult({ type, input = {}, result }: RunDescription, context: FormContext): string | undefined {
+  if (result === undefined) return undefined
+  if (type === 'copyBack') return renderCopyBackResult(result as CopyBackResult, input, context)
+  const report = result as InstanceReport
+  if (type !== 'pointInTimeRecovery' && (type !== 'restore' || report.target === 'in-place')) return undefined
+  return renderWarnings(report.warnings) + renderCopyBackOffer(report, input, context) + renderInstanceReport(report, context)
+}
+
+const renderList = (lines: readonly string[]): string => html`<ul>!${lines.map((line) => html`<li>${line}</li>`)}</ul>`
+
+const renderWarnings = (warnings: readonly string[] = [], title = 'Warnings'): string =>
+  warnings.length === 0 ? '' : notice('warn', title, renderList(warnings))
+
+function renderInstanceReport(report: InstanceReport, context: FormContext): string {
+  const { source, instance, host, repository, expiresAt, destination, connection, notes = [] } = report
+  const connect = ('connect' in report && report.connect) || `psql ${doubleQuote(connection ?? '')}`
+  const figures: [string, string][] = [
+    ['Instance', html`<a href="/instances">${instance}</a>`],
+    ['Recovery point', html`<code>${'base' in report ? report.base : report.id}</code>!${repository && html` <span class="quiet">in ${repository}</span>`}`],
+  ]
+  if ('stoppedAt' in report) figures.push(['Recovered to', html`${formatStopPosition(report.stoppedAt)}`])
+  if (expiresAt && !destination) figures.push(['Expires unless it is kept', renderTime(expiresAt)])
+  return panel('Restored instance', [
+    figureList(figures),
+    renderConnectCommand(connect, host),
+    ...notes.map((note) => html`<p>${note}</p>`),
+    renderDestinationNote(destination),
+    renderInstanceActions({ source, instance, host, expiresAt, destination }, context),
+  ])
+}
+
+type RunInput = Record<string, unknown>
+
+/** Returns the hidden fields of a copy-back form. The reason and the credentials carry over from the run that is displayed. */
+const buildCopyBackInput = ({ source, instance }: { source: string; instance: string }, { reason = '', credentials }: RunInput) => ({
+  source,
+  instance,
+  reason: String(reason),
+  ...(typeof credentials === 'string' && { credentials }),
+})
+
+/** Renders the form that copies restored tables into the live database, with everything that was lost with them selected. */
+function renderCopyBackOffer(report: InstanceReport, input: RunInput, context: FormContext): string {
+  const tables = (report.tables ?? []).filter(({ changes }) => changes?.length)
+  if (tables.length === 0) return ''
+  const choices = tables.map(({ name, rows, changes = [], isRelated }) => {
+    const title = html`<b>${name}</b> <span class="quiet">${formatRowCount(rows)} in the backup</span> !${isRelated ? badge('warn', 'Lost rows by cascade') : ''}`
+    return renderOffer('tables[]', name, title, renderList(changes))
+  })
+  if (report.dependents) {
+    const title = html`<b>Recreate ${plural(report.dependents.length, 'dependent object')}</b> <span class="quiet">with their owners and privileges</span>`
+    choices.push(renderOffer('dependents', 'with', title, renderDependents(report)))
+  }
+  const hidden = buildCopyBackInput(report, input)
+  const login = html`<details><summary>Use a privileged login</summary><div class="scope-fields">!${credentialsField(report.source)}</div></details>`
+  const form = startForm(context, 'copyBack', 'Copy back to the live database', { ...hidden, review: 'true' }, choices.join('') + login)
+  const names = tables.map(({ name }) => [name, name] as const)
+  const newTableFields = selectField('tables[]', 'Table', names) + inputField('into', 'New table', { required: true, hint: 'Like orders_before.' })
+  const newTable = startForm(context, 'copyBack', 'Create the new table', hidden, newTableFields, 'second')
+  return panel('The live database has not been changed yet', [
+    form || html`<fieldset class="offers" disabled>!${choices}</fieldset>`,
+    newTable && html`<details><summary>Or copy all rows of one table into a new table</summary>!${newTable}</details>`,
+  ])
+}
+
+const renderOffer = (name: string, value: string, title: string, details: string): string =>
+  html`<div class="offer"><label class="choice"><input type="checkbox" name="${name}" value="${value}" checked><span>!${title}</span></label>!${details}</div>`
+
+const renderDependents = ({ dependents = [], dependentsSql }: LostDependents): string =>
+  html`!${renderList(dependents)}<details><summary>Show their SQL</summary><pre>${dependentsSql}</pre></details>`
+
+function renderCopyBackResult(result: CopyBackResult, input: RunInput, context: FormContext): string {
+  const { source, instance, warnings, relatedTables, dependents } = result
+  const hidden = buildCopyBackInput(result, input)
+  const sections = [renderWarnings(warnings, 'Not everything was restored')]
+  if (relatedTables) {
+    const form = startForm(context, 'copyBack', 'Copy back these tables too', { ...hidden, tables: JSON.stringify(relatedTables), review: 'true' })
+    sections.push(panel('Tables that lost rows by cascade', [renderList(relatedTables), form]))
+  }
+  if (dependents) {
+    const form = startForm(context, 'copyBack', 'Recreate them', { ...hidden, tables: JSON.stringify(input['tables']), dependents: 'only' })
+    sections.push(panel('Dependent objects that are still missing', [renderDependents(result), form]))
+  }
+  const done = describeCopiedObjects(result)
+  const summary = done.length === 0 ? html`<p>Nothing was created.</p>` : renderList(done)
+  const instanceNote = html`<p class="quiet">The restored instance <a href="/instances">${instance}</a> stays until it expires or is discarded.</p>`
+  return sections.join('') + panel('Result', [summary, instanceNote, renderInstanceActions({ source, instance }, context)])
+}

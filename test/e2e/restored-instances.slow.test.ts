@@ -1,0 +1,162 @@
+/** Tests table restores on the command line, and the listing and expiry of restored instances, with a real PostgreSQL, Temporal and worker. */
+import { existsSync } from 'node:fs'
+import { chown, mkdir, readFile, writeFile } from 'node:fs/promises'
+import { dirname, join } from 'node:path'
+import { afterAll, beforeAll, describe, expect, it, onTestFinished } from 'vitest'
+import { listInstanceRecords, writeInstanceRecord, type InstanceRecord } from '../../activities/restore/instance-records.ts'
+import { expireInstances } from '../../activities/restore/instances.ts'
+import { startWorkerProcess } from '../../scripts/quickstart/stack.ts'
+import type { OpenSample, SampleSource } from '../../scripts/sources/sample.ts'
+import { type Cluster, createCluster, postgresCommand } from '../../scripts/toolbox/postgres.ts'
+import { loadConfig } from '../../src/config/load.ts'
+import { INSTANCE_RECORD_FILE } from '../../src/drivers/kit/scratch-dir.ts'
+import { queryRows } from '../../src/postgres/client.ts'
+import { stopInstance } from '../../src/postgres/isolated-instance.ts'
+import { run } from '../../src/process/run.ts'
+import { until } from '../../src/process/wait.ts'
+import { listInstances } from '../../src/temporal/list-instances.ts'
+import { createServices, type WiredServices } from '../../workers/services.ts'
+import { holdfast } from '../support/cli.ts'
+import { connect } from '../support/session.ts'
+import { openSourceStack, type SourceStack } from '../support/source-stack.ts'
+
+let cluster: Cluster
+let stack: SourceStack
+let services: WiredServices
+
+const HOSTS = [undefined, 'here']
+const cli = (...args: string[]) => holdfast(['--config', stack.configFile, ...args])
+const listRecords = () => listInstanceRecords(services, HOSTS)
+const expireAfter = (hours: number) => expireInstances(services, HOSTS, Date.now() + hours * 3_600_000)
+const findListed = async ({ instance }: { instance: string }) =>
+  (await listInstances(stack.client, services.config)).instances.find((listed) => listed.instance === instance)
+const findRecord = async (instance: string) => (await listRecords()).find((record) => record.instance === instance) as InstanceRecord
+const restore = async (source: string, more: object = {}) =>
+  findRecord((await stack.run('restore', { source, recoveryPoint: 'latest', requestedBy: 'ana', ...more })).instance)
+const waitFor = (label: string, isDone: () => Promise<boolean> | boolean) => until(isDone, { timeoutMs: 120_000, label })
+
+const openShop: OpenSample = async () => {
+  cluster = await createCluster({ dbname: 'shop' })
+  await cluster.query(
+    `create table invoices (id int primary key); insert into invoices select generate_series(1, 200);
+     create table lines (id int primary key, invoice int references invoices on delete cascade) partition by hash (id);
+     create table lines_0 partition of lines for values with (modulus 1, remainder 0);
+     insert into lines select n, (n + 2) / 3 from generate_series(1, 600) n; create table other as select 1 as n`,
+    'shop',
+  )
+  const config = { connection: cluster.connection('shop') }
+  return { driver: 'postgres-logical', config, env: {}, close: () => cluster.destroy() } as unknown as SampleSource
+}
+const openFiles: OpenSample = async (root) => {
+  await writeFile(join(root, 'a.txt'), 'a')
+  return { driver: 'files', config: { root, host: 'here' }, env: {}, close: async () => {} } as unknown as SampleSource
+}
+
+beforeAll(async () => {
+  stack = await openSourceStack({ shop: openShop, files: openFiles })
+  services = createServices(await loadConfig(stack.configFile), stack.client)
+  for (const source of ['shop', 'files']) await stack.run('backup', { source })
+}, 300_000)
+afterAll(async () => {
+  for (const { source, instance } of await listRecords()) await stack.run('discardInstance', { source, instance })
+  await services.close()
+  await stack.close()
+}, 300_000)
+
+describe('an instance of restored tables', { timeout: 300_000 }, () => {
+  let record: InstanceRecord
+  const connection = () => record.postgres?.connection ?? ''
+
+  it('has the tables that lost rows by cascade, and a copy-back without them ends as degraded', async () => {
+    await cluster.query('delete from invoices where id <= 100', 'shop')
+    const { stdout } = await cli('restore', 'shop', '--table', 'invoices', '--by', 'ana')
+    expect(stdout).toContain('public.lines lost 300 rows together with public.invoices')
+    const [, instance = ''] = /copy-back shop (\S+) --table public.invoices --table public.lines\n/.exec(stdout) ?? []
+    record = await findRecord(instance)
+    expect(await queryRows(connection(), 'table public.other')).toEqual([])
+
+    const partial = await cli('instance', 'copy-back', 'shop', instance, '--table', 'invoices', '--yes')
+    expect(partial.code).toBe(3)
+    const [, command = ''] = /related rows: holdfast (.+)/.exec(partial.stdout) ?? []
+    expect(await cli(...command.split(' '), '--yes')).toMatchObject({ code: 0, stdout: expect.stringContaining('300 missing rows') })
+  })
+
+  it('is listed with its owner, its command and its expiry', async () => {
+    const { stdout } = await cli('instance', 'list')
+    expect(stdout).toMatch(/^shop restore-\w+: running, expires in (23 h|1 day)\n {2}restored from \S+ by ana\n {2}psql "host=/)
+  })
+
+  it('is not removed before it is due, while a client is connected, or while a copy-back is open', async () => {
+    await expireAfter(23)
+    const client = await connect(connection())
+    expect(await findListed(record)).toMatchObject({ state: 'in use', expiresAt: record.expiresAt })
+    await expireAfter(25).finally(() => client.end())
+
+    const input = { source: 'shop', instance: record.instance, tables: ['invoices'], requestedBy: 'ana', review: true }
+    const copyBack = await stack.client.workflow.start('copyBack', { taskQueue: 'holdfast', workflowId: 'waiting', args: [input] })
+    const countOpen = async () => (await stack.client.workflow.count(`WorkflowId = 'waiting' AND ExecutionStatus = 'Running'`)).count
+    await waitFor('the copy-back to be listed', async () => (await countOpen()) === 1)
+    await waitFor('its preview', async () => JSON.stringify(await copyBack.query('view')).includes('confirmation'))
+    await expireAfter(25)
+    expect(await findListed(record)).toMatchObject({ expiresAt: record.expiresAt })
+    await copyBack.terminate()
+    await waitFor('the copy-back to end', async () => (await countOpen()) === 0)
+  })
+
+  it('is shown as stopped after its server died, and a worker removes it when it starts', async () => {
+    await stopInstance({ dataDir: join(record.dir, 'data') })
+    expect(await findListed(record)).toMatchObject({ state: 'stopped' })
+    expect((await cli('instance', 'copy-back', 'shop', record.instance, '--table', 'invoices', '--yes')).stderr).toContain('has stopped')
+    await writeInstanceRecord({ ...record, expiresAt: new Date(0).toISOString() })
+    const worker = await startWorkerProcess(dirname(stack.configFile), stack.configFile, { roles: 'data', env: {} })
+    onTestFinished(() => worker.stop())
+    await waitFor('the removal', () => !existsSync(record.dir))
+  })
+})
+
+describe('expiry', { timeout: 300_000 }, () => {
+  it('keeps a database that was written to, or started by hand', async () => {
+    const record = await restore('shop')
+    await queryRows(record.postgres?.connection ?? '', 'insert into public.other values (2)')
+    await expireAfter(0)
+    const dataDir = join(record.dir, 'data')
+    await stopInstance({ dataDir })
+    await expireAfter(25)
+    expect(await findListed(record)).toMatchObject({ keptBecause: 'its rows were changed after the restore' })
+
+    const options = `-c listen_addresses=127.0.0.1 -p ${await freePort()} -k ${record.dir}`
+    await run(postgresCommand('pg_ctl', ['start', '-w', '-D', dataDir, '-l', `${dataDir}.log`, '-o', options]))
+    await stopInstance({ dataDir })
+    await writeInstanceRecord(record)
+    await expireAfter(25)
+    expect(await findListed(record)).toMatchObject({ keptBecause: 'it was started outside Holdfast' })
+  })
+
+  it('removes files on another host, but neither a kept instance nor a folder that the user chose', async () => {
+    const into = join(dirname(stack.configFile), 'mine')
+    const [expiring, kept, own] = [await restore('files'), await restore('files'), await restore('files', { into })]
+    expect(await findListed(own)).toMatchObject({ host: 'here', state: 'stored', destination: into })
+    expect(await cli('instance', 'keep', 'files', kept.instance, '--by', 'bo', '--reason', 'audit')).toMatchObject({ code: 0 })
+    await expireAfter(25)
+    expect([expiring, kept, own].map(({ dir }) => existsSync(dir))).toEqual([false, true, false])
+    expect(await readFile(join(into, 'a.txt'), 'utf8')).toBe('a')
+    expect((await cli('instance', 'list', 'files')).stdout).toContain('on here: stored, kept, because bo asked for it: audit')
+  })
+
+  it.skipIf(process.getuid?.() !== 0)('ignores a record that another user wrote', async () => {
+    const [genuine] = (await listRecords()) as [InstanceRecord]
+    const forged = { ...genuine, instance: 'restore-forged', dir: join(dirname(genuine.dir), 'restore-forged') }
+    await mkdir(forged.dir)
+    await writeInstanceRecord(forged)
+    expect(await findRecord(forged.instance)).toBeDefined()
+    await chown(join(forged.dir, INSTANCE_RECORD_FILE), 65_534, 65_534)
+    expect(await findRecord(forged.instance)).toBeUndefined()
+  })
+
+  it('names a host whose worker does not answer', async () => {
+    const { sources } = services.config
+    const config = { ...services.config, sources: { ...sources, far: { ...sources['files'], host: 'far' } } } as typeof services.config
+    const { instances, problems } = await listInstances(stack.client, config)
+    expect([instances.length > 0, problems]).toEqual([true, [expect.stringContaining('the instances on far are unknown')]])
+  })
+})
