@@ -40,10 +40,14 @@ async function recover(run: Run, input: ParsedInput<'pointInTimeRecovery'>): Pro
     // Uses a new instance name per repository, so that a stale attempt cannot delete the new instance.
     const instance = `pitr-${runId.slice(-12)}${attempts++ || ''}`
     run.onRollback('discardInstance', () => cleanupWorker(host).discardInstance({ source, instance }))
-    return run.step('recoverToPoint', () => worker.recoverToPoint({ ...input, base, repository, instance, owner: getRunStarter() }, summary), {
-      detail: summary,
-      describe: ({ stoppedAt: { time, lsn, sequence } }) => `stopped at ${sequence === undefined ? (time ?? lsn) : `event ${sequence}`}`,
-    })
+    return run.step(
+      'recoverToPoint',
+      () => worker.recoverToPoint({ ...input, base, repository, instance, owner: getRunStarter() }, summary),
+      {
+        detail: summary,
+        describe: ({ stoppedAt: { time, lsn, sequence } }) => `stopped at ${sequence === undefined ? (time ?? lsn) : `event ${sequence}`}`,
+      },
+    )
   })
   run.warn(...(result.warnings ?? []))
   return { ...result, repository, warnings: run.warnings }

@@ -47,7 +47,10 @@ async function verifyPoint(run: Run, input: ParsedInput<'verifyRestore'>): Promi
 
   const verifyIn = async (repository: string | undefined) => {
     const verifyAt = (depth: VerificationDepth) =>
-      worker.verifyPoint({ source, id, repository, depth, keep, workflowId, runId, owner: keep ? getRunStarter() : undefined }, `${id} ${depth}`)
+      worker.verifyPoint(
+        { source, id, repository, depth, keep, workflowId, runId, owner: keep ? getRunStarter() : undefined },
+        `${id} ${depth}`,
+      )
     try {
       return await verifyAt(depth)
     } catch (error) {

@@ -15,6 +15,7 @@ import { errors } from '../../src/core/errors.ts'
 import { withContext, withProgress } from '../runtime/heartbeat-context.ts'
 import { describeCopyBackPreview } from './describe-preview.ts'
 import { instanceDir } from './instance-dirs.ts'
+import { requireNotStopped } from './instances.ts'
 import { type Services, getSourceConfig } from '../runtime/services.ts'
 
 /**
@@ -76,6 +77,7 @@ export type CopyBackActivities = ReturnType<typeof createCopyBackActivities>
 async function openInstance(services: Services, source: string, instance: string) {
   const dir = instanceDir(services, source, instance)
   const config = getSourceConfig(services.config, source)
+  await requireNotStopped(dir)
   const metadata = JSON.parse(await readFile(join(dir, METADATA_FILE), 'utf8').catch(() => '{}')) as InstanceMetadata
   if (!isPostgres(config) || metadata.source !== source)
     throw errors.inputInvalid(`Cannot copy back from ${instance}: it is not a restored PostgreSQL database of ${source}`, {

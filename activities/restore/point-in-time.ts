@@ -74,7 +74,13 @@ async function recoverToPoint(services: Services, context: AttemptContext, input
     const { connection, database } = restored.target
     const preview = await prepareCopyBack(services, { source, instance, connection, tables: input.tables, signal })
     const recoveredTo = stoppedAt.sequence === undefined ? (stoppedAt.time ?? stoppedAt.lsn) : `event ${stoppedAt.sequence}`
-    const expiresAt = await recordInstance(services, restored.target, { source, host, recoveryPoint: base.id, recoveredTo, owner: input.owner })
+    const expiresAt = await recordInstance(services, restored.target, {
+      source,
+      host,
+      recoveryPoint: base.id,
+      recoveredTo,
+      owner: input.owner,
+    })
     const warnings = [...base.warnings, ...(restored.warnings ?? []), ...preview.warnings]
     const recovery = { source, base: base.id, target, stoppedAt, walSwitched: base.walSwitched, seconds: (Date.now() - started) / 1000 }
     return { ...recovery, ...preview, instance, host, expiresAt, connection, database, notes, warnings }

@@ -91,7 +91,8 @@ async function restoreAndCompare(job: VerificationJob, depth: 'restore' | 'full'
     if ('checks' in restored) return restored
     const { target, warnings: notes } = restored
     const checks = await driver.verify(context, manifest, target, { depth, checks: source.verify.checks.map(withDefaultName) })
-    if (job.keep) await recordInstance(services, target, { source: job.source, host: context.host, recoveryPoint: job.id, owner: job.owner })
+    if (job.keep)
+      await recordInstance(services, target, { source: job.source, host: context.host, recoveryPoint: job.id, owner: job.owner })
     isKept = job.keep
     return isKept ? { checks, notes, connection: target.connection, instance: basename(dir) } : { checks, notes }
   } finally {

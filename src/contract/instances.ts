@@ -16,7 +16,9 @@ export const listedInstanceSchema = z.object({
   keptBecause: z.string().optional(),
   state: z
     .enum(['running', 'in use', 'stopped', 'stored', 'unknown'])
-    .describe('observed now. in use: a client is connected. stopped: its server is gone, as after a reboot. stored: it has no server of its own'),
+    .describe(
+      'observed now. in use: a client is connected. stopped: its server is gone, as after a reboot. stored: it has no server of its own',
+    ),
 })
 /** A restored instance with its current state. */
 export type ListedInstance = z.infer<typeof listedInstanceSchema>

@@ -38,7 +38,14 @@ it('the main pages pass the accessibility checks at phone size, in light and dar
   onTestFinished(() => browser.close())
   const op = await signIn(browser, page.url, tokens.op)
   const [latest] = (await api<{ runs: { workflowId: string }[] }>('/api/v1/runs')).said.runs
-  for (const path of ['/', '/sources/shop', '/sources/shop/restore', '/instances', `/runs/${encodeURIComponent(latest?.workflowId ?? '')}`, '/nowhere']) {
+  for (const path of [
+    '/',
+    '/sources/shop',
+    '/sources/shop/restore',
+    '/instances',
+    `/runs/${encodeURIComponent(latest?.workflowId ?? '')}`,
+    '/nowhere',
+  ]) {
     await op.goto(path)
     await expectAccessible(op)
   }

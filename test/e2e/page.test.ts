@@ -13,6 +13,11 @@ let browser: Browser
 
 beforeAll(async () => {
   ;[{ cluster, page, tokens, close }, browser] = await Promise.all([openPageStack(), openBrowser()])
+  await cluster.query(
+    `alter table orders add primary key (id); create table lines (id int primary key, order_id int references orders on delete cascade);
+     create view totals as select count(*)::int as rows from orders`,
+    'shop',
+  )
 })
 afterAll(async () => {
   await browser?.close()
@@ -42,21 +47,33 @@ describe('the web UI', () => {
     const [, connection = ''] = /^psql "(.*)"$/.exec(command ?? '') ?? []
     const { stdout } = await run({ program: 'psql', args: ['-Atc', 'select count(*) from orders', connection] })
     expect(stdout.trim()).toBe('1000')
-    await op.getByRole('button', { name: 'Discard the new instance' }).click()
+    await op.goto('/instances')
+    await op.getByText('Running', { exact: true }).waitFor()
+    await op.getByRole('button', { name: 'Keep' }).click()
+    await ended()
+    await op.goto('/instances')
+    await op.getByText('Kept because op asked for it').waitFor()
+    await op.getByText('Discard…').click()
+    await op.getByRole('button', { name: 'Yes, discard it' }).click()
     await ended()
   })
 
   it('restores a dropped table, previews the change and copies the table back', async () => {
-    await cluster.query('drop table orders', 'shop')
+    await cluster.query('drop table orders cascade', 'shop')
     await op.goto('/sources/shop/restore')
-    await op.getByLabel('Tables', { exact: true }).fill('orders')
+    await op.getByLabel('Filter 2 tables').fill('ord')
+    await op.getByRole('checkbox', { name: 'public.lines' }).waitFor({ state: 'hidden' })
+    await op.getByRole('checkbox', { name: 'public.orders Missing from the live database 1,000 rows' }).check()
     await op.getByRole('button', { name: 'Restore', exact: true }).click()
-    await op.getByText('public.orders: The table is missing from the live database').waitFor({ timeout: 120_000 })
+    await op.getByText('Show their SQL').click({ timeout: 120_000 })
+    await op.getByText('CREATE VIEW public.totals').waitFor()
     await op.getByRole('button', { name: 'Copy back' }).click()
     await op.getByRole('button', { name: 'Yes, copy it back' }).click({ timeout: 60_000 })
     await op.getByText('created public.orders with 1000 rows').waitFor({ timeout: 120_000 })
-    expect(await cluster.query('select count(*)::int as rows from orders', 'shop')).toEqual([{ rows: 1000 }])
-    await op.getByRole('button', { name: 'Discard the new instance' }).click()
+    await op.getByRole('heading', { name: /has succeeded/ }).waitFor()
+    const restored = `select rows, convalidated from totals, pg_constraint where contype = 'f'`
+    expect(await cluster.query(restored, 'shop')).toEqual([{ rows: 1000, convalidated: true }])
+    await op.getByRole('button', { name: 'Discard' }).click()
     await op.getByRole('heading', { name: /^Removal .* has succeeded/ }).waitFor({ timeout: 120_000 })
   })
 

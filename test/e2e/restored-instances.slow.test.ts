@@ -7,6 +7,7 @@ import { listInstanceRecords, writeInstanceRecord, type InstanceRecord } from '.
 import { expireInstances } from '../../activities/restore/instances.ts'
 import { startWorkerProcess } from '../../scripts/quickstart/stack.ts'
 import type { OpenSample, SampleSource } from '../../scripts/sources/sample.ts'
+import { freePort } from '../../scripts/toolbox/ports.ts'
 import { type Cluster, createCluster, postgresCommand } from '../../scripts/toolbox/postgres.ts'
 import { loadConfig } from '../../src/config/load.ts'
 import { INSTANCE_RECORD_FILE } from '../../src/drivers/kit/scratch-dir.ts'

@@ -5,12 +5,7 @@ import type { Progress } from '../../core/progress.ts'
 import { quoteShellArg } from '../../core/shell.ts'
 import { validateWorkflowInput } from '../../temporal/runs/control.ts'
 import { formatProgress } from '../../temporal/runs/describe.ts'
-import {
-  formatCopyBackResult,
-  formatDiscardHint,
-  formatWarnings,
-  formatWorkflowResult,
-} from '../../temporal/runs/format.ts'
+import { formatCopyBackResult, formatDiscardHint, formatWarnings, formatWorkflowResult } from '../../temporal/runs/format.ts'
 import type { CliCommand } from '../global-options-and-errors.ts'
 import { byOption, collectRepeated, type CommandContext, DETACH_OPTION, REASON_OPTION, withInterruptSignal } from '../context.ts'
 import { runWorkflow } from '../follow.ts'

@@ -5,7 +5,18 @@ import type { InstanceListing, ListedInstance } from '../../contract/instances.t
 import { formatDuration } from '../../core/format.ts'
 import { listInstances } from '../../temporal/list-instances.ts'
 import type { WebContext } from '../api.ts'
-import { actionBar, badge, commandSnippet, emptyState, figureList, notice, pageHeading, panel, renderTime, type Tone } from './components.ts'
+import {
+  actionBar,
+  badge,
+  commandSnippet,
+  emptyState,
+  figureList,
+  notice,
+  pageHeading,
+  panel,
+  renderTime,
+  type Tone,
+} from './components.ts'
 import { type FormContext, startForm } from './forms.ts'
 import { renderPage, sendHtml } from './layout.ts'
 
@@ -21,7 +32,9 @@ export function instancesPage({ instances, problems }: InstanceListing, context:
   const title = 'Restored instances'
   const none = emptyState('No restored instances were found', 'A restore to a new instance, or of some tables, creates one.')
   const main = [
-    pageHeading(title, { description: 'Private copies that restores created. They hold decrypted data, so they expire unless you keep them.' }),
+    pageHeading(title, {
+      description: 'Private copies that restores created. They hold decrypted data, so they expire unless you keep them.',
+    }),
     ...problems.map((problem) => notice('warn', 'This list is incomplete', html`<p>${problem}</p>`)),
     ...(instances.length === 0 ? [panel(undefined, none)] : instances.map((instance) => renderInstance(instance, context))),
   ]
@@ -68,7 +81,15 @@ export const renderDestinationNote = (destination: string | undefined): string =
 
 /** Renders the buttons that keep and discard an instance. A kept instance may hold the only copy of some data, so discarding it asks first. */
 export function renderInstanceActions(
-  { source, instance, host, expiresAt, destination, keptBecause, state }: Pick<ListedInstance, 'source' | 'instance'> & Partial<ListedInstance>,
+  {
+    source,
+    instance,
+    host,
+    expiresAt,
+    destination,
+    keptBecause,
+    state,
+  }: Pick<ListedInstance, 'source' | 'instance'> & Partial<ListedInstance>,
   context: FormContext,
 ): string {
   const input = { source, instance, host: host ?? '' }

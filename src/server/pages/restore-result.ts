@@ -31,7 +31,10 @@ function renderInstanceReport(report: InstanceReport, context: FormContext): str
   const connect = ('connect' in report && report.connect) || `psql ${doubleQuote(connection ?? '')}`
   const figures: [string, string][] = [
     ['Instance', html`<a href="/instances">${instance}</a>`],
-    ['Recovery point', html`<code>${'base' in report ? report.base : report.id}</code>!${repository && html` <span class="quiet">in ${repository}</span>`}`],
+    [
+      'Recovery point',
+      html`<code>${'base' in report ? report.base : report.id}</code>!${repository && html` <span class="quiet">in ${repository}</span>`}`,
+    ],
   ]
   if ('stoppedAt' in report) figures.push(['Recovered to', html`${formatStopPosition(report.stoppedAt)}`])
   if (expiresAt && !destination) figures.push(['Expires unless it is kept', renderTime(expiresAt)])
@@ -70,7 +73,8 @@ function renderCopyBackOffer(report: InstanceReport, input: RunInput, context: F
   const login = html`<details><summary>Use a privileged login</summary><div class="scope-fields">!${credentialsField(report.source)}</div></details>`
   const form = startForm(context, 'copyBack', 'Copy back to the live database', { ...hidden, review: 'true' }, choices.join('') + login)
   const names = tables.map(({ name }) => [name, name] as const)
-  const newTableFields = selectField('tables[]', 'Table', names) + inputField('into', 'New table', { required: true, hint: 'Like orders_before.' })
+  const newTableFields =
+    selectField('tables[]', 'Table', names) + inputField('into', 'New table', { required: true, hint: 'Like orders_before.' })
   const newTable = startForm(context, 'copyBack', 'Create the new table', hidden, newTableFields, 'second')
   return panel('The live database has not been changed yet', [
     form || html`<fieldset class="offers" disabled>!${choices}</fieldset>`,
@@ -89,7 +93,11 @@ function renderCopyBackResult(result: CopyBackResult, input: RunInput, context: 
   const hidden = buildCopyBackInput(result, input)
   const sections = [renderWarnings(warnings, 'Not everything was restored')]
   if (relatedTables) {
-    const form = startForm(context, 'copyBack', 'Copy back these tables too', { ...hidden, tables: JSON.stringify(relatedTables), review: 'true' })
+    const form = startForm(context, 'copyBack', 'Copy back these tables too', {
+      ...hidden,
+      tables: JSON.stringify(relatedTables),
+      review: 'true',
+    })
     sections.push(panel('Tables that lost rows by cascade', [renderList(relatedTables), form]))
   }
   if (dependents) {

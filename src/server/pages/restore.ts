@@ -12,7 +12,18 @@ import { chooseForRestore } from '../../core/shrink.ts'
 import { listRecoveryPoints } from '../../status/list-points.ts'
 import type { WebContext } from '../api.ts'
 import { hasRole, roleToStart } from '../roles.ts'
-import { badge, commandSnippet, emptyState, figureList, linkButton, notice, pageHeading, panel, renderTable, renderTime } from './components.ts'
+import {
+  badge,
+  commandSnippet,
+  emptyState,
+  figureList,
+  linkButton,
+  notice,
+  pageHeading,
+  panel,
+  renderTable,
+  renderTime,
+} from './components.ts'
 import { credentialsField, type FormContext, inputField, startForm } from './forms.ts'
 import { renderPage, sendHtml } from './layout.ts'
 import { readTableChoices, renderTablePicker, type TableChoices } from './restore-tables.ts'
@@ -48,7 +59,8 @@ export function addRestorePage(server: FastifyInstance, context: WebContext): vo
     const points = listing.points.toSorted(newestFirst)
     const { point = 'latest' } = query
     const selected = point === 'latest' ? chooseForRestore(points, Date.now()) : choosePoint(points, source, point)
-    const tables = selected && isPostgres(settings) && canRestore(form) ? await readTableChoices(context, { source, id: selected.id }) : undefined
+    const tables =
+      selected && isPostgres(settings) && canRestore(form) ? await readTableChoices(context, { source, id: selected.id }) : undefined
     return sendHtml(reply, restorePage({ source, points, selected, tables, isPointInTime: query.time !== undefined, ...choices }, form))
   })
 }
@@ -92,7 +104,12 @@ function renderPointChoice(data: RestorePageData, now: number): string {
   const link = (id: string, text: string) => html`<a href="/sources/${source}/restore?point=${encodeURIComponent(id)}">!${text}</a>`
   const rows = points
     .slice(0, MAX_POINTS_LISTED)
-    .map((other) => [link(other.id, renderTime(other.createdAt)), renderKind(other), renderVerification(other), formatBytes(other.sizeBytes)])
+    .map((other) => [
+      link(other.id, renderTime(other.createdAt)),
+      renderKind(other),
+      renderVerification(other),
+      formatBytes(other.sizeBytes),
+    ])
   const others = html`<details!${point ? '' : ' open'}><summary>Choose another recovery point</summary>
 !${renderTable('Recovery points', ['Taken', 'Kind', 'Verification', 'Size'], rows)}
 !${points.length > rows.length ? html`<p><a href="/sources/${source}">All ${points.length} recovery points</a></p>` : ''}</details>`
@@ -150,7 +167,9 @@ function renderTimeline(windows: RecoveryWindows['windows'], now: number): strin
   const first = Math.min(...windows.map(({ from }) => Date.parse(from.time)))
   if (first >= now) return ''
   const x = (time: string) => Math.round(((Date.parse(time) - first) * TIMELINE_WIDTH) / (now - first))
-  const bars = windows.map(({ from, to }) => html`<rect x="${x(from.time)}" width="${Math.max(x(to.time) - x(from.time), 2)}" height="16"/>`)
+  const bars = windows.map(
+    ({ from, to }) => html`<rect x="${x(from.time)}" width="${Math.max(x(to.time) - x(from.time), 2)}" height="16"/>`,
+  )
   const ticks = AXIS_FRACTIONS.map((fraction) => `M${fraction * TIMELINE_WIDTH} 20v6`)
   const labels = AXIS_FRACTIONS.map((fraction) => html`<span>${formatLocalTime(first + fraction * (now - first))}</span>`)
   return html`<div class="recovery-windows" aria-hidden="true"><svg viewBox="0 0 ${TIMELINE_WIDTH} 26" preserveAspectRatio="none">!${bars}<path d="M0 20H${TIMELINE_WIDTH}${ticks}"/></svg><p class="quiet">!${labels}</p></div>`
@@ -159,16 +178,31 @@ function renderTimeline(windows: RecoveryWindows['windows'], now: number): strin
 function renderForm({ source, selected, isPointInTime, partsHint, tables }: RestorePageData, context: FormContext): string {
   if (!selected) return ''
   if (!canRestore(context))
-    return panel(undefined, html`<p>Restoring needs the role operator. The command is: !${commandSnippet(`holdfast restore ${source} ${selected.id}`)}</p>`)
+    return panel(
+      undefined,
+      html`<p>Restoring needs the role operator. The command is: !${commandSnippet(`holdfast restore ${source} ${selected.id}`)}</p>`,
+    )
   const hasMissingTables = tables?.tables.some(({ isMissing }) => isMissing) === true
   const choices = [
     renderScope('new-instance', 'To a new instance', 'A private copy next to the live system, which is not changed.', !hasMissingTables),
     tables
-      ? renderScope('tables', 'Some tables', 'You see what is missing, and then copy it back.', hasMissingTables, renderTablePicker(tables, isPointInTime === true))
+      ? renderScope(
+          'tables',
+          'Some tables',
+          'You see what is missing, and then copy it back.',
+          hasMissingTables,
+          renderTablePicker(tables, isPointInTime === true),
+        )
       : '',
     isPointInTime
       ? ''
-      : renderScope('in-place', 'In place', 'Replaces the live data, after you have confirmed a preview. A safety backup is taken first.', false, credentialsField(source)),
+      : renderScope(
+          'in-place',
+          'In place',
+          'Replaces the live data, after you have confirmed a preview. A safety backup is taken first.',
+          false,
+          credentialsField(source),
+        ),
   ]
   const timeHint = `A time before the mistake, in ${getLocalTimeZone()}.`
   const fields = [

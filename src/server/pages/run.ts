@@ -1,18 +1,18 @@
 /** Renders the page of a run: who started it, pending decisions, progress, the result or failure, and operator actions. */
 import { html } from 'ghtml'
 import { WORKFLOWS, type WorkflowType } from '../../contract/inputs.ts'
-import type { RestoreReport } from '../../contract/results.ts'
 import type { RunView } from '../../contract/updates-and-signals.ts'
 import { formatDuration, formatLocalTime } from '../../core/format.ts'
 import { quoteShellArg } from '../../core/shell.ts'
 import { needsAbort } from '../../temporal/runs/control.ts'
 import type { RunDescription } from '../../temporal/runs/describe.ts'
-import { formatWorkflowResult, listTablesToCopyBack, runName } from '../../temporal/runs/format.ts'
+import { formatWorkflowResult, runName } from '../../temporal/runs/format.ts'
 import { hasRole } from '../roles.ts'
 import { runApiPath, runPagePath, temporalUiUrl } from '../urls.ts'
 import { badge, commandSnippet, figureList, notice, OUTCOME_BADGES, pageHeading, panel, renderNextStep, type Tone } from './components.ts'
 import { type FormContext, inputField, startForm, updateForm } from './forms.ts'
 import { renderPage } from './layout.ts'
+import { renderRestoreResult } from './restore-result.ts'
 import { renderDecision } from './run-decision.ts'
 import { renderProgress, renderSteps } from './run-steps.ts'
 
@@ -36,12 +36,11 @@ export function runPage(run: RunDescription, context: FormContext, temporal?: { 
     }),
     decision,
     renderFailure(run, context),
-    renderCopyBackForm(result, context),
     isRunning &&
       !view &&
       notice('neutral', undefined, html`<p>The steps of this run are unknown, because no worker responds: ${viewProblem ?? ''}</p>`),
     isWorking && view && renderProgress(run),
-    resultLines.length > 0 && panel('Result', [...resultLines, renderDiscardForm(result, context)]),
+    renderRestoreResult(run, context) ?? (resultLines.length > 0 && panel('Result', resultLines)),
     !view?.decision && panel(undefined, renderOrigin(run, now)),
     renderSteps(run, now),
     isWorking && renderAbort(run, context),
@@ -142,33 +141,6 @@ function renderRestartForm({ type, input = {} }: RunDescription, context: FormCo
 
 const renderTemporalLinks = (ui: string, namespace: string, run: string): string =>
   html`<p>In the Temporal UI: <a href="${temporalUiUrl(ui, namespace, run)}">this run</a>, <a href="${temporalUiUrl(ui, namespace)}">all runs</a></p>`
-
-/**
- * Renders the form that copies restored tables into the live database. The form appears above the result, because the restore has succeeded
- * but the live database does not have the rows yet.
- */
-function renderCopyBackForm(result: unknown, context: FormContext): string {
-  const { source, instance, tables = [] } = (result ?? {}) as Partial<RestoreReport>
-  const names = listTablesToCopyBack(tables)
-  if (source === undefined || instance === undefined || names.length === 0) return ''
-  const lines = tables.flatMap(({ name, changes = [] }) => changes.map((change) => html`<li><b>${name}</b>: ${change}</li>`))
-  const into = names.length === 1 ? inputField('into', 'Or name a new table for all rows', { hint: 'Optional, like orders_before.' }) : ''
-  const form = startForm(
-    context,
-    'copyBack',
-    'Copy back to the live database',
-    { source, instance, tables: JSON.stringify(names), review: 'true' },
-    into,
-  )
-  return html`<section class="notice warn"><h2>This run has not changed the live database</h2><ul>!${lines}</ul>!${form}</section>`
-}
-
-/** Renders the button that removes a restored instance, which otherwise keeps running. */
-function renderDiscardForm(result: unknown, context: FormContext): string {
-  const { source, instance, target } = (result ?? {}) as Partial<RestoreReport>
-  if (source === undefined || instance === undefined || target === 'in-place') return ''
-  return startForm(context, 'discardInstance', 'Discard the new instance', { source, instance })
-}
 
 /** Renders one line of a run's result. A command in the line, as in `connect: psql …`, can be selected with one click. */
 function renderResultLine(line: string): string {

@@ -116,7 +116,7 @@ const formatDependents = ({ dependents = [], dependentsSql }: LostDependents): s
     : [`the live database lacks ${plural(dependents.length, 'dependent object')}:`, dependentsSql.replace(/^(?=.)/gm, '  ')]
 
 /** Returns the names of the restored tables to offer for copying into the live database: those whose preview lists at least one change. */
-export const listTablesToCopyBack = (tables: readonly RestoredTable[] = []): string[] =>
+const listTablesToCopyBack = (tables: readonly RestoredTable[] = []): string[] =>
   tables.filter(({ changes }) => changes?.length).map(({ name }) => name)
 
 /** Formats the result of copying restored tables into the live database. */

@@ -16,7 +16,13 @@ import { overviewOf } from '../notify/support.ts'
 const EVIL = '<img src=x onerror=alert(1)>'
 const AT = '2026-03-10T12:00:00.000Z'
 const act = { person: { name: EVIL, role: 'admin', by: 'token' }, once: AT } as const
-const point = { id: '20260310_090000_manual', createdAt: '2026-03-10T09:00:00Z', kind: 'manual', verified: true, sizeBytes: 1 } as PointSummary
+const point = {
+  id: '20260310_090000_manual',
+  createdAt: '2026-03-10T09:00:00Z',
+  kind: 'manual',
+  verified: true,
+  sizeBytes: 1,
+} as PointSummary
 const selected = { id: point.id, warnings: [] }
 const end = { lsn: '0/1', time: '2026-03-10T11:00:00Z' }
 const windows: RecoveryWindows = {
@@ -113,7 +119,10 @@ it('escapes HTML on the run, failover group and restore pages', () => {
   const pages = [
     runPage(run, act, { ui: `javascript:"${EVIL}`, namespace: EVIL }),
     groupPage(overviewOf({ groups: [group] }), group, act),
-    restorePage({ source: EVIL, points: [point], selected, tables: { tables, isCompared: true }, partsHint: EVIL, windowProblem: EVIL }, act),
+    restorePage(
+      { source: EVIL, points: [point], selected, tables: { tables, isCompared: true }, partsHint: EVIL, windowProblem: EVIL },
+      act,
+    ),
     instancesPage({ instances: [{ ...instance, state: 'running', createdAt: AT, recoveryPoint: EVIL }], problems: [EVIL] }, act),
     ...['restore', 'copyBack'].map((type) => runPage({ ...run, type, result: { ...instance, ...losses } }, act)),
   ]
