@@ -53,8 +53,7 @@ async function install() {
   const started = Date.now()
   const seconds = () => Math.round((Date.now() - started) / 1000)
   const ticker = setInterval(() => say(`installing packages: ${seconds()} s`), 10_000)
-  // The install script of the `node` package downloads the binary, so a user's ignore-scripts setting must not apply.
-  const { code, output } = await npm(['ci', '--ignore-scripts=false', '--no-audit', '--no-fund', '--loglevel=error'])
+  const { code, output } = await npm(['ci', '--include=dev', '--include=optional', '--ignore-scripts', '--no-audit', '--no-fund'])
   clearInterval(ticker)
   if (code !== 0) fail(`npm ci exited with ${code}:\n${output.trim().split('\n').slice(0, 40).join('\n')}`)
   if (!arePackagesCurrent()) fail(`node_modules is incomplete after npm ci; remove node_modules and try again\n${output.trim()}`)

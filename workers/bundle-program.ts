@@ -1,11 +1,12 @@
-/** A program that prints the workflow bundle to stdout. An optional argument names another workflow entry file. */
+/** A program that prints a workflow bundle to stdout: `bundle-program.ts [--traced] [ENTRY_FILE]`. */
 import { fileURLToPath } from 'node:url'
+import { parseArgs } from 'node:util'
 import { bundleWorkflowCode, DefaultLogger } from '@temporalio/worker'
-import { isTraced } from './tracing.ts'
 
+const { values, positionals } = parseArgs({ options: { traced: { type: 'boolean' } }, allowPositionals: true })
 const { code } = await bundleWorkflowCode({
-  workflowsPath: process.argv[2] ?? fileURLToPath(new URL('../workflows/index.ts', import.meta.url)),
+  workflowsPath: positionals[0] ?? fileURLToPath(new URL('../workflows/index.ts', import.meta.url)),
   logger: new DefaultLogger('WARN'),
-  workflowInterceptorModules: isTraced() ? ['@temporalio/interceptors-opentelemetry/lib/workflow-interceptors'] : [],
+  workflowInterceptorModules: values.traced ? ['@temporalio/interceptors-opentelemetry/lib/workflow-interceptors'] : [],
 })
 process.stdout.write(code)

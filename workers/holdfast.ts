@@ -1,7 +1,6 @@
 #!/usr/bin/env -S node --max-semi-space-size=2
-/** The `holdfast` executable: connects the command line to workers and services, and sets the exit code. */
-import type { CliWiring } from '../src/cli/context.ts'
-import { findCommandWords, getExitCodeOffset } from '../src/cli/argv.ts'
+/** The `holdfast` executable: runs a command and sets the exit code. */
+import { getExitCodeOffset } from '../src/cli/argv.ts'
 
 const args = process.argv.slice(2)
 const errorExitCode = getExitCodeOffset(args)
@@ -19,15 +18,5 @@ process.stdout.on('error', (error: NodeJS.ErrnoException) => {
   if (error.code === 'EPIPE') process.exit(0)
   throw error
 })
-
-// Loaded lazily, because the worker's libraries and the Temporal client take longer to load than most commands take to run.
-const wiring: CliWiring = {
-  openServices: async (config) => (await import('./services.ts')).openServices(config),
-  serve: async (options) => (await import('./worker-command.ts')).serve(options),
-  up: async (options) => (await import('./up.ts')).up(options),
-}
-// A database runs the WAL commands once per segment and waits for them, so they start without loading the other commands.
-const { createProgram } = await (findCommandWords(args)[0] === 'wal'
-  ? import('../src/cli/commands/wal.ts')
-  : import('../src/cli/program.ts'))
-process.exitCode = await createProgram(wiring).run(args)
+if (args.length === 1 && args[0] === '--version') process.stdout.write(`${(await import('../src/core/version.ts')).VERSION}\n`)
+else process.exitCode = await (await import('./command-line.ts')).runCommand(args)

@@ -34,8 +34,8 @@ import { createSemaphore, type Semaphore } from '../src/repository/stream/semaph
 import { connectionSettings, temporalUnreachableError } from '../src/temporal/connection.ts'
 import { ConfigGenerations, type RunIdentity } from './config-generations.ts'
 import { createServices, type WiredServices } from './services.ts'
-import { isTraced, openTracing, type Tracing } from './tracing.ts'
-import { bundleWorkflows } from './workflow-bundle.ts'
+import { openTracing, type Tracing } from './tracing.ts'
+import { loadWorkflowBundle } from './workflow-bundle.ts'
 
 export interface WorkerRoles {
   control: boolean
@@ -234,15 +234,6 @@ function listInterceptors(
     (context) => ({ inbound: generations.get(identifyRun(context)).watchdog }),
     () => ({ inbound: new StaleAttemptInterceptor() }),
   ]
-}
-
-/**
- * Returns the workflow bundle. Uses the prebuilt file that HOLDFAST_WORKFLOW_BUNDLE names, if the variable is set and tracing is disabled.
- * Otherwise builds the bundle, which takes seconds.
- */
-async function loadWorkflowBundle(): Promise<WorkerOptions['workflowBundle']> {
-  const codePath = isTraced() ? undefined : process.env['HOLDFAST_WORKFLOW_BUNDLE']
-  return codePath ? { codePath } : { code: await bundleWorkflows() }
 }
 
 const SDK_LOG_LEVELS = { TRACE: 'trace', DEBUG: 'debug', INFO: 'info', WARN: 'warn', ERROR: 'error' } as const

@@ -50,7 +50,7 @@ export interface UpOptions {
   report(message: string): void
 }
 
-/** The functions that the entry point workers/holdfast.ts injects into the CLI, because code in src/ may not import them. */
+/** The functions that workers/command-line.ts injects into the CLI, because code in src/ may not import them. */
 export interface CliWiring {
   /** Runs a worker until the process is stopped. */
   serve(options: WorkerCommandOptions): Promise<void>

@@ -11,7 +11,6 @@ import { newestFirst } from '../../core/select-point.ts'
 import { getDepthRank } from '../../core/verification-failures.ts'
 import { doubleQuote } from '../../core/shell.ts'
 import { findArchiveClass } from '../../core/storage-classes.ts'
-import { listRecoveryPoints } from '../../status/list-points.ts'
 import { validateWorkflowInput } from '../../temporal/runs/control.ts'
 import { type Failure, toFailure } from '../../temporal/runs/convert-failure.ts'
 import { formatDiscardHint, formatWarnings, formatWorkflowResult } from '../../temporal/runs/format.ts'
@@ -199,6 +198,8 @@ export async function verifyUnverifiedPoints(
 function listPointsToVerify(context: CommandContext, { source, repository }: BulkVerifyOptions) {
   return withServices(context, async (services, config) => {
     getSourceConfig(config, source)
+    // Loaded here, so that `holdfast backup` starts without the repository code.
+    const { listRecoveryPoints } = await import('../../status/list-points.ts')
     if (repository === undefined) return listRecoveryPoints(services, config, source)
     return (await services.catalog(repository)).scan(source)
   })

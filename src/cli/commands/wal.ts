@@ -16,15 +16,12 @@ import { listWalFiles, summarizeWalArchive, type WalArchiveSummary } from '../..
 import { fetchWal } from '../../repository/wal/fetch.ts'
 import type { ReadableWalArchive } from '../../repository/wal/layout.ts'
 import { pushWal } from '../../repository/wal/push.ts'
-import { buildProgram, type CliCommand, type Program } from '../global-options-and-errors.ts'
-import type { CliWiring, CommandContext } from '../context.ts'
+import type { CliCommand } from '../global-options-and-errors.ts'
+import type { CommandContext } from '../context.ts'
 import { type CommandOutput, formatColumns } from '../output.ts'
 
 /** The exit code that PostgreSQL interprets as "the file is not in the archive". */
 const EXIT_NOT_ARCHIVED = 1
-
-/** Creates a program with only the WAL commands, which starts much faster than the complete program. */
-export const createProgram = (wiring: CliWiring): Program => buildProgram({ 'Backup:': [addWalCommands] }, wiring)
 
 /** Registers `wal push`, `wal fetch`, `wal list` and `wal prune`. */
 export function addWalCommands(program: CliCommand): void {

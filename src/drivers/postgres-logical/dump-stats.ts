@@ -1,6 +1,5 @@
 /** Runs measure-program.ts on pg_dump's output, so that a backup gets its content statistics without reading the source twice. */
 import { link, readFile, writeFile } from 'node:fs/promises'
-import { extname } from 'node:path'
 import { json } from 'node:stream/consumers'
 import { fileURLToPath } from 'node:url'
 import { ignoreErrno } from '../../core/errors.ts'
@@ -15,7 +14,7 @@ import type { DumpStats } from './dump/measure-archive.ts'
 /** Identifies the digest method in the manifest. Digests from different methods cannot be compared. */
 const DIGEST_METHOD = 'copy-1'
 
-const PROGRAM = fileURLToPath(new URL(`./measure-program${extname(fileURLToPath(import.meta.url))}`, import.meta.url))
+const PROGRAM = fileURLToPath(new URL('./measure-program.ts', import.meta.url))
 
 /** Returns the command that runs the child process measure-program.ts. See that file for the modes and their arguments. */
 export const measureCommand = (mode: 'pass' | 'cut' | 'only' | 'folder' | 'rows', ...args: string[]): Command =>

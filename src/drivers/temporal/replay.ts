@@ -2,7 +2,7 @@
  * Replays a sample of histories against the user's workflow code, in a child process so that this process does not load the worker library.
  */
 import { readFile, writeFile } from 'node:fs/promises'
-import { extname, join } from 'node:path'
+import { join } from 'node:path'
 import { fileURLToPath } from 'node:url'
 import type { VerificationCheck } from '../../core/records.ts'
 import { run } from '../../process/run.ts'
@@ -26,7 +26,7 @@ export async function runReplayCheck(
   job.onProgress({ phase: 'replay' })
   const request: ReplayRequest = { workflowsPath, resultsFile: join(job.dir, 'replay.ndjson'), histories }
   await writeFile(request.resultsFile, '')
-  const program = fileURLToPath(new URL(`../../temporal/replay-program${extname(fileURLToPath(import.meta.url))}`, import.meta.url))
+  const program = fileURLToPath(new URL('../../temporal/replay-program.ts', import.meta.url))
   const command = { program: process.execPath, args: [program], cwd: job.dir, stdin: JSON.stringify(request) }
   await run(command, { signal: job.signal, timeoutMs: REPLAY_TIMEOUT_MS })
   const results = parseJsonLines<ReplayResult>(await readFile(request.resultsFile, 'utf8'))

@@ -1,6 +1,6 @@
 /** Runs pg_basebackup and streams its full or incremental backup into the repository. */
 import { rm } from 'node:fs/promises'
-import { extname, join } from 'node:path'
+import { join } from 'node:path'
 import { fileURLToPath } from 'node:url'
 import { errors, HoldfastError, messageOf } from '../../../core/errors.ts'
 import type { Artifact, Manifest } from '../../../core/records.ts'
@@ -21,7 +21,7 @@ const FILES_ROLE = 'files'
 /** Artifact role of PostgreSQL's `backup_manifest`, which the next incremental backup needs. */
 const BACKUP_MANIFEST_ROLE = 'backup-manifest'
 
-const PROGRAM = fileURLToPath(new URL(`./manifest-program${extname(fileURLToPath(import.meta.url))}`, import.meta.url))
+const PROGRAM = fileURLToPath(new URL('./manifest-program.ts', import.meta.url))
 
 /** Returns the tar archives of a backup chain, starting with the full backup. */
 export const listBackupArchives = ({ artifacts }: Manifest): Artifact[] => artifacts.filter(({ role }) => role === FILES_ROLE)

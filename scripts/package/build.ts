@@ -1,0 +1,134 @@
+/**
+ * Builds `dist`, the compiled code of the npm package. `npm pack` runs this script. A clone does not use `dist`.
+ *
+ * All code is bundled, except for the packages in `dependencies`. Temporal's JavaScript is bundled too, which shortens the start of every
+ * command and leaves out its workflow bundler. CONTRIBUTING.md has the rules that code must follow to work in the package.
+ */
+import { hash } from 'node:crypto'
+import { globSync, readFileSync } from 'node:fs'
+import { readFile, rm, writeFile } from 'node:fs/promises'
+import { basename, dirname, join, relative } from 'node:path'
+import { build, type BuildOptions, type Metafile, type Plugin } from 'esbuild'
+import { bundleWorkflows, prebuiltBundlePath } from '../../workers/workflow-bundle.ts'
+
+const ROOT = join(import.meta.dirname, '..', '..')
+const DIST = join(ROOT, 'dist')
+const DEPENDENCIES = Object.keys(JSON.parse(readFileSync(join(ROOT, 'package.json'), 'utf8')).dependencies)
+
+/** Compiles a user's workflows, so it needs the installed Temporal SDK with webpack. */
+const REPLAY_PROGRAM = 'src/temporal/replay-program.ts'
+/** Not part of the package, which has prebuilt workflow bundles. */
+const BUNDLE_PROGRAM = 'workers/bundle-program.ts'
+/** The SDK starts this thread with `require.resolve('./workflow-worker-thread')`, which finds it in `dist`. */
+const WORKFLOW_THREAD = 'node_modules/@temporalio/worker/lib/workflow/workflow-worker-thread.js'
+
+const COMMON_OPTIONS = {
+  absWorkingDir: ROOT,
+  // All files are in one directory, so the same relative path leads from each of them to the root of the package.
+  outdir: DIST,
+  entryNames: '[name]',
+  bundle: true,
+  platform: 'node',
+  target: 'node24',
+  external: DEPENDENCIES.filter((name) => !/^(@temporalio\/|protobufjs$)/.test(name)),
+  // Names are not minified, so that stack traces stay readable.
+  minifyWhitespace: true,
+  lineLimit: 200,
+  legalComments: 'none',
+  logLevel: 'error',
+} satisfies BuildOptions
+
+/** Gives an ES module the `require` that bundled CommonJS code needs. */
+const ESM_OPTIONS = {
+  ...COMMON_OPTIONS,
+  format: 'esm',
+  banner: { js: "import { createRequire as __createRequire } from 'node:module'; const require = __createRequire(import.meta.url);" },
+} satisfies BuildOptions
+
+/**
+ * Makes `import.meta` refer to the original location of each source file, next to which the package has the file's assets. The URL of a
+ * `*-program.ts` file becomes the URL of the compiled program.
+ */
+const sourceLocations: Plugin = {
+  name: 'source-locations',
+  setup({ onLoad }) {
+    onLoad({ filter: /\.ts$/ }, async ({ path }) => {
+      const file = `require('node:path').join(require.resolve('../package.json'), '..', '${relative(ROOT, path).replace(/ts$/, 'js')}')`
+      const meta = {
+        filename: file,
+        dirname: `require('node:path').dirname(${file})`,
+        url: `require('node:url').pathToFileURL(${file}).href`,
+        resolve: "((name) => require('node:url').pathToFileURL(require.resolve(name)).href)",
+      }
+      const contents = (await readFile(path, 'utf8'))
+        .replace(/(?<=new URL\(')[^']*-program\.ts/g, (program) => relative(dirname(path), join(DIST, `${basename(program, '.ts')}.js`)))
+        .replace(/import\.meta\.(url|filename|dirname|resolve)/g, (_, name: keyof typeof meta) => meta[name])
+      return { contents, loader: 'ts' }
+    })
+  },
+}
+
+/** Adapts three files of the Temporal SDK. */
+const temporalSdk: Plugin = {
+  name: 'temporal-sdk',
+  setup({ onLoad }) {
+    // The workflow bundler would load webpack.
+    onLoad({ filter: /@temporalio\/worker\/lib\/workflow\/bundler\.js$/ }, () => ({
+      contents: 'exports.defaultWorkflowInterceptorModules = []',
+    }))
+    // The native library stays in the installed package.
+    onLoad({ filter: /@temporalio\/core-bridge\/common\.js$/ }, async ({ path }) => {
+      const folder = "path.dirname(require.resolve('@temporalio/core-bridge/package.json'))"
+      return { contents: (await readFile(path, 'utf8')).replaceAll('__dirname', folder) }
+    })
+    // Every command builds all message types at its start. A quarter of them belong to the management API of Temporal Cloud.
+    onLoad({ filter: /@temporalio\/proto\/protos\/json-module\.js$/ }, async ({ path }) => {
+      const contents = (await readFile(path, 'utf8')).replace(/(?<=\.addJSON\()\{.*\}(?=\);)/s, (json) => {
+        const types = JSON.parse(json)
+        delete types.temporal.nested.api.nested.cloud
+        return `JSON.parse(${JSON.stringify(JSON.stringify(types))})`
+      })
+      return { contents }
+    })
+  },
+}
+
+const bundleLoader: Plugin = {
+  name: 'bundle-loader',
+  setup({ onResolve }) {
+    onResolve({ filter: /\/command-line\.ts$/ }, () => ({ path: join(import.meta.dirname, 'load-bundle.ts') }))
+  },
+}
+
+await rm(DIST, { recursive: true, force: true })
+const plugins = [sourceLocations, temporalSdk]
+// In CommonJS, a module that is loaded with `import()` and its dependencies are still loaded only when they are needed.
+const { metafile } = await build({
+  ...COMMON_OPTIONS,
+  entryPoints: ['workers/command-line.ts'],
+  format: 'cjs',
+  outExtension: { '.js': '.cjs' },
+  // Without template literals the file is pure ASCII, which V8 reads faster and stores in half the memory.
+  supported: { 'dynamic-import': false, 'template-literal': false },
+  banner: { js: "'use strict';" },
+  metafile: true,
+  plugins,
+})
+const define = { BUNDLE_HASH: JSON.stringify(hash('sha256', await readFile(join(DIST, 'command-line.cjs'))).slice(0, 16)) }
+await build({ ...ESM_OPTIONS, entryPoints: ['workers/holdfast.ts'], define, plugins: [bundleLoader] })
+const programs = globSync('{src,workers}/**/*-program.ts', { cwd: ROOT }).filter((file) => ![REPLAY_PROGRAM, BUNDLE_PROGRAM].includes(file))
+await build({ ...ESM_OPTIONS, entryPoints: [...programs, WORKFLOW_THREAD], plugins })
+await build({ ...ESM_OPTIONS, entryPoints: [REPLAY_PROGRAM], external: DEPENDENCIES, plugins })
+await writeFile(join(DIST, 'LICENSES.txt'), collectLicenses(metafile))
+for (const traced of [false, true]) await writeFile(prebuiltBundlePath(traced), await bundleWorkflows(undefined, undefined, traced))
+
+/** Returns the license texts of the bundled packages. */
+function collectLicenses({ inputs }: Metafile): string {
+  const folders = new Set(Object.keys(inputs).flatMap((file) => /^.*node_modules\/(@[^/]+\/)?[^/]+/.exec(file)?.[0] ?? []))
+  const sections = [...folders].sort().map((folder) => {
+    const { name, version, license } = JSON.parse(readFileSync(join(ROOT, folder, 'package.json'), 'utf8'))
+    const files = globSync('{LICEN[CS]E,licen[cs]e,NOTICE}{,.*,-*}', { cwd: join(ROOT, folder) })
+    return [`${name} ${version} (${license})`, ...files.map((file) => readFileSync(join(ROOT, folder, file), 'utf8'))].join('\n\n')
+  })
+  return sections.join(`\n\n${'='.repeat(80)}\n\n`)
+}
