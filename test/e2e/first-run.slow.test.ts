@@ -134,7 +134,7 @@ describe('the first run', { timeout: 400_000 }, () => {
   it('copies a dropped table back with the credentials of one run', async () => {
     await cluster.query('drop table invoices', 'orders')
     const { instance } = await answer<{ instance: string }>(['--config', file, 'restore', 'orders', '--table', 'invoices'])
-    const copyBack = ['--config', file, 'instance', 'copy-back', 'orders', instance, '--table', 'invoices']
+    const copyBack = ['--config', file, 'instance', 'copy-back', 'orders', instance, '--table', 'invoices', '--yes']
     try {
       expect(await refusal(copyBack)).toMatchObject({ next: expect.stringContaining('restore.connection') })
       await answer([...copyBack, '--credentials', '${file:orders}'])
@@ -142,6 +142,23 @@ describe('the first run', { timeout: 400_000 }, () => {
       await answer(['--config', file, 'instance', 'discard', 'orders', instance])
     }
     expect(await countInvoices()).toBe(100)
+  })
+
+  it('the API refuses a literal password without repeating it', async () => {
+    const { token } = JSON.parse((await start('--json', 'token', 'create', '--name', 'ana', '--role', 'admin').ended).output)
+    const response = await fetch(`${/^Page: +(\S+)/m.exec(up?.output() ?? '')?.[1]}/api/v1/admin/restore`, {
+      method: 'POST',
+      headers: { authorization: `Bearer ${token}`, 'content-type': 'application/json' },
+      body: JSON.stringify({
+        source: 'orders',
+        recoveryPoint: 'latest',
+        target: 'in-place',
+        credentials: 'postgres://restore:strong-word@db/',
+      }),
+    })
+    const body = await response.text()
+    expect([response.status, body]).toEqual([400, expect.stringContaining('credentials must be a file reference')])
+    expect(body).not.toContain('strong-word')
   })
 
   it('no workflow history and no log line contains a password', async () => {
