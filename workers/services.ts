@@ -11,6 +11,7 @@ import {
 } from '../activities/backup/source-host.ts'
 import { getSourceConfig, type RepositoryDriver, type RepositoryLimits, type Services } from '../activities/runtime/services.ts'
 import { createCatalog } from '../src/repository/catalog/catalog.ts'
+import { type CatalogCache, createCatalogCache } from '../src/repository/catalog/memory-cache.ts'
 import { createVerifier, type Signer } from '../src/repository/catalog/signing.ts'
 import { openSigner } from '../src/config/keys.ts'
 import { getConfigEntry } from '../src/config/lookup.ts'
@@ -37,10 +38,15 @@ export interface WiredServices extends Services {
 /** Creates the services of a worker. Stores are opened on first use and stay open until `close`. */
 export const createServices = (config: Config, client: Client): WiredServices => ({ ...openServices(config), client })
 
+/** Services with the same configuration object share their catalog caches, as the worker and the web UI of `holdfast up` do. */
+const cachesByConfig = new WeakMap<Config, Map<string, CatalogCache>>()
+
 /** Creates the services without a Temporal client, for commands that read a repository directly. */
 export function openServices(config: Config): Omit<WiredServices, 'client'> {
   const stores = new Map<string, Promise<Store>>()
   const signers = new Map<string, Promise<Signer | undefined>>()
+  const caches = cachesByConfig.get(config) ?? new Map(Object.keys(config.repositories).map((name) => [name, createCatalogCache()]))
+  cachesByConfig.set(config, caches)
   const memoize = <T>(cache: Map<string, Promise<T>>, key: string, create: () => Promise<T>): Promise<T> => {
     const found = cache.get(key)
     if (found) return found
@@ -65,7 +71,8 @@ export function openServices(config: Config): Omit<WiredServices, 'client'> {
     store,
     async catalog(repository) {
       const key = await signingKey()
-      return createCatalog({ store: await store(repository), ...key, verifier: createVerifier(config.signing.publicKeys) })
+      const verifier = createVerifier(config.signing.publicKeys)
+      return createCatalog({ store: await store(repository), ...key, verifier, cache: caches.get(repository) })
     },
     driver: (source, host, restore) => createDriver(config, source, host, restore),
     repositoryDriver: (source, host) => createRepositoryDriver(config, source, host),

@@ -8,6 +8,7 @@ import { listReplicaTargets } from '../../src/config/lookup.ts'
 import { isCluster, type SourceConfig } from '../../src/config/schema.ts'
 import { errors } from '../../src/core/errors.ts'
 import type { PointKind } from '../../src/core/ids.ts'
+import type { Manifest } from '../../src/core/records.ts'
 import { newestFirst } from '../../src/core/select-point.ts'
 import { checkRepositoryQuota, computeRepositoryUsage, type PlannedBackup } from '../../src/core/quota.ts'
 import { parseDateRange, parseWeeklyWindow, getWindowState } from '../../src/core/time-windows.ts'
@@ -130,18 +131,34 @@ export function createBackupActivities(services: Services) {
     discardBackup: withContext((point: BackupRef, context) => discardUnpublished(services, context, point)),
 
     /** Asks the driver whether a backup is due. Writes no record, because schedules call it often. */
-    async isDue({ source }: { source: string }): Promise<BackupDueResult> {
-      const { catalog } = await openSourceRepository(services, source)
-      const [newest] = (await catalog.listPoints(source)).sort(newestFirst)
-      const manifest = newest && (await catalog.findManifest(source, newest.id))
-      const { snapshots, kind } = await services.driver(source)
-      const result = await withProgress(async (context) => snapshots?.isDue?.(context, manifest))
-      return result ?? { due: false, detail: `the driver ${kind} supports only time-based backup schedules` }
-    },
+    isDue: createDueCheck(services),
 
     switchWal: ({ source }: { source: string }) => switchWal(services, source),
 
     ...createPublishActivities(services),
+  }
+}
+
+const DUE_CHECK_CACHE_MS = 3_600_000
+
+/** Creates the activity `isDue`. It runs every minute, so it reads the repository only hourly and to confirm that a backup is due. */
+function createDueCheck(services: Services) {
+  const newestBySource = new Map<string, { manifest?: Manifest; readAt: number }>()
+  return async ({ source }: { source: string }): Promise<BackupDueResult> => {
+    const { snapshots, kind } = await services.driver(source)
+    const ask = async (manifest?: Manifest) =>
+      (await withProgress(async (context) => snapshots?.isDue?.(context, manifest))) ?? {
+        due: false,
+        detail: `the driver ${kind} supports only time-based backup schedules`,
+      }
+    const cached = newestBySource.get(source)
+    const result = cached && Date.now() - cached.readAt < DUE_CHECK_CACHE_MS ? await ask(cached.manifest) : undefined
+    if (result?.due === false) return result
+    const { catalog } = await openSourceRepository(services, source)
+    const [newest] = (await catalog.listPoints(source)).sort(newestFirst)
+    const manifest = newest && (await catalog.findManifest(source, newest.id))
+    newestBySource.set(source, { manifest, readAt: Date.now() })
+    return ask(manifest)
   }
 }
 
@@ -189,7 +206,8 @@ async function takeBackup(services: Services, context: AttemptContext, { source,
   const driver = await services.driver(source)
   const startedAt = new Date().toISOString()
   return stageBackup(services, context, { source, id }, async (sink) => {
-    const planned = { source, kind, incremental: driver.isIncremental, recipients: listRecipients(encryption) }
+    const { isIncremental: incremental, sharedRole } = driver
+    const planned = { source, id, kind, incremental, sharedRole, recipients: listRecipients(encryption) }
     const { base, warning } = driver.sharesObjects ? await selectBasePoint(catalog, store, planned) : {}
     const recordedLabels = await listLabels(services, source)
     const artifacts = createArtifactSource({ store, identityFile: encryption.identityFile, findHeaders: catalog.headers(), signal })
@@ -219,7 +237,7 @@ export async function stageBackup(
   const { bandwidth, slots } = services.limits(configured.repository)
   const uploaded = new Map<string, number>()
   // The previous backup is the best estimate, because the compressed size is unknown in advance.
-  const countUpload = measureTransfer(async () => (await catalog.listPoints(source)).sort(newestFirst)[0]?.storedBytes)
+  const countUpload = measureTransfer(async () => (await catalog.listEarlierPoints(source, id)).sort(newestFirst)[0]?.storedBytes)
   const sink = createArtifactSink({
     store,
     prefix: `holdfast/v1/${source}/${id}/data/`,
@@ -249,6 +267,11 @@ export async function stageBackup(
     await discardIfAbandoned(services, context, { source, id }).catch(() => {})
     throw error
   })
+  const isCurrent = await context.requireCurrent().then(
+    () => true,
+    () => false,
+  )
+  if (isCurrent) return result
   await catalog.deleteAttemptLeftovers(source, id)
   await discardIfAbandoned(services, context, { source, id })
   return result

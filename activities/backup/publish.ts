@@ -7,6 +7,7 @@ import type { PointKind } from '../../src/core/ids.ts'
 import type { Artifact, Manifest, PointSummary, Shrink } from '../../src/core/records.ts'
 import { checkShrink, findUnacceptedShrink, parseShrinkThreshold } from '../../src/core/shrink.ts'
 import { VERSION } from '../../src/core/version.ts'
+import { isRetentionDue } from '../retention/prune-and-hold-points.ts'
 import { openSourceRepository, type Services, getSourceConfig } from '../runtime/services.ts'
 import { isActivityAbandoned, requireCurrentAttempt } from '../runtime/stale-attempt.ts'
 
@@ -31,10 +32,7 @@ interface PublishInput extends StagingRecordRef {
   runId: string
 }
 
-/** Minimum age at which the cleanup after a backup deletes the objects of earlier backups that were never published. */
-const ORPHAN_AGE_MS = 24 * 3600 * 1000
-
-/** Creates the activities that check, publish or discard the uploaded data of a backup or import. */
+/** Creates the activities that publish or discard the uploaded data of a backup or import. */
 export function createPublishActivities(services: Services) {
   const { config } = services
   const open = (source: string) => openSourceRepository(services, source)
@@ -59,7 +57,7 @@ export function createPublishActivities(services: Services) {
         return { id, shrink: findUnacceptedShrink(await catalog.listPoints(source)) }
       }
       const { driver, shrinkThreshold } = getSourceConfig(config, source)
-      const points = await catalog.listPoints(source)
+      const points = await catalog.listEarlierPoints(source, id)
       const counts = countItems(staged)
       // An imported backup says nothing about the current size of the source.
       const threshold = staged.imported ? undefined : parseShrinkThreshold(shrinkThreshold)
@@ -101,10 +99,9 @@ export function createPublishActivities(services: Services) {
         workflowId: input.workflowId,
         runId: input.runId,
       }
-      await catalog.publishManifest(manifest, { requireCurrent: () => requireCurrentAttempt(), isAbandoned: () => isActivityAbandoned() })
-      await catalog.deleteAttemptLeftovers(source, id)
-      await catalog.sweepOrphans(source, { olderThan: new Date(Date.now() - ORPHAN_AGE_MS), inUse: [id] })
-      return { id, shrink: guard.shrink }
+      const options = { requireCurrent: () => requireCurrentAttempt(), isAbandoned: () => isActivityAbandoned() }
+      const all = await catalog.publishBackup(manifest, options)
+      return { id, shrink: guard.shrink, isRetentionDue: isRetentionDue(config, source, all) }
     },
 
     /** Deletes the objects and incomplete uploads of an unpublished recovery point. Does nothing if it is published. */

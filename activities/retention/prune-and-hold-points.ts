@@ -3,6 +3,7 @@ import type { Catalog } from '../../src/repository/catalog/catalog.ts'
 import { hasManualHold } from '../../src/repository/catalog/annotations.ts'
 import { listReplicatedArchives, listArchiveRetention } from '../../src/config/lookup.ts'
 import { resolveRetentionRules } from '../../src/config/merge-retention-settings.ts'
+import type { Config } from '../../src/config/schema.ts'
 import type { RetentionReport, SnapshotExpiry } from '../../src/contract/results.ts'
 import { errors, ignoreErrorCodes } from '../../src/core/errors.ts'
 import { findNewestPoint, isFutureDated } from '../../src/core/select-point.ts'
@@ -83,17 +84,11 @@ export function createRetentionActivities(services: Services) {
         const catalog = await openCatalog(source, repository)
         const driver = await services.repositoryDriver(source, context.host)
         const report = await keepRequiredBaseBackups(services, planned, driver)
-        // A backup may have detected a shrink since the plan was made.
-        const shrinkHold = findShrinkHold(await catalog.listPoints(source))
         const locked: string[] = []
         const held: string[] = []
         const needed: { id: string; dependents: string[] }[] = []
         for (const [index, { id, label }] of report.delete.entries()) {
           context.onProgress({ phase: `delete ${id}`, parts: index })
-          if (id === shrinkHold?.id) {
-            held.push(id)
-            continue
-          }
           // Checked before the manifest is deleted. If the engine later refused the deletion, its backup would be left without a recovery
           // point.
           const dependents = label === undefined ? [] : ((await driver.externalRepository?.dependents(context, label)) ?? [])
@@ -189,13 +184,22 @@ async function keepRequiredBaseBackups(
 }
 
 async function buildRetentionPlan(services: Services, source: string, replica: string | undefined): Promise<RetentionReport> {
-  const { config } = services
-  const configured = getSourceConfig(config, source)
-  const repository = resolveRepositoryName(config, source, replica)
-  const isReplica = repository !== configured.repository
+  const repository = resolveRepositoryName(services.config, source, replica)
   const catalog = await services.catalog(repository)
   await catalog.checkRepositoryId()
-  const points = await catalog.listPoints(source)
+  return toRetentionReport(services.config, source, repository, await catalog.listPoints(source))
+}
+
+/** Returns false if a retention run would neither change nor report anything in the source's own repository. */
+export function isRetentionDue(config: Config, source: string, points: readonly PointSummary[]): boolean {
+  const plan = toRetentionReport(config, source, getSourceConfig(config, source).repository, points)
+  const tasks = [plan.failed, plan.transitions, plan.walRetention, plan.pitrWindow, plan.keepSnapshots]
+  return plan.delete.length > 0 || tasks.some((task) => task !== undefined)
+}
+
+function toRetentionReport(config: Config, source: string, repository: string, points: readonly PointSummary[]): RetentionReport {
+  const configured = getSourceConfig(config, source)
+  const isReplica = repository !== configured.repository
   const failed = findUnclearedFailures(points).map(({ id }) => id)
   const healthy = failed.length === 0
   const now = new Date()

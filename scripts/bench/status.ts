@@ -3,7 +3,7 @@ import { fileURLToPath } from 'node:url'
 import { loadConfig } from '../../src/config/load.ts'
 import { EXIT } from '../../src/core/errors.ts'
 import { run } from '../../src/process/run.ts'
-import { type ListingCaches, listRecoveryPoints } from '../../src/status/list-points.ts'
+import { listRecoveryPoints } from '../../src/status/list-points.ts'
 import { openServices } from '../../workers/services.ts'
 import { readNodeFlags } from '../node-flags.mjs'
 import type { Bench } from './bench.ts'
@@ -21,14 +21,13 @@ export async function benchStatus(bench: Bench): Promise<void> {
   const config = await loadConfig(configFile)
   const services = openServices(config)
   cleanup.add(() => services.close())
-  const seen: ListingCaches = new Map()
   const status = [...readNodeFlags(ENTRY), ENTRY, '--config', configFile, 'status', '--repo-only']
   const list = ['-c', `find ${JSON.stringify(`${dir}/repository`)} -type f -printf '%p %s %T@\\n' > /dev/null`]
   const { cpu } = await measureInRounds(
     [
       { name: 'find', run: () => run({ program: 'sh', args: list }, { signal }) },
       { name: 'status', run: () => run({ program: process.execPath, args: status }, { signal, accept: [EXIT.ok, EXIT.degraded] }) },
-      { name: 'refresh', run: () => listRecoveryPoints(services, config, undefined, seen) },
+      { name: 'refresh', run: () => listRecoveryPoints(services, config) },
     ],
     bench,
   )

@@ -39,7 +39,7 @@ export const artifactSchema = z.looseObject({
   blake3: hex,
   /** BLAKE3 of the plain content. Only set if the content passed through the Holdfast process. */
   contentBlake3: hex.optional(),
-  /** The store's own checksum of the whole object. */
+  /** The checksum of the uploaded bytes, for comparison with the checksum that a store reports. */
   storeChecksum: z.object({ algorithm: z.enum(['crc32']), value: z.string() }).optional(),
   compression: z.enum(['zstd', 'none']),
   encryption: z.enum(['age', 'none']),

@@ -45,6 +45,8 @@ export interface Driver<C> {
    * a driver that sets `isIncremental`, only incremental and differential backups reuse objects.
    */
   sharesObjects?: boolean
+  /** If set, only artifacts with this role are reused, so an earlier backup without such artifacts is not offered as a base. */
+  sharedRole?: string
   /** True if the driver starts servers in `job.dir`. Holdfast then stops all processes in that directory before removing the directory. */
   startsServers?: boolean
   /** Lists the external programs that the source needs, for `holdfast doctor`. */

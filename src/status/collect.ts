@@ -6,10 +6,11 @@ import type { Config } from '../config/schema.ts'
 import { hasErrorCode, messageOf } from '../core/errors.ts'
 import type { RecoveryWindows } from '../core/pitr-plan.ts'
 import { newestFirst } from '../core/select-point.ts'
+import type { RunListing } from '../temporal/runs/describe.ts'
 import { readCertificateExpiries } from './certificates.ts'
 import { assessHealth, type Overview } from './health.ts'
 import { buildSourceFacts, type SourceFacts } from './overview.ts'
-import { type CatalogProvider, type ListingCaches, listRecoveryPoints, readRestoreSeconds } from './list-points.ts'
+import { type CatalogProvider, listRecoveryPoints, readRestoreSeconds } from './list-points.ts'
 import type { ObservedWindows } from './recovery-objectives.ts'
 import { createTemporalInspector, emptyTemporalState } from './read-temporal.ts'
 import { createKeyedCache } from './cache.ts'
@@ -22,13 +23,15 @@ export interface CollectorOptions {
   client?(): Promise<Client>
 }
 
+/** How often the status confirms the ID of an S3 repository. Writes check the ID themselves. */
+const ID_CHECK_INTERVAL_MS = 300_000
+
 /**
  * Returns a function that collects a current overview on each call, and caches immutable data between calls. An unreachable repository or
  * Temporal server is reported in the overview instead of thrown.
  */
 export function createOverviewCollector({ config, services, client }: CollectorOptions): () => Promise<Overview> {
   const restores = createKeyedCache<number | undefined>()
-  const listingCache: ListingCaches = new Map()
   const inspectTemporal = client ? createTemporalInspector(client, config) : async () => emptyTemporalState(config)
   const inspectWal = createWalInspector(services, config)
 
@@ -41,7 +44,7 @@ export function createOverviewCollector({ config, services, client }: CollectorO
     const checked = Object.entries(config.repositories).filter(([name, { id }]) => !unreachable.has(name) && (client || id !== undefined))
     const found = await mapConcurrently(checked, async ([repository]) => {
       try {
-        await (await services.catalog(repository)).checkRepositoryId()
+        await (await services.catalog(repository)).checkRepositoryId(ID_CHECK_INTERVAL_MS)
       } catch (error) {
         if (hasErrorCode(error, 'REPOSITORY_MISMATCH')) return [{ repository, message: error.message }]
         unreachable.set(repository, messageOf(error))
@@ -54,13 +57,14 @@ export function createOverviewCollector({ config, services, client }: CollectorO
   return async () => {
     const now = Date.now()
     const unreachable = new Map<string, string>()
-    const tolerantServices = tolerateUnreachable(services, unreachable)
-    const [listing, { next, ...temporalState }, walBySource, certificates] = await Promise.all([
-      listRecoveryPoints(tolerantServices, config, undefined, listingCache),
+    // Temporal is read first, so that the listing includes the changes of every run that the overview shows as ended.
+    const [{ next, ...temporalState }, walBySource, certificates] = await Promise.all([
       inspectTemporal(now),
       inspectWal(now),
       readCertificateExpiries(config),
     ])
+    const tolerantServices = pollTolerantly(services, unreachable, (repository) => findChanges(config, repository, temporalState.runs))
+    const listing = await listRecoveryPoints(tolerantServices, config)
     const mismatched = await findMismatched(unreachable)
     const bySource = Map.groupBy(listing.points, ({ source }) => source)
     // The list of the latest runs is limited, so an older failure may be missing from it.
@@ -133,11 +137,31 @@ export function createWalInspector({ repositoryDriver }: WalDrivers, config: Con
   }
 }
 
+/** Workflow types that run often and never change a recovery point. */
+const READ_ONLY_TYPES = ['walSwitch', 'backupWhenDue', 'evaluateReadiness', 'checkKeys']
+
+/** Returns the ISO time at which a run last may have changed the recovery points of each source in a repository. */
+function findChanges({ sources }: Config, repository: string, runs: readonly RunListing[]): Map<string, string> {
+  const names = Object.entries(sources).flatMap(([name, source]) => (listSourceRepositories(source).includes(repository) ? [name] : []))
+  const changedAt = new Map<string, string>()
+  for (const { type, subject, startedAt, endedAt } of runs) {
+    // The start of a verification or replication shows that its parent has published a recovery point.
+    const at = endedAt ?? (type === 'verifyRestore' || type === 'replicate' ? startedAt : undefined)
+    if (at === undefined || READ_ONLY_TYPES.includes(type)) continue
+    for (const name of names) if ((subject ?? name) === name && at > (changedAt.get(name) ?? '')) changedAt.set(name, at)
+  }
+  return changedAt
+}
+
 /**
- * Wraps a catalog provider so that an unreachable repository appears empty, and the other repositories can still be reported. The error
- * message is recorded in the map `unreachable`.
+ * Wraps a catalog provider so that listings use `Catalog.poll`. An unreachable repository appears empty, so that the other repositories can
+ * still be reported, and its error message is recorded in the map `unreachable`.
  */
-function tolerateUnreachable({ catalog }: CatalogProvider, unreachable: Map<string, string>): CatalogProvider {
+function pollTolerantly(
+  { catalog }: CatalogProvider,
+  unreachable: Map<string, string>,
+  getChanges: (repository: string) => Map<string, string>,
+): CatalogProvider {
   return {
     async catalog(name) {
       const opened = catalog(name)
@@ -151,7 +175,7 @@ function tolerateUnreachable({ catalog }: CatalogProvider, unreachable: Map<stri
       }
       return {
         ...(await opened.catch(() => undefined)),
-        scan: (...args) => orEmpty((from) => from.scan(...args), { points: [], problems: [] }),
+        scan: () => orEmpty((from) => from.poll(getChanges(name)), { points: [], problems: [] }),
         listVerifications: (...args) => orEmpty((from) => from.listVerifications(...args), []),
       } as Awaited<typeof opened>
     },

@@ -2,7 +2,6 @@
 import type { Catalog } from '../repository/catalog/catalog.ts'
 import type { CatalogProblem } from '../repository/catalog/signed-records.ts'
 import type { PublishedManifest } from '../repository/catalog/manifests.ts'
-import { createListingCache, type ListingCache } from '../repository/catalog/list.ts'
 import { listReplicaTargets, listSourceRepositories, selectRepositories } from '../config/lookup.ts'
 import type { Config } from '../config/schema.ts'
 import { HoldfastError } from '../core/errors.ts'
@@ -38,28 +37,19 @@ export interface PointListing {
   repositories: RepositoryUsage[]
 }
 
-/** The cached results of earlier listings, by repository. */
-export type ListingCaches = Map<string, ListingCache>
-
 /**
  * Lists the recovery points of one source or of all sources. A replicated recovery point is listed once.
  *
  * Throws if a repository is unreadable. If that repository takes part in replication and another repository is readable, the failure is
  * reported in `problems` instead.
  */
-export async function listRecoveryPoints(
-  { catalog }: CatalogProvider,
-  config: Config,
-  source?: string,
-  caches?: ListingCaches,
-): Promise<PointListing> {
+export async function listRecoveryPoints({ catalog }: CatalogProvider, config: Config, source?: string): Promise<PointListing> {
   const settings = source === undefined ? undefined : config.sources[source]
   const repositories = settings ? listSourceRepositories(settings) : Object.keys(config.repositories)
   const listings = await Promise.all(
     repositories.map(async (repository) => {
-      if (caches && !caches.has(repository)) caches.set(repository, createListingCache())
       try {
-        return { repository, ...(await (await catalog(repository)).scan(source, caches?.get(repository))) }
+        return { repository, ...(await (await catalog(repository)).scan(source)) }
       } catch (error) {
         if (!(error instanceof HoldfastError) || !isReplicated(config, repository)) throw error
         return { repository, points: [], problems: [{ key: repository, code: error.code, message: error.message }], error }

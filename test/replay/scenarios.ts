@@ -2,7 +2,7 @@
 import type { WorkflowHandle } from '@temporalio/client'
 import { createBackupActivities } from '../../activities/backup/backup.ts'
 import type { Services } from '../../activities/runtime/services.ts'
-import type { Config } from '../../src/config/schema.ts'
+import { type Config, logicalSource } from '../../src/config/schema.ts'
 import {
   abort,
   approve,
@@ -85,7 +85,7 @@ function manyTables(): Fakes {
     }),
   }
   const config = {
-    sources: { orders: { driver: 'postgres-logical', repository: 'hot' } },
+    sources: { orders: logicalSource.parse({ driver: 'postgres-logical', connection: '${env:UNUSED}', repository: 'hot' }) },
     repositories: { hot: {} },
     encryption: { recipients: [] },
     failoverGroups: {},

@@ -7,6 +7,7 @@ import { createBackupActivities } from '../../activities/backup/backup.ts'
 import { createPublishActivities } from '../../activities/backup/publish.ts'
 import type { Services } from '../../activities/runtime/services.ts'
 import { blake3Hex } from '../../src/repository/catalog/signing.ts'
+import { logicalSource } from '../../src/config/schema.ts'
 import type { PointKind } from '../../src/core/ids.ts'
 import type { Manifest } from '../../src/core/records.ts'
 import { planRetention } from '../../src/core/retention-policy.ts'
@@ -18,6 +19,7 @@ import { inActivity } from '../support/activity.ts'
 import { catalogOn, buildTestVerificationRecord, putArtifact } from '../support/catalog.ts'
 
 const source = 'orders'
+const orders = logicalSource.parse({ driver: 'postgres-logical', connection: '${env:UNUSED}', repository: 'hot' })
 afterEach(() => void vi.useRealTimers())
 
 async function storeTables(store: Store, tables: string[], { id, base }: BackupRequest) {
@@ -40,7 +42,7 @@ function daily({ incremental = false, info = {} as Partial<ObjectInfo> } = {}) {
   const backUp = async (kind: PointKind, tables = ['same']): Promise<Manifest> => {
     vi.setSystemTime(Date.now() + 86_400_000)
     const services = {
-      config: { sources: { orders: { driver: 'postgres-logical', repository: 'hot' } }, encryption: { recipients: ['age1test'] } },
+      config: { sources: { orders }, repositories: {}, encryption: { recipients: ['age1test'] } },
       store: async () => store,
       catalog: async () => catalog,
       limits: () => ({}),

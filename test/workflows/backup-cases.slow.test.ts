@@ -296,7 +296,7 @@ describe('publishing', () => {
       },
     }
     const services = {
-      config: { encryption: { recipients: [] }, sources: { orders: reference ? physical : logical } },
+      config: { encryption: { recipients: [] }, repositories: {}, sources: { orders: reference ? physical : logical } },
       store: async () => seen,
       catalog: async () => catalogOn(seen),
     } as unknown as Services

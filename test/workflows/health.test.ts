@@ -46,7 +46,7 @@ const createdAt = new Date().toISOString()
 const point = { source: 'orders', id: POINT, createdAt, completedAt: createdAt, verified: true, sizeBytes: 1, storedBytes: 1 }
 const services = {
   catalog: async () => ({
-    scan: async () => ({ points: [point], problems: [] }),
+    poll: async () => ({ points: [point], problems: [] }),
     listVerifications: async () => [],
     checkRepositoryId: async () => {},
   }),

@@ -5,6 +5,7 @@ import { destroyInstance } from '../../postgres/isolated-instance.ts'
 import type { Driver } from '../driver.ts'
 import { backUpDatabase } from './backup.ts'
 import type { EventsConfig, EventStoreConfig, LogicalSourceConfig } from './config.ts'
+import { DATA_ROLE } from './dump/split-and-reuse-tables.ts'
 import { backUpEventStore } from './event-store/backup.ts'
 import { eventStoreInPlace } from './event-store/in-place.ts'
 import { preflightEventStore } from './event-store/preflight.ts'
@@ -28,6 +29,7 @@ const common = {
 const databaseDriver: Driver<LogicalSourceConfig> = {
   ...common,
   sharesObjects: true,
+  sharedRole: DATA_ROLE,
   restoreOptions: ['tables'],
   preflight: preflightDatabase,
   backup: backUpDatabase,

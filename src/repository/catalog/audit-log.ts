@@ -12,6 +12,7 @@ import { listObjects, readObject, type StoreReader, type Store } from '../stores
 import { canonicalBytes, blake3Hex } from './signing.ts'
 import { mapConcurrently } from '../../process/concurrency.ts'
 import { AUDIT_ROOT, auditLogPrefix, auditHeadsPrefix, numberedKey, listKeyNumbers } from './layout.ts'
+import type { AuditLink, CachingContext } from './memory-cache.ts'
 import { type CatalogContext, parseSignedRecord, readRecord, signRecord, type CatalogReadContext } from './signed-records.ts'
 
 /** The fields of an audit record that the caller supplies. Appending adds the sequence number, previous digest and signature. */
@@ -40,19 +41,30 @@ const MAX_CONFLICTS = 50
 /**
  * Appends a record to the audit log and returns its sequence number. Idempotent: if an identical recent record exists, its number is
  * returned instead.
+ *
+ * With a cache, an append is one request. If the cached end of the chain is outdated, the write conflicts and the newer records are read.
  */
-export async function appendAuditRecord(context: CatalogContext, writer: string, audit: NewAuditRecord): Promise<number> {
+export async function appendAuditRecord(context: CachingContext, writer: string, audit: NewAuditRecord): Promise<number> {
   const prefix = auditLogPrefix(writer)
-  for (let conflicts = 0; conflicts < MAX_CONFLICTS; conflicts++) {
+  // A damaged record must not block new ones. The chain continues after it, and `verifyAuditLog` reports the damage.
+  const readTail = async () => {
     const numbers = await listKeyNumbers(context.store, prefix)
-    // A damaged record must not block new ones. The chain continues after it, and `verifyAuditLog` reports the damage.
-    const recent = await mapConcurrently(numbers.slice(-DEDUPLICATION_WINDOW), (number) => readLink(context, writer, number))
-    const duplicate = recent.find(({ record }) => record && hasSameContent(record, audit))
-    if (duplicate?.record) return duplicate.record.number
-    const number = (numbers.at(-1) ?? 0) + 1
-    const record = { format: 'holdfast/v1', type: 'audit', writer, number, previous: recent.at(-1)?.digest, ...audit } as const
-    const { bytes } = signRecord(context, auditRecordSchema, record)
-    if ((await context.store.put(numberedKey(prefix, number), bytes, { ifAbsent: true })) === 'created') return number
+    return mapConcurrently(numbers.slice(-DEDUPLICATION_WINDOW), (number) => readLink(context, writer, number))
+  }
+  let tail = context.cache?.auditTails.get(writer) ?? (await readTail())
+  for (let conflicts = 0; conflicts < MAX_CONFLICTS; conflicts++) {
+    const duplicate = tail.find(({ record }) => record && hasSameContent(record, audit))
+    if (duplicate) return duplicate.number
+    const number = (tail.at(-1)?.number ?? 0) + 1
+    const key = numberedKey(prefix, number)
+    const record = { format: 'holdfast/v1', type: 'audit', writer, number, previous: tail.at(-1)?.digest, ...audit } as const
+    const { bytes, digest, signed } = signRecord(context, auditRecordSchema, record)
+    if ((await context.store.put(key, bytes, { ifAbsent: true })) === 'created') {
+      context.cache?.auditTails.set(writer, [...tail, { key, number, digest, record: signed }].slice(-DEDUPLICATION_WINDOW))
+      return number
+    }
+    // Reading the next record is cheaper than listing the whole chain, unless the chain is far ahead.
+    tail = conflicts < DEDUPLICATION_WINDOW ? [...tail, await readLink(context, writer, number)] : await readTail()
   }
   throw errors.storeConflict(`Cannot write the audit record: ${MAX_CONFLICTS} write conflicts with other runs of ${writer}`, {
     object: prefix,
@@ -116,7 +128,7 @@ export async function listAuditKeys({ store }: CatalogReadContext): Promise<Audi
 }
 
 /** A checked audit record. `record` is absent if the record is invalid. If both fields are set, the chain is broken before the record. */
-export type AuditEntry = AuditKey & Pick<ChainLink, 'record' | 'problem'>
+export type AuditEntry = AuditKey & Pick<AuditLink, 'record' | 'problem'>
 
 /** Reads an audit record, and checks its signature and its link to the previous record. */
 export async function readAuditEntry(context: CatalogReadContext, key: AuditKey): Promise<AuditEntry> {
@@ -128,16 +140,7 @@ export async function readAuditEntry(context: CatalogReadContext, key: AuditKey)
   return { ...key, record, problem: record.previous === blake3Hex(previous) ? undefined : `it is not chained to record ${number - 1}` }
 }
 
-/** A stored audit record. If it is invalid, `problem` is set instead of `record`. */
-interface ChainLink {
-  key: string
-  number: number
-  digest: string
-  record?: AuditRecord
-  problem?: string
-}
-
-async function readLink({ store, verifier }: CatalogReadContext, writer: string, number: number): Promise<ChainLink> {
+async function readLink({ store, verifier }: CatalogReadContext, writer: string, number: number): Promise<AuditLink> {
   const key = numberedKey(auditLogPrefix(writer), number)
   const bytes = await readObject(store, key)
   const link = { key, number, digest: blake3Hex(bytes) }
@@ -151,7 +154,7 @@ async function readLink({ store, verifier }: CatalogReadContext, writer: string,
   }
 }
 
-async function compareHeads(heads: CatalogReadContext, writer: string, links: ChainLink[]): Promise<ChainProblem[]> {
+async function compareHeads(heads: CatalogReadContext, writer: string, links: AuditLink[]): Promise<ChainProblem[]> {
   const prefix = auditHeadsPrefix(writer)
   const digests = new Map(links.map(({ number, digest }) => [number, digest]))
   const problems: ChainProblem[] = []

@@ -1,16 +1,18 @@
 /** The catalog API, which reads and writes the metadata stored with the recovery points of a repository (specified in FORMAT.md). */
-import { hasErrorCode } from '../../core/errors.ts'
+import { hasErrorCode, ignoreErrorCodes } from '../../core/errors.ts'
 import { createRotatedHeaderLookup, findCommonRecipients, holdRecords, keyRotationRecords, verificationRecords } from './annotations.ts'
 import { appendAuditRecord, listAuditKeys, publishAuditHead, readAuditEntry, verifyAuditLog } from './audit-log.ts'
 import { deletePoint, discardUnpublished } from './delete.ts'
 import { manifestKey } from './layout.ts'
-import { listCatalog, rebuildIndex } from './list.ts'
+import { listCatalog, listEarlierPoints, rebuildIndex } from './list.ts'
 import { pointNotFoundError, publishManifest, readManifest } from './manifests.ts'
 import { deleteAttemptLeftovers, sweepOrphans } from './orphans.ts'
 import { reserveId } from './pending-backup.ts'
 import { listSets, publishSet } from './set-records.ts'
 import { compareReplicas, replicateAnnotations, replicatePoint } from './replicate.ts'
-import type { CatalogContext } from './signed-records.ts'
+import type { CachingContext } from './memory-cache.ts'
+import { pollCatalog } from './poll.ts'
+import { publishBackup } from './publish-backup.ts'
 
 /** Operations on the recovery points, recovery sets and audit log of one repository. */
 export type Catalog = ReturnType<typeof createCatalog>
@@ -19,8 +21,8 @@ export type Catalog = ReturnType<typeof createCatalog>
  * Creates the catalog: the API for the metadata of a repository. If the context has no signing key, operations that sign a record throw.
  * Most methods wrap a function from another file of this folder, and are documented there.
  */
-export function createCatalog(context: CatalogContext) {
-  function bind<Args extends unknown[], Result>(operation: (context: CatalogContext, ...args: Args) => Result) {
+export function createCatalog(context: CachingContext) {
+  function bind<Args extends unknown[], Result>(operation: (context: CachingContext, ...args: Args) => Result) {
     return (...args: Args) => operation(context, ...args)
   }
   const hasManifest = async (source: string, id: string) => (await context.store.head(manifestKey(source, id))) !== undefined
@@ -28,12 +30,13 @@ export function createCatalog(context: CatalogContext) {
   return {
     /**
      * Checks the repository's ID against the configuration, and throws REPOSITORY_MISMATCH if they differ. Call this method before using a
-     * listing to decide on writes.
+     * listing to decide on writes. For `maxAgeMs`, see `Store.checkId`.
      */
-    checkRepositoryId: async () => context.store.checkId?.(),
+    checkRepositoryId: async (maxAgeMs?: number) => context.store.checkId?.(maxAgeMs),
 
     reserveId: bind(reserveId),
     publishManifest: bind(publishManifest),
+    publishBackup: bind(publishBackup),
     hasManifest,
     /** Reads and validates a manifest. Throws NOT_FOUND, SIGNATURE_INVALID or INTEGRITY. */
     readManifest: (source: string, id: string) =>
@@ -42,13 +45,15 @@ export function createCatalog(context: CatalogContext) {
       }),
     /** Reads and validates a manifest, and returns it without its key and digest. Returns undefined if the manifest is missing. */
     async findManifest(source: string, id: string) {
-      return (await hasManifest(source, id)) ? (await readManifest(context, source, id)).manifest : undefined
+      return (await readManifest(context, source, id).catch(ignoreErrorCodes('NOT_FOUND')))?.manifest
     },
 
     /** Lists the recovery points that have a valid manifest, sorted by source and then oldest first. */
     listPoints: async (source?: string) => (await listCatalog(context, source)).points,
-    /** Lists recovery points and reports invalid records. Given the cache of an earlier call, reads only the changed records. */
+    /** Lists recovery points and reports invalid records. */
     scan: bind(listCatalog),
+    listEarlierPoints: bind(listEarlierPoints),
+    poll: bind(pollCatalog),
     rebuildIndex: bind(rebuildIndex),
 
     appendVerification: bind(verificationRecords.append),

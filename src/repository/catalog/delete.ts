@@ -5,10 +5,19 @@
  */
 import { errors, type HoldfastError, ignoreErrorCodes } from '../../core/errors.ts'
 import { readObject, abortPendingUploads, type Store } from '../stores/store.ts'
-import { manifestKey, parsePointKey, type PointKey, pointPrefix, isManifest, listPointObjects, type PointObject } from './layout.ts'
+import {
+  manifestKey,
+  parsePointKey,
+  type PointKey,
+  pointPrefix,
+  isManifest,
+  listPointObjects,
+  listSourceObjects,
+  type PointObject,
+} from './layout.ts'
 import { hasManualHold, holdRecords } from './annotations.ts'
-import type { CatalogContext } from './signed-records.ts'
-import { listCatalog } from './list.ts'
+import type { CachingContext } from './memory-cache.ts'
+import { type CatalogListing, listCatalog, summarizeObjects } from './list.ts'
 
 export interface DeletionResult {
   deleted: string[]
@@ -20,13 +29,16 @@ const DELETION_ORDER: PointKey['kind'][] = ['manifest', 'reservation', 'other', 
 
 /**
  * Deletes a recovery point. Idempotent. Objects under object lock are skipped. If the manifest is under object lock, nothing is deleted.
+ * The checks use a new listing, never a cached one.
  *
  * @throws POINT_PROTECTED if the recovery point is on hold or another recovery point depends on it.
  * @throws NOT_FOUND if the backup was started but never published. Use `discardUnpublished` in that case.
  */
-export async function deletePoint(context: CatalogContext, source: string, id: string): Promise<DeletionResult> {
+export async function deletePoint(context: CachingContext, source: string, id: string): Promise<DeletionResult> {
   const { store } = context
-  const objects = await listPointObjects(store, pointPrefix(source, id))
+  const key = manifestKey(source, id)
+  const sourceObjects = await listSourceObjects(store, source)
+  const objects = sourceObjects.objects.filter((object) => object.id === id)
   const published = objects.some(isManifest)
   if (!published && objects.some(({ kind }) => kind === 'reservation')) {
     throw errors.notFound(`Cannot delete ${source} ${id}: it was never published, and a run may still be writing it`, {
@@ -34,10 +46,14 @@ export async function deletePoint(context: CatalogContext, source: string, id: s
       next: `holdfast point list ${source}`,
     })
   }
-  if (published && hasManualHold(await holdRecords.list(context, source, id))) throw pointHeldError(source, id)
-  await requireNoDependents(context, source, id)
+  // The records are read strictly, because a summary ignores an invalid hold.
+  const hasHolds = published && objects.some(({ kind }) => kind === 'hold')
+  if (hasHolds && hasManualHold(await holdRecords.list(context, source, id))) throw pointHeldError(source, id)
+  const listing = await summarizeObjects(context, sourceObjects)
+  // This includes the automatic hold after a shrink, which a backup may have detected since the deletion was planned.
+  if (listing.points.some((point) => point.id === id && point.held)) throw pointHeldError(source, id)
+  await requireNoDependents(context, source, id, listing)
   if (!published) return deletePointObjects(store, objects)
-  const key = manifestKey(source, id)
   const bytes = await readObject(store, key)
   const manifest = await deletePointObjects(store, objects.filter(isManifest))
   if (manifest.locked.length > 0) return manifest
@@ -53,7 +69,7 @@ export async function deletePoint(context: CatalogContext, source: string, id: s
 }
 
 /** Deletes the uploads, objects and ID reservation of an unpublished backup. Does nothing if the backup is published (has a manifest). */
-export async function discardUnpublished({ store }: CatalogContext, source: string, id: string): Promise<DeletionResult> {
+export async function discardUnpublished({ store }: CachingContext, source: string, id: string): Promise<DeletionResult> {
   const prefix = pointPrefix(source, id)
   const objects = await listPointObjects(store, prefix)
   if (objects.some(isManifest)) return { deleted: [], locked: [] }
@@ -71,7 +87,7 @@ export async function deletePointObjects(store: Store, objects: PointObject[]): 
   const removed: DeletionResult = { deleted: [], locked: [] }
   const inOrder = objects.toSorted((a, b) => DELETION_ORDER.indexOf(a.kind) - DELETION_ORDER.indexOf(b.kind))
   for (const { key, kind } of inOrder) {
-    const outcome = await store.delete(key)
+    const outcome = await store.delete(key, { isExpected: true })
     if (outcome === 'deleted') removed.deleted.push(key)
     if (outcome === 'locked') removed.locked.push(key)
     if (outcome === 'locked' && kind === 'manifest') return removed
@@ -80,8 +96,13 @@ export async function deletePointObjects(store: Store, objects: PointObject[]): 
 }
 
 /** Returns the IDs of the published recovery points that list the given recovery point as a parent. */
-export async function findDependentPoints(context: CatalogContext, source: string, id: string): Promise<string[]> {
-  const { points, problems } = await listCatalog(context, source)
+export async function findDependentPoints(
+  context: CachingContext,
+  source: string,
+  id: string,
+  listing?: CatalogListing,
+): Promise<string[]> {
+  const { points, problems } = listing ?? (await listCatalog(context, source))
   const dependents = points.filter(({ parents }) => parents.includes(id)).map((point) => point.id)
   // An untrusted manifest becomes valid again if a removed public key is put back. Reading it unverified is safe, because the result can
   // only prevent a deletion.
@@ -104,8 +125,8 @@ function parseParents(manifest: Buffer): unknown[] {
 }
 
 /** Throws POINT_PROTECTED if another published recovery point depends on the given recovery point. */
-async function requireNoDependents(context: CatalogContext, source: string, id: string): Promise<void> {
-  const dependents = await findDependentPoints(context, source, id)
+async function requireNoDependents(context: CachingContext, source: string, id: string, listing?: CatalogListing): Promise<void> {
+  const dependents = await findDependentPoints(context, source, id, listing)
   if (dependents.length > 0) throw pointNeededError(id, dependents)
 }
 

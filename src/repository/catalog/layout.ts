@@ -99,6 +99,19 @@ export async function listPointObjects(store: StoreReader, prefix: string, filte
   return objects
 }
 
+/** All objects of the recovery points of a source, in key order. `startedAt` is `performance.now()` before the first request. */
+export interface SourceObjects {
+  source: string
+  startedAt: number
+  objects: PointObject[]
+}
+
+/** Lists the objects of a source once, for operations that make several decisions from one listing. */
+export async function listSourceObjects(store: StoreReader, source: string): Promise<SourceObjects> {
+  const startedAt = performance.now()
+  return { source, startedAt, objects: await listPointObjects(store, sourcePrefix(source)) }
+}
+
 export const isManifest = ({ kind }: PointKey): boolean => kind === 'manifest'
 
 function requireWriterName(writer: string): string {

@@ -1,12 +1,16 @@
-/** Lists and summarizes the recovery points of a repository. An index of cached summaries avoids reading unchanged records. */
+/**
+ * Lists and summarizes the recovery points of a repository. Every listing asks the store which objects exist. The in-memory cache and the
+ * stored index only save reading records that have not changed.
+ */
 import type { PointSummary } from '../../core/records.ts'
 import { findShrinkHold } from '../../core/shrink.ts'
-import { type StoreReader, compareKeys } from '../stores/store.ts'
+import { compareKeys, type ObjectInfo } from '../stores/store.ts'
 import { mapConcurrently } from '../../process/concurrency.ts'
-import { type IndexGeneration, type IndexEntry, readGeneration, writeGeneration } from './index-cache.ts'
+import { type IndexEntry, readGeneration, writeGeneration } from './index-cache.ts'
 import { parsePointKey, CATALOG_ROOT, sourcePrefix, type PointObject } from './layout.ts'
-import { readManifest } from './manifests.ts'
+import { type PublishedManifest, readManifest } from './manifests.ts'
 import { holdRecords, verificationRecords } from './annotations.ts'
+import { type CachedPoint, type CachedSource, type CachingContext, type CatalogCache, createCatalogCache } from './memory-cache.ts'
 import { type CatalogContext, misplacedRecordError, writeIfPossible, type CatalogProblem, readOrReport } from './signed-records.ts'
 import { blake3Hex } from './signing.ts'
 import { summarizePoint } from './point-summary.ts'
@@ -19,148 +23,171 @@ export interface CatalogListing {
   problems: CatalogProblem[]
 }
 
-/** An optional in-memory cache for processes that list repeatedly. With it, a listing reads only the records that have changed. */
-export interface ListingCache {
-  generation?: IndexGeneration
-  /** Summaries of the recovery points that the last listing read individually because the stored index lacked them, by `<source>/<id>`. */
-  points: ReadonlyMap<string, PointReadResult>
+/** The objects of one source, or of all sources if `source` is undefined. `startedAt` is `performance.now()` before the first request. */
+interface ObjectListing {
+  source: string | undefined
+  startedAt: number
+  objects: Iterable<ObjectInfo> | AsyncIterable<ObjectInfo>
 }
-/** Creates an empty cache to pass to successive `Catalog.scan` calls. */
-export const createListingCache = (): ListingCache => ({ points: new Map() })
 
-interface ListedPoint {
-  /** The name of the recovery point, as `<source>/<id>`. */
-  name: string
-  /** A hash that changes whenever a record of the recovery point changes. */
-  fingerprint: string
+interface ListedPoint extends Pick<CachedPoint, 'fingerprint' | 'storageClasses'> {
   manifest: PointObject
   verifications: PointObject[]
   holds: PointObject[]
-  storageClasses: PointSummary['storageClasses']
-}
-interface PointReadResult extends Pick<ListedPoint, 'name' | 'fingerprint'> {
-  entry?: IndexEntry
-  problems: CatalogProblem[]
 }
 
-/** The number of missing or outdated entries that the index of recovery point summaries may have before it is rewritten. */
+/** The number of recovery points that a listing reads individually before it uses or rewrites the index. */
 const MAX_INDEX_DRIFT = 16
 
 /** Lists the recovery points of one source, or of all sources. If a signing key is available, also updates the repository's index. */
-export async function listCatalog(context: CatalogContext, source?: string, cache = createListingCache()): Promise<CatalogListing> {
-  const generation = await readGeneration(context, cache.generation)
-  const entries = new Map(generation.entries.map((entry) => [formatPointName(entry.summary), entry]))
-  const listed = await findPoints(context.store, source)
-  const indexed: IndexEntry[] = []
-  const unindexed: ListedPoint[] = []
-  for (const point of listed) {
-    const entry = entries.get(point.name)
-    // Ignore a cached summary if one of its signing keys is no longer trusted, even if the index itself is valid.
-    const isTrusted = entry?.summary.signers?.every((keyId) => context.verifier.trusts(keyId))
-    if (isTrusted && entry?.fingerprint === point.fingerprint) indexed.push(entry)
-    else unindexed.push(point)
-  }
-  const results = await mapConcurrently(unindexed, async (point) => {
-    const cached = cache.points.get(point.name)
-    return cached?.fingerprint === point.fingerprint ? cached : readPoint(context, point)
-  })
+export function listCatalog(context: CachingContext, source?: string): Promise<CatalogListing> {
+  // The listing is streamed, because a repository can have millions of data objects.
+  const objects = context.store.list(source === undefined ? CATALOG_ROOT : sourcePrefix(source))
+  return summarizeObjects(context, { source, startedAt: performance.now(), objects })
+}
 
-  const otherSources = source === undefined ? [] : generation.entries.filter(({ summary }) => summary.source !== source)
-  const valid = [...otherSources, ...indexed]
-  cache.generation = (await updateIndex(context, generation, valid, selectIndexableEntries(results))) ?? generation
-  cache.points = new Map(results.map((result) => [result.name, result]))
+/** How long a backup relies on the listing that it made when it reserved its ID. */
+const BACKUP_LISTING_MAX_AGE_MS = 60_000
 
-  const classesByName = new Map(listed.map(({ name, storageClasses }) => [name, storageClasses]))
-  const points = toSortedSummaries([...indexed, ...results.flatMap(({ entry }) => entry ?? [])]).map((point) => {
-    const storageClasses = classesByName.get(formatPointName(point))
-    return storageClasses ? { ...point, storageClasses } : point
-  })
-  return { points, problems: [...generation.problems, ...results.flatMap(({ problems }) => problems)] }
+/**
+ * Lists the recovery points of a source for the running backup `id`. Reuses a recent listing that contains the backup's reservation. The
+ * backup has held the lock of the source since then, so that listing lacks no recovery point. Never use the result to decide on a deletion.
+ */
+export async function listEarlierPoints(context: CachingContext, source: string, id: string): Promise<PointSummary[]> {
+  const cached = context.cache?.sources.get(source)
+  const isRecent = cached?.reserved.has(id) && performance.now() - cached.startedAt < BACKUP_LISTING_MAX_AGE_MS
+  return (cached && isRecent ? toCatalogListing([cached]) : await listCatalog(context, source)).points
 }
 
 /**
- * Rewrites the stored index of recovery point summaries if too many entries are missing or outdated.
+ * Summarizes the recovery points in a listing of objects, and stores the result in the context's cache.
  *
- * @param valid - The existing entries to keep.
- * @param added - The entries to add.
+ * @param written - A manifest that this process has just written, and need not read back.
  */
-async function updateIndex(context: CatalogContext, current: IndexGeneration, valid: IndexEntry[], added: IndexEntry[]) {
-  const outdated = current.entries.length - valid.length
-  if (!context.signer || added.length + outdated <= MAX_INDEX_DRIFT) return undefined
+export async function summarizeObjects(context: CachingContext, listing: ObjectListing, written?: PublishedManifest) {
+  const { cache = createCatalogCache(), verifier } = context
+  const { source, startedAt } = listing
+  const { points, reservations } = await findPoints(listing.objects)
+  const recall = ({ manifest, fingerprint }: ListedPoint) => {
+    const cached = cache.sources.get(manifest.source)?.points.get(manifest.id)
+    return cached?.fingerprint === fingerprint ? cached : undefined
+  }
+  const usesIndex = source === undefined || points.filter((point) => !recall(point)).length > MAX_INDEX_DRIFT
+  const index = usesIndex ? await readGeneration(context, cache.index) : undefined
+  const indexed = new Map(index?.entries.map((entry) => [entry.fingerprint, entry]))
+  const lookUp = ({ fingerprint }: ListedPoint): CachedPoint | undefined => {
+    const entry = indexed.get(fingerprint)
+    // Ignore an indexed summary if one of its signing keys is no longer trusted, even if the index itself is valid.
+    return entry?.summary.signers?.every((keyId) => verifier.trusts(keyId)) ? { fingerprint, entry, problems: [] } : undefined
+  }
+
+  const names = source === undefined ? [...cache.sources.keys(), ...new Set(points.map(({ manifest }) => manifest.source))] : [source]
+  const sources = new Map(names.map((name): [string, CachedSource] => [name, { startedAt, points: new Map(), reserved: new Set() }]))
+  const results = await mapConcurrently(points, async (point) => recall(point) ?? lookUp(point) ?? readPoint(context, point, written))
+  for (const [at, { manifest, storageClasses }] of points.entries())
+    sources.get(manifest.source)?.points.set(manifest.id, { ...(results[at] as CachedPoint), storageClasses })
+  for (const reservation of reservations) sources.get(reservation.source)?.reserved.add(reservation.id)
+  // A listing that began later may have finished first.
+  for (const [name, listed] of sources) if ((cache.sources.get(name)?.startedAt ?? 0) <= startedAt) cache.sources.set(name, listed)
+
+  if (index) await updateIndex(context, Object.assign(cache, { index }), source)
+  return toCatalogListing([...sources.values()], index?.problems)
+}
+
+/** Rewrites the stored index from the cache, if too many entries of `source`, or of all sources, are missing or outdated. */
+export async function updateIndex(context: CatalogContext, cache: CatalogCache, source?: string): Promise<void> {
+  const { index } = cache
+  if (!index || !context.signer) return
+  const isListed = (name: string) => source === undefined || name === source
+  const entries = selectIndexableEntries([...cache.sources].flatMap(([name, { points }]) => (isListed(name) ? [...points.values()] : [])))
+  const { stored = [], others = [] } = Object.groupBy(index.entries, ({ summary }) => (isListed(summary.source) ? 'stored' : 'others'))
+  const fingerprints = new Set(stored.map(({ fingerprint }) => fingerprint))
+  const unchanged = entries.filter(({ fingerprint }) => fingerprints.has(fingerprint)).length
+  if (entries.length + stored.length - 2 * unchanged <= MAX_INDEX_DRIFT) return
   // The index is only a cache: the listing is complete without it.
-  return (await writeIfPossible(() => writeGeneration(context, current.number + 1, [...valid, ...added]))).written
+  cache.index = (await writeIfPossible(() => writeGeneration(context, index.number + 1, [...others, ...entries]))).written ?? index
 }
 
 /** Rebuilds the index from the stored records of all recovery points, and returns the listing. */
 export async function rebuildIndex(context: CatalogContext): Promise<CatalogListing> {
   const { number } = await readGeneration(context)
-  const results = await mapConcurrently(await findPoints(context.store), (point) => readPoint(context, point))
+  const { points } = await findPoints(context.store.list(CATALOG_ROOT))
+  const results = await mapConcurrently(points, (point) => readPoint(context, point))
   await writeGeneration(context, number + 1, selectIndexableEntries(results))
-  return { points: toSortedSummaries(results.flatMap(({ entry }) => entry ?? [])), problems: results.flatMap(({ problems }) => problems) }
+  return toCatalogListing([{ points: results }])
 }
 
 /** The version of the summary format. Increment it whenever the output of `summarizePoint` changes, to invalidate existing indexes. */
 const SUMMARY_VERSION = 4
 
-async function findPoints(store: StoreReader, source?: string): Promise<ListedPoint[]> {
+async function findPoints(objects: ObjectListing['objects']): Promise<{ points: ListedPoint[]; reservations: PointObject[] }> {
   const folders = new Map<string, { records: PointObject[]; classes: Set<string | undefined> }>()
-  // The listing is streamed, because a repository can have millions of data objects.
-  for await (const info of store.list(source === undefined ? CATALOG_ROOT : sourcePrefix(source))) {
+  const reservations: PointObject[] = []
+  for await (const info of objects) {
     const parsed = parsePointKey(info.key)
     if (!parsed) continue
     const name = formatPointName(parsed)
     const folder = folders.get(name) ?? { records: [], classes: new Set() }
     folders.set(name, folder)
     if (parsed.kind === 'data') folder.classes.add(info.storageClass)
-    else folder.records.push({ ...info, ...parsed })
+    else (parsed.kind === 'reservation' ? reservations : folder.records).push({ ...info, ...parsed })
   }
-  return [...folders].flatMap(([name, { records, classes }]) => {
+  const points = [...folders.values()].flatMap(({ records, classes }) => {
     const { manifest: [manifest] = [], verification: verifications = [], hold: holds = [] } = Object.groupBy(records, ({ kind }) => kind)
     if (!manifest) return []
     const lines = [manifest, ...verifications, ...holds].map(({ key, size, modified }) => `${key} ${size} ${modified.getTime()}`)
     const fingerprint = blake3Hex(Buffer.from([...lines, `rules ${SUMMARY_VERSION}`].join('\n'))).slice(0, 32)
     const storageClasses = [...classes].some(Boolean) ? [...classes].map((storageClass) => storageClass ?? 'STANDARD').sort() : undefined
-    return [{ name, fingerprint, manifest, verifications, holds, storageClasses }]
+    return [{ fingerprint, manifest, verifications, holds, storageClasses }]
   })
+  return { points, reservations }
 }
 
 /**
  * Reads the records of a recovery point, summarizes them and reports invalid records. If the manifest is invalid, the result has no
  * summary. Invalid verification and hold records are left out of the summary.
  */
-async function readPoint(context: CatalogContext, { name, fingerprint, ...objects }: ListedPoint): Promise<PointReadResult> {
-  const { source, id } = objects.manifest
-  const problems: CatalogProblem[] = []
-  const readValid = async <T>(records: PointObject[], read: (key: string) => Promise<T>) =>
-    (await mapConcurrently(records, ({ key }) => readOrReport(problems, key, () => read(key)))).filter((record) => record !== undefined)
+async function readPoint(context: CatalogContext, { fingerprint, ...objects }: ListedPoint, written?: PublishedManifest) {
+  const { source, id, key } = objects.manifest
+  const point: CachedPoint = { fingerprint, problems: [] }
+  const readValid = async <T>(records: PointObject[], read: (key: string) => Promise<T>) => {
+    const found = await mapConcurrently(records, ({ key }) => readOrReport(point.problems, key, () => read(key)))
+    return found.filter((record) => record !== undefined)
+  }
 
-  const [published] = await readValid([objects.manifest], () => readManifest(context, source, id))
-  if (!published) return { name, fingerprint, problems }
+  const [published] = written?.key === key ? [written] : await readValid([objects.manifest], () => readManifest(context, source, id))
+  if (!published) return point
   const verifications = await readValid(objects.verifications, async (key) => {
     const verification = await verificationRecords.read(context, source, id, key)
     if (verification.manifestDigest !== published.digest) throw misplacedRecordError(key, 'it belongs to another manifest')
     return verification
   })
   const holds = await readValid(objects.holds, (key) => holdRecords.read(context, source, id, key))
-  return { name, fingerprint, problems, entry: { fingerprint, summary: summarizePoint(published.manifest, verifications, holds) } }
+  return { ...point, entry: { fingerprint, summary: summarizePoint(published.manifest, verifications, holds) } }
 }
 
 /**
  * Returns the entries to cache in the index. Leaves out recovery points that have an invalid record, because caching them would hide the
  * problem from later listings.
  */
-function selectIndexableEntries(read: PointReadResult[]): IndexEntry[] {
-  return read.flatMap(({ entry, problems }) => (entry && problems.length === 0 ? [entry] : []))
+function selectIndexableEntries(points: CachedPoint[]): IndexEntry[] {
+  return points.flatMap(({ entry, problems }) => (entry && problems.length === 0 ? [entry] : []))
 }
 
-function toSortedSummaries(entries: IndexEntry[]): PointSummary[] {
-  const points = entries.map(({ summary }) => summary)
+/** Combines the recovery points of several sources into a sorted listing. */
+export function toCatalogListing(sources: { points: { values(): Iterable<CachedPoint> } }[], indexProblems: CatalogProblem[] = []) {
+  const cached = sources.flatMap(({ points }) => [...points.values()])
+  const summaries = cached.flatMap(({ entry, storageClasses }) => {
+    if (!entry) return []
+    return [storageClasses ? { ...entry.summary, storageClasses } : entry.summary]
+  })
   // If a source suddenly shrinks, an earlier recovery point is held automatically. That hold depends on other recovery points, so it is
   // computed here and not stored in the index.
-  const shrinkHolds = new Set([...Map.groupBy(points, ({ source }) => source).values()].map(findShrinkHold))
-  return points
+  const shrinkHolds = new Set([...Map.groupBy(summaries, ({ source }) => source).values()].map(findShrinkHold))
+  const points: PointSummary[] = summaries
     .map((point) => (shrinkHolds.has(point) ? { ...point, held: true } : point))
     .sort((a, b) => compareKeys(formatPointName(a), formatPointName(b)))
+  return { points, problems: [...indexProblems, ...cached.flatMap(({ problems }) => problems)] }
 }
 
 const formatPointName = ({ source, id }: { source: string; id: string }): string => `${source}/${id}`

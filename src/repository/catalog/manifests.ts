@@ -3,7 +3,7 @@ import { errors, type HoldfastError, ignoreErrorCodes } from '../../core/errors.
 import { type Manifest, manifestSchema, type VerificationCheck } from '../../core/records.ts'
 import type { StoreReader, Store } from '../stores/store.ts'
 import { mapConcurrently } from '../../process/concurrency.ts'
-import { dataPrefix, manifestKey, reservationKey } from './layout.ts'
+import { dataPrefix, manifestKey, reservationKey, type SourceObjects } from './layout.ts'
 import { type CatalogContext, misplacedRecordError, readRecord, signRecord, type CatalogReadContext } from './signed-records.ts'
 
 /** A stored manifest with its object key and the BLAKE3 digest of its stored bytes. */
@@ -24,6 +24,8 @@ export interface PublishOptions {
    * missing: either an abandoned backup was cleaned up, or another attempt has published the backup.
    */
   isAbandoned?(): Promise<boolean>
+  /** Lists the source after the manifest was written. The second check of the artifacts then needs no request per artifact. */
+  list?(): Promise<SourceObjects>
 }
 
 /**
@@ -38,10 +40,20 @@ export async function publishManifest(context: CatalogContext, manifest: Manifes
   const key = manifestKey(source, id)
   checkArtifactKeys(manifest, key)
   const { bytes, digest, signed } = signRecord(context, manifestSchema, manifest)
-  const isCreated = await writeManifest(context.store, manifest, bytes, { ...options, next: 'start the backup again' })
-  const published = isCreated ? { manifest: signed, digest, key } : await readOwnManifest(context, manifest, key)
-  await context.store.delete(reservationKey(source, id))
+  // The reservation is deleted before the listing, so that either the listing or a stale attempt itself finds that attempt's leftovers.
+  const afterWrite = () => context.store.delete(reservationKey(source, id), { isExpected: true })
+  const isCreated = await writeManifest(context.store, manifest, bytes, { ...options, afterWrite, next: 'start the backup again' })
+  if (isCreated) return { manifest: signed, digest, key }
+  const published = await readOwnManifest(context, manifest, key)
+  await afterWrite()
   return published
+}
+
+interface WriteOptions extends PublishOptions {
+  /** The advice for the operator that errors include. */
+  next: string
+  /** Called between the write and the second check. */
+  afterWrite?(): Promise<unknown>
 }
 
 /**
@@ -50,12 +62,11 @@ export async function publishManifest(context: CatalogContext, manifest: Manifes
  * The second check is needed because a concurrent cleanup (`discardUnpublished`) may delete the artifacts. The cleanup in turn checks for a
  * manifest after deleting them. Whichever finishes last detects the conflict, so no manifest remains without its data.
  *
- * @param options - `next` is the advice for the operator that errors include.
  * @returns False if a manifest already exists for this recovery point. The existing manifest is kept.
  * @throws INTEGRITY if an artifact is missing or differs. If the second check fails, the new manifest is deleted, unless an object lock
  *   prevents that.
  */
-export async function writeManifest(store: Store, manifest: Manifest, bytes: Buffer, options: PublishOptions & { next: string }) {
+export async function writeManifest(store: Store, manifest: Manifest, bytes: Buffer, options: WriteOptions) {
   const { requireCurrent, isAbandoned, next } = options
   const key = manifestKey(manifest.source, manifest.id)
   const mismatches = await describeMismatches(store, manifest)
@@ -66,7 +77,7 @@ export async function writeManifest(store: Store, manifest: Manifest, bytes: Buf
   await requireCurrent?.()
   if ((await store.put(key, bytes, { ifAbsent: true })) === 'exists') return false
 
-  const damage = (await describeMismatches(store, manifest)) || (await describeLostReservation(store, manifest, isAbandoned))
+  const damage = (await describeLostReservation(store, manifest, isAbandoned)) || (await recheckArtifacts(store, manifest, options))
   if (!damage) return true
   const isLocked = (await store.delete(key)) === 'locked'
   const state = isLocked ? 'the manifest is locked and could not be deleted' : 'the manifest was deleted'
@@ -74,6 +85,12 @@ export async function writeManifest(store: Store, manifest: Manifest, bytes: Buf
     object: key,
     next: isLocked ? `do not restore ${manifest.id}; delete it after its object lock expires` : next,
   })
+}
+
+async function recheckArtifacts(store: Store, manifest: Manifest, { afterWrite, list }: WriteOptions): Promise<string> {
+  await afterWrite?.()
+  const listed = new Map((await list?.())?.objects.map((object) => [object.key, object]))
+  return describeMismatches({ head: async (key) => listed.get(key) ?? store.head(key) }, manifest)
 }
 
 /** Reads a manifest and validates its signature, schema and location. Verification records refer to the returned `digest`. */
@@ -135,7 +152,7 @@ async function describeLostReservation(store: Store, { source, id, artifacts }: 
 }
 
 /** Describes the stored objects that differ from the manifest. Returns an empty string if all match. */
-async function describeMismatches(store: Store, manifest: Manifest): Promise<string> {
+async function describeMismatches(store: Pick<StoreReader, 'head'>, manifest: Manifest): Promise<string> {
   const mismatches = (await checkStoredObjects(store, manifest)).filter(({ ok }) => !ok)
   return mismatches.map(({ name, expected, actual }) => `${name}: ${actual} instead of ${expected}`).join('; ')
 }

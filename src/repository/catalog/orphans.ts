@@ -1,30 +1,45 @@
 /** Deletes orphans: objects and incomplete uploads left behind by failed backups, stale attempts and interrupted deletions. */
-import { manifestKey, parsePointKey, pointPrefix, reservationKey, sourcePrefix, isManifest, listPointObjects } from './layout.ts'
+import type { Manifest } from '../../core/records.ts'
+import {
+  manifestKey,
+  parsePointKey,
+  pointPrefix,
+  reservationKey,
+  sourcePrefix,
+  isManifest,
+  listPointObjects,
+  type PointObject,
+} from './layout.ts'
 import { readManifest } from './manifests.ts'
-import type { CatalogContext } from './signed-records.ts'
+import type { CachingContext } from './memory-cache.ts'
 import { deletePointObjects, type DeletionResult, discardUnpublished, findDependentPoints } from './delete.ts'
 import { abortPendingUploads } from '../stores/store.ts'
 
-/**
- * Cleans up after the failed backups of a source: aborts old incomplete uploads, and deletes old objects that have no manifest.
- *
- * @param options - Uploads and objects are removed only if they predate `olderThan`, because newer data may belong to a running backup.
- *   `inUse` has the IDs of recovery points to skip, because a run is writing or deleting them.
- */
-export async function sweepOrphans(context: CatalogContext, source: string, options: { olderThan: Date; inUse: Iterable<string> }) {
-  const { olderThan, inUse } = options
+interface SweepOptions {
+  /** Only uploads and objects from before this time are removed, because newer data may belong to a running backup. */
+  olderThan: Date
+  /** The IDs of recovery points to skip, because a run is writing or deleting them. */
+  inUse: Iterable<string>
+  /** A manifest that was just published, and the source's objects as listed afterwards. Its leftovers are removed regardless of age. */
+  published?: { manifest: Manifest; objects: PointObject[] }
+}
+
+/** Cleans up after the failed backups of a source: aborts old incomplete uploads, and deletes old objects that have no manifest. */
+export async function sweepOrphans(context: CachingContext, source: string, { olderThan, inUse, published }: SweepOptions) {
   const { store } = context
   const busy = new Set(inUse)
-  const swept: DeletionResult = { deleted: [], locked: [] }
+  const swept = await deletePointObjects(store, published ? selectLeftovers(published.manifest, published.objects) : [])
   const abortedUploads: { key: string; id: string }[] = []
 
   for await (const { key, id, started } of store.pendingUploads(sourcePrefix(source))) {
     const parsed = parsePointKey(key)
-    if (!parsed || busy.has(parsed.id) || started >= olderThan) continue
+    if (!parsed) continue
+    if (parsed.id !== published?.manifest.id && (busy.has(parsed.id) || started >= olderThan)) continue
     await store.abortUpload({ key, id })
     abortedUploads.push({ key, id })
   }
-  for (const [id, objects] of Map.groupBy(await listPointObjects(store, sourcePrefix(source)), ({ id }) => id)) {
+  const all = published?.objects ?? (await listPointObjects(store, sourcePrefix(source)))
+  for (const [id, objects] of Map.groupBy(all, ({ id }) => id)) {
     if (objects.some(isManifest) || busy.has(id) || objects.some(({ modified }) => modified >= olderThan)) continue
     // A run that the caller does not know about may have published the manifest since the listing.
     if (await store.head(manifestKey(source, id))) continue
@@ -41,17 +56,20 @@ export async function sweepOrphans(context: CatalogContext, source: string, opti
  * Deletes the objects that failed or timed-out attempts of a backup left behind. Keeps the objects that the backup's manifest lists, or
  * none if no manifest exists. Does nothing while the backup is still running.
  *
- * Call this function after publishing the manifest, and also at the end of each attempt, because a timed-out attempt can keep uploading
- * after the backup has finished.
+ * Call this function at the end of a stale attempt, which can keep uploading after the backup has finished.
  */
-export async function deleteAttemptLeftovers(context: CatalogContext, source: string, id: string): Promise<DeletionResult> {
+export async function deleteAttemptLeftovers(context: CachingContext, source: string, id: string): Promise<DeletionResult> {
   const { store } = context
   if (await store.head(reservationKey(source, id))) return { deleted: [], locked: [] }
   const objects = await listPointObjects(store, pointPrefix(source, id))
   if (!objects.some(isManifest)) return discardUnpublished(context, source, id)
   const { manifest } = await readManifest(context, source, id)
-  const listed = new Set(manifest.artifacts.map(({ key }) => key))
   await abortPendingUploads(store, pointPrefix(source, id))
-  const leftovers = objects.filter(({ key, kind }) => (kind === 'data' || kind === 'other') && !listed.has(key))
-  return deletePointObjects(store, leftovers)
+  return deletePointObjects(store, selectLeftovers(manifest, objects))
+}
+
+/** Returns the data and staging objects of a published recovery point that its manifest does not list. */
+function selectLeftovers(manifest: Manifest, objects: PointObject[]): PointObject[] {
+  const listed = new Set(manifest.artifacts.map(({ key }) => key))
+  return objects.filter(({ id, key, kind }) => id === manifest.id && (kind === 'data' || kind === 'other') && !listed.has(key))
 }

@@ -4,44 +4,45 @@ import { type PointKind, formatPointId } from '../../core/ids.ts'
 import type { Manifest } from '../../core/records.ts'
 import type { BackupOutput } from '../../drivers/job.ts'
 import { readObject, type Store } from '../stores/store.ts'
-import { pointPrefix, reservationKey } from './layout.ts'
-import { type CatalogContext, requireSigner } from './signed-records.ts'
+import { listSourceObjects, pointPrefix, reservationKey } from './layout.ts'
+import { summarizeObjects } from './list.ts'
+import type { CachingContext } from './memory-cache.ts'
+import { requireSigner } from './signed-records.ts'
 import { blake3Hex } from './signing.ts'
 
 const MAX_IDS_PER_SECOND = 100
 
 /**
  * Reserves an unused recovery point ID for the time `at`, so that backups started in the same second get different IDs. A retry by the same
- * owner gets the same ID.
+ * owner gets the same ID. Also caches the source's recovery points for the later steps of the backup; see `listEarlierPoints`.
  */
-export async function reserveId(context: CatalogContext, source: string, kind: PointKind, at: Date, owner?: string): Promise<string> {
+export async function reserveId(context: CachingContext, source: string, kind: PointKind, at: Date, owner?: string): Promise<string> {
   // A backup that cannot sign its manifest fails here, before it reads the source.
   requireSigner(context)
   const { store } = context
+  await store.checkId?.(0)
   for (let attempt = 1; attempt <= MAX_IDS_PER_SECOND; attempt++) {
     const id = formatPointId(at, kind, attempt)
+    if (context.cache?.sources.get(source)?.points.has(id)) continue
     const key = reservationKey(source, id)
     const marker = Buffer.from(JSON.stringify({ format: 'holdfast/v1', type: 'reservation', source, id, at: at.toISOString(), owner }))
-    if ((await store.put(key, marker, { ifAbsent: true })) === 'exists') {
+    if ((await store.put(key, marker, { ifAbsent: true, isTemporary: true })) === 'exists') {
       if (owner !== undefined && (await readReservationOwner(store, key)) === owner) return id
       continue
     }
-    if (!(await isIdInUse(store, pointPrefix(source, id), key))) return id
-    await store.delete(key)
+    // Creating the marker does not guarantee that the ID is free, because completed and partly deleted backups no longer have a marker.
+    const listing = await listSourceObjects(store, source)
+    if (listing.objects.some((object) => object.id === id && object.key !== key)) {
+      await store.delete(key)
+      continue
+    }
+    if (context.cache) await summarizeObjects(context, listing)
+    return id
   }
   throw errors.busy(`Cannot reserve a recovery point ID: ${MAX_IDS_PER_SECOND} other backups of ${source} began in the same second`, {
     object: source,
     next: 'start it again',
   })
-}
-
-/**
- * Returns true if any object other than the `reservation` marker exists under a recovery point's key prefix. Creating the marker does not
- * guarantee that the ID is free, because completed and partly deleted backups no longer have a marker.
- */
-async function isIdInUse(store: Store, prefix: string, reservation: string): Promise<boolean> {
-  for await (const { key } of store.list(prefix)) if (key !== reservation) return true
-  return false
 }
 
 async function readReservationOwner(store: Store, key: string): Promise<unknown> {
@@ -80,12 +81,12 @@ export async function writeStagedBackup(store: Store, ref: BackupAttempt, staged
  */
 export async function readStagedBackup(store: Store, ref: BackupAttempt & { digest: string }): Promise<StagedBackup> {
   const key = stagedKey(ref)
-  if (!(await store.head(key)))
+  const bytes = await readObject(store, key).catch(ignoreErrorCodes('NOT_FOUND'))
+  if (!bytes)
     throw errors.notFound(`Cannot publish ${ref.id}: the staged backup is no longer in the repository`, {
       object: key,
       next: 'start the backup again',
     })
-  const bytes = await readObject(store, key)
   if (blake3Hex(bytes) !== ref.digest)
     throw errors.integrity(`${key} was changed after the backup wrote it`, {
       object: key,

@@ -81,13 +81,12 @@ async function replicateObject(
   await requireStoredObject(from, artifact)
   const { stream } = downloadArtifact(from, artifact, { signal })
   try {
-    const { storeCrc32 } = await uploadStream(to, artifact.key, stream, { signal, bandwidth, onStored })
+    const { crc32 } = await uploadStream(to, artifact.key, stream, { signal, bandwidth, onStored })
     const { storeChecksum } = artifact
-    if (storeChecksum && storeCrc32 && storeChecksum.value !== storeCrc32)
-      throw errors.integrity(
-        `${to.name} has ${artifact.key} with the checksum ${storeCrc32}, but its manifest says ${storeChecksum.value}`,
-        { object: artifact.key },
-      )
+    if (storeChecksum && storeChecksum.value !== crc32)
+      throw errors.integrity(`${to.name} has ${artifact.key} with the checksum ${crc32}, but its manifest says ${storeChecksum.value}`, {
+        object: artifact.key,
+      })
     return true
   } catch (error) {
     // A stale attempt has uploaded the object in the meantime.

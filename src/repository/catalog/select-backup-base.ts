@@ -11,6 +11,7 @@ import { checkStoredObjects } from './manifests.ts'
 /** The properties of a new backup that determine which earlier recovery point it may reuse objects from. */
 export interface NewBackup {
   source: string
+  id: string
   kind: PointKind
   /**
    * True if the source's driver supports incremental backups. Such a driver reuses earlier data only for `kind: 'incremental'`. Other
@@ -18,6 +19,8 @@ export interface NewBackup {
    */
   incremental: boolean
   recipients: readonly string[]
+  /** If set, the driver reuses only artifacts with this role. */
+  sharedRole?: string
 }
 
 export interface ChosenBase {
@@ -39,11 +42,11 @@ const STANDALONE_KINDS: readonly PointKind[] = ['full', 'pre_restore', 'pre_migr
  * No base is returned if one of the candidate's objects is missing, damaged or in an archive storage class.
  */
 export async function selectBasePoint(catalog: Catalog, store: StoreReader, backup: NewBackup): Promise<ChosenBase> {
-  const { source, kind, incremental, recipients } = backup
+  const { source, id, kind, incremental, recipients, sharedRole } = backup
   if (incremental ? kind !== 'incremental' : STANDALONE_KINDS.includes(kind)) return {}
-  const point = (incremental ? selectIncrementalBase : selectDumpBase)(await catalog.listPoints(source))
+  const point = (incremental ? selectIncrementalBase : selectDumpBase)(await catalog.listEarlierPoints(source, id))
   const base = point && (await catalog.findManifest(source, point.id))
-  if (!base) return {}
+  if (!base || (sharedRole !== undefined && !base.artifacts.some(({ role }) => role === sharedRole))) return {}
   const found = new Map(await mapConcurrently(base.artifacts, async ({ key }) => [key, await store.head(key)] as const))
   const damage = (await checkStoredObjects({ head: async (key) => found.get(key) }, base)).find(({ ok }) => !ok)
   if (damage) {

@@ -43,16 +43,30 @@ export async function readRepositoryId(store: StoreReader & Pick<Store, 'name'>)
   })
 }
 
+/** How long the writes to a bucket share one successful check. */
+const CHECK_MAX_AGE_MS = 10_000
+
 /**
- * Wraps a store so that every write or deletion first checks the repository ID. The check is never cached, because a disk can be unmounted
- * or swapped while a worker runs. Reads are not checked.
+ * Wraps a store so that every write or deletion first checks the repository ID. On a file system the check is never cached, because a disk
+ * can be unmounted or swapped at any moment. Reads are not checked.
  *
  * @returns A store whose writes, deletions and `checkId` throw REPOSITORY_MISMATCH if the ID is missing or different.
  */
 export function guardWrites(store: Store, expected: ExpectedRepository): Store {
-  const checkId = async () => {
+  const compareIds = async () => {
     const found = await readRepositoryId(store)
     if (found === undefined || found !== expected.id) throw repositoryMismatchError(store.name, expected, found)
+  }
+  let last: { at: number; result: Promise<void> } | undefined
+  const checkId = (maxAgeMs = CHECK_MAX_AGE_MS) => {
+    if (expected.canBeUnmounted) return compareIds()
+    const now = Date.now()
+    if (last && now >= last.at && now - last.at < maxAgeMs) return last.result
+    last = { at: now, result: compareIds() }
+    last.result.catch(() => {
+      last = undefined
+    })
+    return last.result
   }
   const change = async <T>(action: () => Promise<T>): Promise<T> => {
     await checkId()
@@ -74,7 +88,7 @@ export function guardWrites(store: Store, expected: ExpectedRepository): Store {
     put: (key, body, options) => publish(() => store.put(key, body, options)),
     startUpload: async (key) => guardUpload(await change(() => store.startUpload(key))),
     abortUpload: (upload) => change(() => store.abortUpload(upload)),
-    delete: (key) => change(() => store.delete(key)),
+    delete: (key, options) => change(() => store.delete(key, options)),
     // On a file system, this listing also deletes stale temporary files.
     async *pendingUploads(prefix) {
       await checkId()

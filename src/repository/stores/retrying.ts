@@ -23,13 +23,14 @@ export function createRetryingStore(store: Store, retryOptions: BackoffOptions =
       }
     }
   }
-  const { classes } = store
+  const { classes, listPage } = store
 
   return {
     name: store.name,
     minPartBytes: store.minPartBytes,
     list: (prefix) => retryListing(startBackoff, `list ${prefix}`, () => store.list(prefix), 'key'),
     pendingUploads: (prefix) => retryListing(startBackoff, `list the uploads of ${prefix}`, () => store.pendingUploads(prefix), 'id'),
+    listPage: listPage && ((prefix, startAfter) => retry(`list ${prefix}`, () => listPage(prefix, startAfter))),
     head: (key) => retry(`check ${key}`, () => store.head(key)),
 
     async get(key, { signal, start = 0 } = {}) {
@@ -47,9 +48,9 @@ export function createRetryingStore(store: Store, retryOptions: BackoffOptions =
     startUpload: async (key) => withUploadRetries(store, retry, await retry(`start an upload of ${key}`, () => store.startUpload(key))),
     abortUpload: (upload) => retry(`abort the upload of ${upload.key}`, () => store.abortUpload(upload)),
 
-    delete: (key) =>
+    delete: (key, options) =>
       retry(`delete ${key}`, async (attempt) => {
-        const outcome = await store.delete(key)
+        const outcome = await store.delete(key, options)
         return outcome === 'absent' && attempt > 1 ? 'deleted' : outcome
       }),
 

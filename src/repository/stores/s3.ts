@@ -24,7 +24,7 @@ import {
   type S3Context,
 } from './s3-client.ts'
 import { abortS3Upload, startS3Upload } from './s3-upload.ts'
-import { computeCrc32, type ObjectInfo, type Store, validateObjectKey } from './store.ts'
+import { computeCrc32, type ObjectInfo, type PutOptions, type Store, validateObjectKey } from './store.ts'
 
 /** The minimum size that S3 requires of every part except the last. */
 const MIN_PART_BYTES = 5 * 1024 * 1024
@@ -35,6 +35,20 @@ export function createS3Store(options: S3Options): Store {
   const at = (key: string) => ({ Bucket: bucket, Key: fullKey(key) })
   const relative = (key: string) => key.slice(fullKey('').length)
 
+  const learned: BucketFacts = { enforcesCreateOnly: options.conditionalWrites === 'emulated' ? false : undefined }
+  const requestPage = async (prefix: string, position: { ContinuationToken?: string; StartAfter?: string }) => {
+    const page = await client.send(new ListObjectsV2Command({ Bucket: bucket, Prefix: fullKey(prefix), ...position })).catch((error) => {
+      throw toError(error, 'list', prefix)
+    })
+    const objects = (page.Contents ?? []).map(({ Key = '', Size = 0, LastModified = new Date(0), StorageClass }) => ({
+      key: relative(Key),
+      size: Size,
+      modified: LastModified,
+      ...toStorageClassField(StorageClass),
+    }))
+    return { objects, next: page.IsTruncated ? page.NextContinuationToken : undefined }
+  }
+
   return {
     name,
     minPartBytes: MIN_PART_BYTES,
@@ -43,15 +57,15 @@ export function createS3Store(options: S3Options): Store {
     async *list(prefix) {
       let ContinuationToken: string | undefined
       do {
-        const page = await client
-          .send(new ListObjectsV2Command({ Bucket: bucket, Prefix: fullKey(prefix), ContinuationToken }))
-          .catch((error: unknown) => {
-            throw toError(error, 'list', prefix)
-          })
-        for (const { Key = '', Size = 0, LastModified, StorageClass } of page.Contents ?? [])
-          yield { key: relative(Key), size: Size, modified: LastModified ?? new Date(0), ...toStorageClassField(StorageClass) }
-        ContinuationToken = page.IsTruncated ? page.NextContinuationToken : undefined
+        const { objects, next } = await requestPage(prefix, { ContinuationToken })
+        yield* objects
+        ContinuationToken = next
       } while (ContinuationToken)
+    },
+
+    async listPage(prefix, startAfter) {
+      const { objects, next } = await requestPage(prefix, { StartAfter: startAfter && fullKey(startAfter) })
+      return { objects, isLast: next === undefined }
     },
 
     async get(key, { signal, start } = {}) {
@@ -68,22 +82,7 @@ export function createS3Store(options: S3Options): Store {
       }
     },
 
-    async put(key, body, { ifAbsent }) {
-      validateObjectKey(key)
-      // The checks before and after the write emulate create-only writes on stores that ignore `If-None-Match`, such as Garage 2.2. Two
-      // writers that pass the first check at the same moment can still both succeed.
-      const isEmulated = ifAbsent && context.checksCreateOnly
-      try {
-        if (isEmulated && (await headWithoutChecksum(context, key))) return 'exists'
-        const content = { Body: body, ContentLength: body.length, ChecksumCRC32: computeCrc32(body) }
-        const { ETag } = await client.send(new PutObjectCommand({ ...at(key), ...content, ...(ifAbsent && { IfNoneMatch: '*' }) }))
-        return isEmulated && (await isOverwritten(context, key, body, ETag)) ? 'exists' : 'created'
-      } catch (error) {
-        if (ifAbsent && parseS3Error(error).status === 412) return 'exists'
-        throw toError(error, 'write', key)
-      }
-    },
-
+    put: (key, body, putOptions) => putObject(context, learned, key, body, putOptions),
     startUpload: (key) => startS3Upload(context, key),
 
     async *pendingUploads(prefix) {
@@ -103,7 +102,8 @@ export function createS3Store(options: S3Options): Store {
     },
 
     abortUpload: ({ key, id }) => abortS3Upload(context, key, id),
-    delete: (key) => deleteCurrentVersion(context, key),
+    delete: (key, { isExpected } = { isExpected: false }) =>
+      isExpected && learned.isVersioned === false ? deleteUnversioned(context, learned, key) : deleteCurrentVersion(context, key),
     classes: createS3StorageClasses(context, options.copyPartBytes),
     close: () => client.destroy(),
   }
@@ -123,6 +123,62 @@ function createS3Context(options: S3Options): S3Context {
   const { bucket, storageClass } = options
   const checksCreateOnly = options.conditionalWrites !== 'native'
   return { client, bucket, storageClass, hasUnsignedParts: hasUnsignedParts(options), checksCreateOnly, name, fullKey, head, toError }
+}
+
+/** Properties of a bucket that were observed in its responses, and that make some requests unnecessary. Undefined while unknown. */
+interface BucketFacts {
+  /** True if the server refuses to overwrite an object when a request has `If-None-Match`. */
+  enforcesCreateOnly?: boolean
+  isVersioned?: boolean
+}
+
+async function putObject(context: S3Context, learned: BucketFacts, key: string, body: Buffer, { ifAbsent, isTemporary }: PutOptions) {
+  validateObjectKey(key)
+  const content = { Body: body, ContentLength: body.length, ChecksumCRC32: computeCrc32(body), ...(ifAbsent && { IfNoneMatch: '*' }) }
+  const send = () => context.client.send(new PutObjectCommand({ Bucket: context.bucket, Key: context.fullKey(key), ...content }))
+  // The checks before and after the write emulate create-only writes on stores that ignore `If-None-Match`, such as Garage 2.2. Two
+  // writers that pass the first check at the same moment can still both succeed.
+  const isEmulated = ifAbsent && context.checksCreateOnly && !learned.enforcesCreateOnly
+  try {
+    if (isEmulated && (await headWithoutChecksum(context, key))) return 'exists'
+    const { ETag, VersionId } = await send()
+    learned.isVersioned ||= VersionId !== undefined
+    if (isEmulated && (await isOverwritten(context, key, body, ETag))) return 'exists'
+    if (isEmulated && isTemporary) learned.enforcesCreateOnly ??= await isRepetitionRefused(context, key, send)
+    return 'created'
+  } catch (error) {
+    if (ifAbsent && parseS3Error(error).status === 412) return 'exists'
+    throw context.toError(error, 'write', key)
+  }
+}
+
+/** Repeats a successful create-only write, and returns true if the server refuses it. Returns undefined after any other error. */
+async function isRepetitionRefused(context: S3Context, key: string, send: () => Promise<{ VersionId?: string }>) {
+  try {
+    const { VersionId } = await send()
+    // Remove the second version, so that deleting the object later does not uncover the first.
+    if (VersionId && VersionId !== 'null') await sendDelete(context, key, VersionId).catch(() => {})
+    return false
+  } catch (error) {
+    return parseS3Error(error).status === 412 ? true : undefined
+  }
+}
+
+const sendDelete = ({ client, bucket, fullKey }: S3Context, key: string, VersionId?: string) =>
+  client.send(new DeleteObjectCommand({ Bucket: bucket, Key: fullKey(key), VersionId }))
+
+/** Deletes an object with one request. A bucket without versioning has no object lock, and needs no version ID. */
+async function deleteUnversioned(context: S3Context, learned: BucketFacts, key: string): Promise<'deleted' | 'absent' | 'locked'> {
+  try {
+    const { DeleteMarker, VersionId } = await sendDelete(context, key)
+    if (!DeleteMarker || !VersionId) return 'deleted'
+    // Versioning was enabled after the last write, so the request has only hidden the object.
+    learned.isVersioned = true
+    await sendDelete(context, key, VersionId)
+  } catch (error) {
+    if (parseS3Error(error).status !== 404) throw context.toError(error, 'delete', key)
+  }
+  return deleteCurrentVersion(context, key)
 }
 
 /** Returns a stream that fails if the body's length differs from the announced Content-Length. */
@@ -153,7 +209,7 @@ async function deleteCurrentVersion(context: S3Context, key: string): Promise<'d
   if (!found) return 'absent'
   if (isLocked(found)) return 'locked'
   try {
-    await context.client.send(new DeleteObjectCommand({ Bucket: context.bucket, Key: context.fullKey(key), VersionId: found.VersionId }))
+    await sendDelete(context, key, found.VersionId)
     return 'deleted'
   } catch (error) {
     const current = await headS3Object(context, key)

@@ -23,6 +23,11 @@ export interface ObjectInfo {
 
 export type ReadOptions = { signal?: AbortSignal; start?: number }
 
+export type PutOptions = { ifAbsent: boolean; isTemporary?: boolean }
+
+/** The objects that one listing request returned, in key order. */
+export type ObjectPage = { objects: ObjectInfo[]; isLast: boolean }
+
 /** Read-only access to a store. Prefer it to `Store` in code that does not write. */
 export interface StoreReader {
   /**
@@ -83,16 +88,22 @@ export interface StorageClassOperations {
 export interface Store extends StoreReader {
   /**
    * Writes a small object atomically. With `ifAbsent`, keeps an existing object and returns `exists`. If a response is lost and the retry
-   * finds the same bytes already stored, the result is `created`.
+   * finds the same bytes already stored, the result is `created`. With `isTemporary`, the store may write the same bytes twice, to test
+   * whether its server enforces `ifAbsent`.
    */
-  put(key: string, body: Buffer, options: { ifAbsent: boolean }): Promise<'created' | 'exists'>
+  put(key: string, body: Buffer, options: PutOptions): Promise<'created' | 'exists'>
   startUpload(key: string): Promise<MultipartUpload>
   /** The minimum size in bytes of every part of a multipart upload except the last. */
   readonly minPartBytes: number
   pendingUploads(prefix: string): AsyncIterable<PendingUpload>
   abortUpload(upload: { key: string; id: string }): Promise<void>
-  /** Deletes an object. Returns `locked` for an object under object lock and `absent` for a missing object, instead of throwing. */
-  delete(key: string): Promise<'deleted' | 'absent' | 'locked'>
+  /**
+   * Deletes an object. Returns `locked` for an object under object lock and `absent` for a missing object, instead of throwing. With
+   * `isExpected`, the store may save the request that tells `absent` from `deleted`.
+   */
+  delete(key: string, options?: { isExpected: boolean }): Promise<'deleted' | 'absent' | 'locked'>
+  /** Lists the objects after the key `startAfter` with one request. Only stores that charge for requests have this method. */
+  listPage?(prefix: string, startAfter?: string): Promise<ObjectPage>
   /** The operations on storage classes. Absent if the store has no storage classes. */
   readonly classes?: StorageClassOperations
   /** The name of the store in messages, without secrets: `s3://bucket/prefix`, `folder:/path` or `memory`. */
@@ -100,8 +111,10 @@ export interface Store extends StoreReader {
   /**
    * Throws REPOSITORY_MISMATCH if the repository ID in the store differs from the configured ID. Writes run this check automatically. Call
    * this method in operations that might write nothing, so that they too detect a wrong repository.
+   *
+   * @param maxAgeMs - How long a successful check of an S3 bucket stays valid; 10 s by default. A file system is always checked again.
    */
-  checkId?(): Promise<void>
+  checkId?(maxAgeMs?: number): Promise<void>
   close(): void
 }
 

@@ -75,7 +75,7 @@ export function createArtifactSink(options: SinkOptions): ArtifactSink {
         blake3: stored.blake3,
         compression: 'zstd',
         encryption,
-        storeChecksum: stored.storeCrc32 ? { algorithm: 'crc32', value: stored.storeCrc32 } : undefined,
+        storeChecksum: { algorithm: 'crc32', value: stored.crc32 },
       }
     } catch (error) {
       await chain.stop()

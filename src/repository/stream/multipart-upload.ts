@@ -20,7 +20,7 @@ export interface UploadOptions {
  * Stores a stream at the key. The object becomes visible only after its last byte. On an error or abort, the stream is destroyed and the
  * upload is aborted.
  *
- * @returns The size in bytes, the BLAKE3 digest in hex, the CRC32 in base64, and the store's own CRC32 if it keeps one.
+ * @returns The size in bytes, the BLAKE3 digest in hex, and the CRC32 in base64.
  * @throws STORE_CONFLICT if an object already exists at the key.
  */
 export async function uploadStream(store: Store, key: string, stream: Readable, options: UploadOptions = {}) {
@@ -37,8 +37,8 @@ export async function uploadStream(store: Store, key: string, stream: Readable, 
       await sender.write(chunk)
     }
     const whole = { size, crc32: encodeCrc32(runningCrc) }
-    const storeCrc32 = await sender.finish(whole)
-    return { ...whole, blake3: hasher.digest('hex'), storeCrc32 }
+    await sender.finish(whole)
+    return { ...whole, blake3: hasher.digest('hex') }
   } catch (error) {
     stream.destroy()
     await sender.abort()
@@ -109,14 +109,13 @@ function createPartUploader(store: Store, key: string, options: UploadOptions) {
       if (failure) throw failure
     },
 
-    /** Completes the upload. Returns the CRC32 that the store recorded for the object, if the store keeps checksums. */
     async finish(whole: { size: number; crc32: string }) {
       if (!upload) return putSinglePart(store, key, buffer?.subarray(0, filled) ?? Buffer.alloc(0), options)
       await flush()
       await Promise.all(inFlight)
       if (failure) throw failure
       signal.throwIfAborted()
-      return (await upload.complete(whole)).crc32
+      await upload.complete(whole)
     },
 
     async abort() {
@@ -127,14 +126,13 @@ function createPartUploader(store: Store, key: string, options: UploadOptions) {
   }
 }
 
-async function putSinglePart(store: Store, key: string, body: Buffer, options: UploadOptions): Promise<string | undefined> {
+async function putSinglePart(store: Store, key: string, body: Buffer, options: UploadOptions): Promise<void> {
   await options.bandwidth?.take(body.length, options.signal)
   options.signal?.throwIfAborted()
   if ((await store.put(key, body, { ifAbsent: true })) === 'exists') {
     throw errors.storeConflict(`Cannot upload ${key}: a different object already exists at this key`, { object: key })
   }
   options.onStored?.({ bytes: body.length, parts: 1 })
-  return (await store.head(key))?.crc32
 }
 
 /** A limit on bytes per second that several uploads share. */

@@ -2,7 +2,7 @@ import { beforeAll, beforeEach, describe, expect, it } from 'vitest'
 import { canonicalBytes } from '../../../src/repository/catalog/signing.ts'
 import { type Catalog, createCatalog } from '../../../src/repository/catalog/catalog.ts'
 import { indexPrefix, manifestKey } from '../../../src/repository/catalog/layout.ts'
-import { createListingCache, type ListingCache } from '../../../src/repository/catalog/list.ts'
+import { createCatalogCache } from '../../../src/repository/catalog/memory-cache.ts'
 import { formatPointId } from '../../../src/core/ids.ts'
 import { createMemoryStore, type MemoryStore } from '../../support/memory-store.ts'
 import { readObject } from '../../../src/repository/stores/store.ts'
@@ -152,34 +152,34 @@ describe('the catalog index', () => {
 })
 
 describe('repeated listings with a cache', () => {
-  const look = (seen: ListingCache) => () => catalog.scan(undefined, seen)
+  const openCached = () => createCatalog({ store: counted, signer, verifier, cache: createCatalogCache() })
 
   it('read no unchanged objects, with or without an index', async () => {
     for (const count of [3, MANY]) {
       await fill(count)
-      const seen = createListingCache()
-      const first = await catalog.scan(undefined, seen)
+      const cached = openCached()
+      const first = await cached.scan()
       expect(first.points).toHaveLength(count)
-      expect(await cost(look(seen))).toEqual({ get: 0, list: 2, head: 0, put: 0 })
-      expect(await catalog.scan(undefined, seen)).toEqual(first)
+      expect(await cost(() => cached.scan())).toEqual({ get: 0, list: 2, head: 0, put: 0 })
+      expect(await cached.scan()).toEqual(first)
     }
   })
 
   it('read only the new recovery point', async () => {
     await fill(MANY)
-    const seen = createListingCache()
-    await catalog.scan(undefined, seen)
+    const cached = openCached()
+    await cached.scan()
     await addPoint(store, idOf(100))
-    expect(await cost(look(seen))).toMatchObject({ get: 1, put: 0 })
-    expect((await catalog.scan(undefined, seen)).points.at(-1)).toMatchObject({ id: idOf(100) })
+    expect(await cost(() => cached.scan())).toMatchObject({ get: 1, put: 0 })
+    expect((await cached.scan()).points.at(-1)).toMatchObject({ id: idOf(100) })
   })
 
   it('report forged and modified records every time until they are deleted', async () => {
     await fill(MANY)
-    const seen = createListingCache()
+    const cached = openCached()
     const { digest, manifest } = await catalog.readManifest('orders', idOf(1))
     const verification = await catalog.appendVerification(buildTestVerificationRecord(manifest, digest, { ok: false }))
-    await catalog.scan(undefined, seen)
+    await cached.scan()
     await new Promise((resolve) => setTimeout(resolve, 5))
     const planted = await catalogOn(store, stranger).appendVerification(
       buildTestVerificationRecord(manifest, digest, { completedAt: '2026-02-02T00:00:00.000Z' }),
@@ -191,12 +191,12 @@ describe('repeated listings with a cache', () => {
     ] as const)
       store.overwrite(key, Buffer.from(String(await readObject(store, key)).replace(from, to)))
     for (let round = 0; round < 2; round++) {
-      const { points, problems } = await catalog.scan(undefined, seen)
+      const { points, problems } = await cached.scan()
       expect(problems.map(({ key }) => key).sort()).toEqual([altered, planted, verification].sort())
       expect(points).toHaveLength(MANY - 1)
     }
     for (const key of [altered, planted, verification]) await store.delete(key)
-    expect((await catalog.scan(undefined, seen)).problems).toEqual([])
+    expect((await cached.scan()).problems).toEqual([])
   })
 })
 

@@ -107,3 +107,10 @@ it('does not overwrite an object on a store that ignores If-None-Match', async (
 it('does not report "created" if another writer overwrote the object', async () => {
   expect(await put(await openStandIn({ overwriteWith: Buffer.from('other') }))).toBe('exists')
 })
+
+it('keeps its checks after a temporary object has shown that the store ignores If-None-Match', async () => {
+  const store = await openStandIn({})
+  expect(await store.put('small', BODY, { ifAbsent: true, isTemporary: true })).toBe('created')
+  expect(await put(store, Buffer.from('other'))).toBe('exists')
+  expect(await readObject(store, 'small')).toEqual(BODY)
+})

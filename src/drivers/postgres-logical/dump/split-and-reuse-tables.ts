@@ -173,7 +173,7 @@ function openPiece(folder: string, number: number) {
  * for the table data. An archive that is stored as a single object has the role `database` instead.
  */
 const TOC_ROLE = 'archive'
-const DATA_ROLE = 'archive-data'
+export const DATA_ROLE = 'archive-data'
 
 /** Number of objects to upload or download concurrently. */
 const TRANSFER_CONCURRENCY = 3
