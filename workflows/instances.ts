@@ -46,8 +46,9 @@ export async function listInstances({ queues }: { queues: string[] }): Promise<I
     return dataWorker(host, undefined, { scheduleToStartTimeout: '10s', startToCloseTimeout: '20s', retry: { maximumAttempts: 1 } })
       .listHostInstances({})
       .catch(
-        tolerate(({ reason }) => {
-          problems.push(`the instances on ${host ?? 'the data worker'} are unknown: ${reason}`)
+        tolerate(({ code, reason }) => {
+          const cause = code === 'WORKER_UNREACHABLE' ? 'no worker answers there' : reason
+          problems.push(`the instances on ${host ?? 'the data worker'} are unknown: ${cause}`)
           return []
         }),
       )

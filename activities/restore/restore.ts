@@ -3,7 +3,7 @@ import type { RestoreAccess } from '../../src/config/restore-credentials.ts'
 import { type Config, isPostgres, type SourceConfig } from '../../src/config/schema.ts'
 import type { ItemsAtRisk, Preview } from '../../src/contract/decisions.ts'
 import type { RestoreReport } from '../../src/contract/results.ts'
-import { errors } from '../../src/core/errors.ts'
+import { amendError, errors, hasErrorCode } from '../../src/core/errors.ts'
 import type { InPlaceCommitResult } from '../../src/drivers/driver.ts'
 import type { DriverRestoreOptions } from '../../src/drivers/job.ts'
 import { type SourceDependents, listSourceDependents } from './applications.ts'
@@ -164,7 +164,15 @@ async function restoreToNewInstance(
   const relatedTables = tables && step.relatedTables !== false ? await listRelatedTables(services, manifest, tables, signal) : []
   return withAttemptInstance(context, driver, { dir: baseDir, instance: step.instance }, async ({ dir, instance }) => {
     const request = { dir, promote: true, options: tables ? { ...options, tables: [...tables, ...relatedTables] } : options }
-    const { target, bytes, notes, warnings = [] } = await driver.restore(context, manifest, artifacts, request)
+    const {
+      target,
+      bytes,
+      notes,
+      warnings = [],
+    } = await driver.restore(context, manifest, artifacts, request).catch((error: unknown) => {
+      if (relatedTables.length === 0 || !hasErrorCode(error, 'SPACE_SHORT')) throw error
+      throw amendError(error, { next: `${error.next}. To skip the tables that refer to the requested ones, add --no-related-tables` })
+    })
     const { connection, database, connect } = target
     const preview = await prepareCopyBack(services, { source, instance, connection, tables, relatedTables, signal })
     const destination = target.kind === 'new-instance' && options.into !== undefined ? connection : undefined

@@ -1,6 +1,6 @@
 /** Copies tables from a restored instance into the live database, and reports what is still lost afterwards. */
 import pg from 'pg'
-import { errors, messageOf } from '../core/errors.ts'
+import { errors, hasErrorCode, messageOf } from '../core/errors.ts'
 import { formatRestoreLoginHint } from '../core/shell.ts'
 import { type Client, queryValue } from '../postgres/client.ts'
 import { NO_EVENT_TRIGGERS } from '../postgres/session-settings.ts'
@@ -54,7 +54,12 @@ async function copyTables(sessions: TableRestoreSessions, options: CopyTablesOpt
   for (const table of recreated)
     copied.warnings.push(...(await addForeignKeys(sessions, table)), ...(await validateCheckConstraints(live, table)))
 
-  let lost = await findLostDependents(sessions, options.dependents ? tables : recreated, options)
+  let lost = await findLostDependents(sessions, options.dependents ? tables : recreated, options).catch((error: unknown) => {
+    // The rows are committed, so a failure of pg_dump must not fail the run.
+    if (!hasErrorCode(error, 'PROCESS_FAILED')) throw error
+    copied.warnings.push(`cannot list the objects that were dropped with the tables: ${error.message}`)
+    return []
+  })
   if (options.dependents) {
     await options.beforeCommit()
     const { created, remaining, warnings } = await createDependents(live, lost)

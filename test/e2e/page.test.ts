@@ -63,7 +63,7 @@ describe('the web UI', () => {
     await op.goto('/sources/shop/restore')
     await op.getByLabel('Filter 2 tables').fill('ord')
     await op.getByRole('checkbox', { name: 'public.lines' }).waitFor({ state: 'hidden' })
-    await op.getByRole('checkbox', { name: 'public.orders Missing from the live database 1,000 rows' }).check()
+    await op.getByRole('checkbox', { name: 'public.orders Missing 1,000 rows' }).check()
     await op.getByRole('button', { name: 'Restore', exact: true }).click()
     await op.getByText('Show their SQL').click({ timeout: 120_000 })
     await op.getByText('CREATE VIEW public.totals').waitFor()

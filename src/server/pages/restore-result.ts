@@ -76,7 +76,7 @@ function renderCopyBackOffer(report: InstanceReport, input: RunInput, context: F
   const newTableFields =
     selectField('tables[]', 'Table', names) + inputField('into', 'New table', { required: true, hint: 'Like orders_before.' })
   const newTable = startForm(context, 'copyBack', 'Create the new table', hidden, newTableFields, 'second')
-  return panel('The live database has not been changed yet', [
+  return notice('warn', 'This run has not changed the live database', [
     form || html`<fieldset class="offers" disabled>!${choices}</fieldset>`,
     newTable && html`<details><summary>Or copy all rows of one table into a new table</summary>!${newTable}</details>`,
   ])

@@ -52,22 +52,24 @@ export function buildTableChoices(
 /** Formats a number of rows with thousands separators. */
 export const formatRowCount = (rows: number): string => `${rows.toLocaleString('en')} ${rows === 1 ? 'row' : 'rows'}`
 
-/** Renders a checkbox for each table. With `allowsTyping`, or without an inventory, names can also be typed. */
-export function renderTablePicker({ tables, isCompared }: TableChoices, allowsTyping: boolean): string {
+/** Renders a checkbox for each table. Names can also be typed, because the inventory of a physical backup lacks partitioned tables. */
+export function renderTablePicker({ tables, isCompared }: TableChoices, isPointInTime: boolean): string {
   const typed = inputField('tables[]', tables.length === 0 ? 'Table names' : 'Other tables', {
     hint: 'Names like public.orders, separated by commas.',
   })
   if (tables.length === 0) return html`<p class="quiet">The tables of this recovery point are not known.</p>!${typed}`
   const rows = tables.map(
     ({ name, rows, isMissing }) =>
-      html`<label class="choice"><input type="checkbox" name="tables[]" value="${name}"><span>${name} !${isMissing ? badge('bad', 'Missing from the live database') : ''}</span><span class="quiet">${formatRowCount(rows)}</span></label>`,
+      html`<label class="choice"><input type="checkbox" name="tables[]" value="${name}"><span>${name} !${isMissing ? badge('bad', 'Missing') : ''}</span><span class="quiet">${formatRowCount(rows)}</span></label>`,
   )
   const hints = [
-    isCompared ? '' : 'The live database did not answer, so missing tables are not marked. ',
-    allowsTyping ? 'This list is from the latest backup. ' : 'If a table is not listed, choose an older recovery point. ',
-    'Tables that lost rows by cascade are found automatically.',
+    isCompared
+      ? 'Tables that the live database lacks are marked as missing. '
+      : 'The live database did not answer, so missing tables are not marked. ',
+    isPointInTime ? 'This list is from the latest backup.' : 'If a table is not listed, choose an older recovery point.',
   ]
+  const skipRelated = html`<label class="choice"><input type="checkbox" name="relatedTables" value="false"> Do not restore the tables that refer to these. This is faster, but rows that were lost by cascade are not found.</label>`
   return html`<label hidden>Filter ${tables.length.toLocaleString('en')} tables<input id="table-filter" type="search" autocomplete="off"></label>
 <fieldset class="table-list"><legend class="visually-hidden">Tables to restore</legend>!${rows}</fieldset><p class="quiet hint">${hints}</p>
-!${allowsTyping ? typed : ''}<script src="/table-filter.js" defer></script>`
+<details><summary>More options</summary><div class="scope-fields">!${typed}!${isPointInTime ? '' : skipRelated}</div></details><script src="/table-filter.js" defer></script>`
 }

@@ -189,7 +189,7 @@ function renderForm({ source, selected, isPointInTime, partsHint, tables }: Rest
       ? renderScope(
           'tables',
           'Some tables',
-          'You see what is missing, and then copy it back.',
+          'You see which rows, views and keys were lost, also by cascade, and then copy them back.',
           hasMissingTables,
           renderTablePicker(tables, isPointInTime === true),
         )
@@ -230,9 +230,9 @@ const renderScope = (value: string, title: string, explanation: string, isSelect
  */
 export function applyRestoreScope({ scope, ...input }: Record<string, unknown>): Record<string, unknown> {
   if (scope === undefined) return input
-  const { tables, credentials, ...shared } = input
+  const { tables, relatedTables, credentials, ...shared } = input
   if (scope === 'in-place') return { ...shared, target: 'in-place', credentials }
   if (scope !== 'tables') return shared
   if (tables === undefined) throw errors.inputInvalid('No table is selected', { object: 'tables', next: 'go back and select a table' })
-  return { ...shared, parts: undefined, tables }
+  return { ...shared, parts: undefined, tables, ...(relatedTables === false && { relatedTables }) }
 }
