@@ -26,7 +26,7 @@ export function createAuditActivities(services: Services) {
       const { workflowId = '', runId = '' } = Context.current().info.workflowExecution ?? {}
       const catalog = await services.catalog(repository)
       const writer = getLocalAuditWriter()
-      const record = { at: new Date().toISOString(), workflow, workflowId, runId, outcome, report }
+      const record = { at: new Date().toISOString(), workflow, subject: source ?? group, workflowId, runId, outcome, report }
       return { writer, number: await catalog.appendAuditRecord(writer, record) }
     },
   }

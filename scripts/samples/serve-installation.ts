@@ -93,9 +93,9 @@ function createCatalog(installation: SampleInstallation, config: Config, reposit
       audited.map(({ startedAt }, at) => ({ writer: 'backup-1', number: at + 1, storedAt: Date.parse(startedAt) })),
     async readAuditEntry(key: AuditKey) {
       const { type, subject, workflowId, outcome, endedAt } = audited[key.number - 1] as RunListing
-      const report = { source: subject, requestedBy: type === 'backup' ? undefined : 'ana', message: outcome === 'failed' && RUN_ERROR }
+      const report = { requestedBy: type === 'backup' ? undefined : 'ana', message: outcome === 'failed' && RUN_ERROR }
       const scheduledId = `${type}/${subject}/logical-${endedAt}`
-      return { ...key, record: { at: endedAt, workflow: type, workflowId: type === 'backup' ? scheduledId : workflowId, outcome, report } }
+      return { ...key, record: { at: endedAt, workflow: type, subject, workflowId: type === 'backup' ? scheduledId : workflowId, outcome, report } }
     },
   } as unknown as Catalog
 }

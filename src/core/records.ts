@@ -269,6 +269,8 @@ export const auditRecordSchema = defineRecord('audit', {
   at: isoTime,
   /** The workflow type of the recorded run. */
   workflow: z.string(),
+  /** The source or failover group that the run worked on, if any. */
+  subject: z.string().optional(),
   workflowId: z.string(),
   runId: z.string(),
   outcome: z.string(),

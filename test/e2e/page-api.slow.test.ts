@@ -55,7 +55,7 @@ it('the list of runs filters by outcome, type and source, and the audit log show
   const read = async (path: string) => (await fetch(`${page.url}${path}`, { headers: { authorization: `Bearer ${tokens.vi}` } })).text()
   const listRuns = async (query: string) =>
     [...(await read(`/runs?${query}`)).matchAll(/<a href="\/runs\/[^>]+>([^<]+)/g)].map(([, name]) => name)
-  await expect(stack.run('verifyRestore', { source: 'shop', recoveryPoint: '20200101_000000_manual' })).rejects.toThrow()
+  await api('/api/v1/admin/verify-restore', { body: { source: 'shop', recoveryPoint: '20200101_000000_manual' } })
   await expect.poll(() => listRuns('outcome=failed'), { timeout: 60_000 }).toEqual(['Verification of shop'])
   expect(await listRuns('outcome=problem&source=shop')).toEqual(['Verification of shop'])
   expect(await listRuns('outcome=success&type=backup')).toEqual(['Backup of shop'])
@@ -66,7 +66,7 @@ it('the list of runs filters by outcome, type and source, and the audit log show
   ])
     expect(await read(`/runs?${query}`), query).toContain('No runs found')
   expect(await read('/runs')).not.toMatch(/resourceLock|Resource lock/)
-  expect(await read('/audit')).toMatch(/Verification of shop.*Failed.*Valid.*Backup of shop.*Succeeded.*Valid/s)
+  expect(await read('/audit')).toMatch(/Verification of shop.*Failed.*"Who">op<.*Valid.*Backup of shop.*Succeeded.*Valid/s)
 })
 
 describe('an MCP client', () => {

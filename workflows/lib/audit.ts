@@ -1,5 +1,5 @@
 /** Writes the signed audit record of a run. A run whose record cannot be written ends as degraded. */
-import { CancellationScope } from '@temporalio/workflow'
+import { CancellationScope, workflowInfo } from '@temporalio/workflow'
 import type { WorkflowType } from '../../src/contract/inputs.ts'
 import type { VerificationResult } from '../../src/contract/results.ts'
 import type { RunOutcome } from '../../src/contract/search-attributes.ts'
@@ -20,9 +20,12 @@ export interface AuditSubject {
   reason?: string
 }
 
+/** Returns the user who started this run or its parent, if the client recorded one in the memo. */
+export const getStartedBy = (): string | undefined => workflowInfo().memo?.['startedBy'] as string | undefined
+
 /** Writes one audit record, even if the run was cancelled. Returns the error message if that fails, otherwise undefined. */
 export async function writeAuditRecord(run: Run, subject: AuditSubject, outcome: RunOutcome, report: object): Promise<string | undefined> {
-  const { requestedBy, reason, ...identity } = subject
+  const { requestedBy = getStartedBy(), reason, ...identity } = subject
   const nonRetryableErrorTypes = RECOVERY_WORKFLOWS.includes(subject.workflow) ? ['STORE_UNREACHABLE'] : []
   // Limited to two minutes, so that an unreachable store cannot keep a failover open. The run then reports the missing record.
   const activities = controlWith({ scheduleToCloseTimeout: '2m', retry: { ...CONTROL_RETRY, nonRetryableErrorTypes } })

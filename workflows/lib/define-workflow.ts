@@ -10,7 +10,7 @@ import type { WorkflowResult } from '../../src/contract/results.ts'
 import { workflowFailure, getFailureOutcome } from './failure.ts'
 import { type LockOptions, withLocks } from './with-locks.ts'
 import { Run } from './run-state.ts'
-import { withAuditRecord } from './audit.ts'
+import { getStartedBy, withAuditRecord } from './audit.ts'
 
 type WithoutCompletion<R> = R extends RunCompletion ? Omit<R, keyof RunCompletion> : R
 
@@ -65,8 +65,10 @@ async function withOutcome(run: Run, body: () => Promise<object>): Promise<objec
 
 /** Runs a child workflow with the id `<parent id>/<name>` and returns its result. Throws if the child fails. */
 export function runChild<T extends WorkflowType>(type: T, name: string, input: WorkflowInput<T>): Promise<WorkflowResult<T>> {
+  const startedBy = getStartedBy()
   return executeChild<(input: WorkflowInput<T>) => Promise<WorkflowResult<T>>>(type, {
     workflowId: `${workflowInfo().workflowId}/${name}`,
     args: [input],
+    ...(startedBy && { memo: { startedBy } }),
   })
 }

@@ -16,7 +16,7 @@ import type { AuditLink, CachingContext } from './memory-cache.ts'
 import { type CatalogContext, parseSignedRecord, readRecord, signRecord, type CatalogReadContext } from './signed-records.ts'
 
 /** The fields of an audit record that the caller supplies. Appending adds the sequence number, previous digest and signature. */
-export type NewAuditRecord = Pick<AuditRecord, 'at' | 'workflow' | 'workflowId' | 'runId' | 'outcome' | 'report'>
+export type NewAuditRecord = Pick<AuditRecord, 'at' | 'workflow' | 'subject' | 'workflowId' | 'runId' | 'outcome' | 'report'>
 
 const auditHeadSchema = defineRecord('audit-head', {
   writer: z.string(),

@@ -8,7 +8,6 @@ import type { AuditEntry } from '../../repository/catalog/audit-log.ts'
 import { isManualRun } from '../../status/failed-runs.ts'
 import { runName } from '../../temporal/runs/format.ts'
 import type { WebContext } from '../api.ts'
-import { runPagePath } from '../urls.ts'
 import { badge, emptyState, notice, OUTCOME_BADGES, pageHeading, panel, renderTable } from './components.ts'
 import { renderPage, sendHtml } from './layout.ts'
 import { pageNumber, pager, parseQuery, withQuery } from './lists.ts'
@@ -49,27 +48,37 @@ export function addAuditPage(server: FastifyInstance, { config, services }: WebC
 
 const text = z.string().optional().catch(undefined)
 /** The displayed fields of a record's report. Each workflow has its own report, so any field may be absent. */
-const reportSchema = z.object({ source: text, group: text, id: text, requestedBy: text, reason: text, message: text }).catch({})
+const reportSchema = z
+  .object({
+    id: text,
+    requestedBy: text,
+    reason: text,
+    message: text,
+    actions: z.array(z.object({ actor: z.string(), action: z.string(), refused: text })).catch([]),
+  })
+  .catch({ actions: [] })
 
 function renderRow({ writer, number, record, problem }: AuditEntry): string[] {
   const position = html` <small class="quiet">${writer}, record ${number}</small>`
   // The content of an invalid record may be forged, so it is not shown.
   if (!record) return [html`<b>Untrusted record</b><small class="quiet">${problem}</small>`, '', '', '', badge('bad', 'Invalid') + position]
-  const { at, workflow: type, workflowId } = record
-  const { source, group, id, requestedBy, reason, message } = reportSchema.parse(record.report)
+  const { at, workflow: type, subject } = record
+  const { id, requestedBy, reason, message, actions } = reportSchema.parse(record.report)
   const details = [id, reason, message, problem && `Warning: ${problem}`].filter(Boolean).join(' · ')
-  const name = runName({ type, subject: source ?? group ?? workflowId.split('/')[1] })
   const time = new Date(at).toLocaleString('en-GB', { dateStyle: 'medium', timeStyle: 'medium' })
+  const requester = requestedBy ? html`${requestedBy}` : html`<span class="quiet">${isManualRun(record) ? 'not recorded' : 'schedule'}</span>`
+  const decisions = actions.map(({ actor, action, refused }) => html` <small class="quiet">${action}: ${actor}${refused && ' (refused)'}</small>`)
   return [
-    html`<a href="${runPagePath(workflowId)}">${name}</a><small class="quiet">${details}</small>`,
+    // Not a link, because Temporal may have dropped the run, or a later run may have reused its ID.
+    html`<b>${runName({ type, subject })}</b><small class="quiet">${details}</small>`,
     outcomeBadge(record),
     html`<time datetime="${at}">${time}</time>`,
-    requestedBy ? html`${requestedBy}` : html`<span class="quiet">${isManualRun(record) ? 'not recorded' : 'schedule'}</span>`,
+    html`!${requester}!${decisions}`,
     (problem ? badge('bad', 'Chain broken') : badge('good', 'Valid')) + position,
   ]
 }
 
 function outcomeBadge({ outcome }: AuditRecord): string {
   const [, known] = Object.entries(OUTCOME_BADGES).find(([name]) => name === (outcome === 'aborted' ? 'cancelled' : outcome)) ?? []
-  return known ? badge(...known) : badge('neutral', outcome)
+  return known ? badge(...known) : badge('neutral', outcome.charAt(0).toUpperCase() + outcome.slice(1))
 }
