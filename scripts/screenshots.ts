@@ -6,6 +6,7 @@
 import { join } from 'node:path'
 import { chromium } from 'playwright-core'
 import { SAMPLE_INSTALLATIONS } from './samples/installations.ts'
+import { SAMPLE_PAGES } from './samples/run-pages.ts'
 import { serveInstallation } from './samples/serve-installation.ts'
 import { findProgram } from './toolbox/find.ts'
 
@@ -22,6 +23,7 @@ export const VIEWS: Record<keyof typeof SAMPLE_INSTALLATIONS, Record<string, str
     audit: '/audit',
     'not-found': '/sources/nowhere',
     'sign-in': '/sign-in',
+    ...Object.fromEntries(Object.keys(SAMPLE_PAGES).map((view) => [view, `/samples/${view}`])),
   },
   large: {
     'overview-100': '/',

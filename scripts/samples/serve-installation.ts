@@ -7,17 +7,22 @@ import { SEARCH_ATTRIBUTES } from '../../src/contract/search-attributes.ts'
 import { computeRepositoryUsage } from '../../src/core/quota.ts'
 import type { AuditKey } from '../../src/repository/catalog/audit-log.ts'
 import type { Catalog } from '../../src/repository/catalog/catalog.ts'
+import { sendHtml } from '../../src/server/pages/layout.ts'
 import { buildSourceFacts, type Observations } from '../../src/status/overview.ts'
 import type { RunListing } from '../../src/temporal/runs/describe.ts'
 import { openSamplePage, type SamplePage } from '../sample-page.ts'
 import { ago, SAMPLE_NOW, type SampleInstallation } from './installations.ts'
+import { SAMPLE_PAGES } from './run-pages.ts'
 
+/** Creates the server without starting it. It also serves each of {@link SAMPLE_PAGES} at `/samples/NAME`. */
 export async function serveInstallation(installation: SampleInstallation): Promise<SamplePage> {
   const page: SamplePage = await openSamplePage(() => observe(installation, page.config), {
     config: stringify(installation.config, { aliasDuplicateObjects: false }),
     client: async () => createClient(installation),
     catalog: async (repository) => createCatalog(installation, page.config, repository),
   })
+  for (const [view, render] of Object.entries(SAMPLE_PAGES))
+    page.server.get(`/samples/${view}`, async ({ person }, reply) => sendHtml(reply, render({ person, once: new Date().toISOString() })))
   return page
 }
 
@@ -95,7 +100,10 @@ function createCatalog(installation: SampleInstallation, config: Config, reposit
       const { type, subject, workflowId, outcome, endedAt } = audited[key.number - 1] as RunListing
       const report = { requestedBy: type === 'backup' ? undefined : 'ana', message: outcome === 'failed' && RUN_ERROR }
       const scheduledId = `${type}/${subject}/logical-${endedAt}`
-      return { ...key, record: { at: endedAt, workflow: type, subject, workflowId: type === 'backup' ? scheduledId : workflowId, outcome, report } }
+      return {
+        ...key,
+        record: { at: endedAt, workflow: type, subject, workflowId: type === 'backup' ? scheduledId : workflowId, outcome, report },
+      }
     },
   } as unknown as Catalog
 }

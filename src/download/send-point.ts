@@ -90,7 +90,12 @@ async function requireKeys({ source, id, artifacts }: Manifest, options: Artifac
 export async function sendDownload(download: PreparedDownload, openOutput: (fileName: string) => Writable): Promise<void> {
   const { catalog, manifest, readOptions, repository } = download
   const { source, id, requestedBy, address, signal } = download.request
-  const identity = { workflow: 'download', subject: source, workflowId: `download/${source}/${new Date().toISOString()}`, runId: randomUUID() }
+  const identity = {
+    workflow: 'download',
+    subject: source,
+    workflowId: `download/${source}/${new Date().toISOString()}`,
+    runId: randomUUID(),
+  }
   const audit = (outcome: string, failure?: object) => {
     const report = { source, id, repository, requestedBy, address, ...failure }
     return catalog.appendAuditRecord(getLocalAuditWriter(), { ...identity, at: new Date().toISOString(), outcome, report })

@@ -6,8 +6,8 @@ import { z } from 'zod'
 import type { Config } from '../config/schema.ts'
 import { formatBytes } from '../core/format.ts'
 import { omittedNames } from '../core/omissions.ts'
-import type { PointSummary } from '../core/records.ts'
-import type { PreparedDownload, RepositoryOpener } from '../download/send-point.ts'
+import type { Manifest, PointSummary } from '../core/records.ts'
+import type { RepositoryOpener } from '../download/send-point.ts'
 import { describeStream } from './openapi.ts'
 import { actionBar, figureList, linkButton, notice, pageHeading, panel, renderTime } from './pages/components.ts'
 import { renderPage, sendHtml } from './pages/layout.ts'
@@ -63,7 +63,10 @@ async function prepare({ services, config }: DownloadContext, { params, person, 
   return prepareDownload(services, config, { ...params, requestedBy: person.name, address: ip, signal: disconnected.signal })
 }
 
-function downloadPage({ manifest, repository }: PreparedDownload, person: Principal): string {
+type DownloadSummary = Pick<Manifest, 'source' | 'id' | 'createdAt' | 'sizeBytes' | 'omissions'>
+
+/** Renders the page that asks before a download starts. */
+export function downloadPage({ manifest, repository }: { manifest: DownloadSummary; repository?: string }, person: Principal): string {
   const { source, id, createdAt, sizeBytes, omissions = [] } = manifest
   const title = `Download ${id}`
   const figures = figureList([

@@ -6,7 +6,7 @@ import { z } from 'zod'
 import type { Principal } from './roles.ts'
 import { errors, EXIT } from '../core/errors.ts'
 import { toFailure } from '../temporal/runs/convert-failure.ts'
-import { renderNextStep } from './pages/components.ts'
+import { linkButton, pageHeading, panel, renderNextStep } from './pages/components.ts'
 import { renderPage } from './pages/layout.ts'
 
 /** An RFC 9457 problem document, extended with Holdfast's error code and hint. */
@@ -76,7 +76,7 @@ type ProblemStatus = keyof typeof PROBLEM_TITLES
 
 /** Renders an error as an HTML page. */
 export function problemPage({ title, message, next, code }: HttpProblem, person: Principal | undefined): string {
-  const main = html`<h1>${title}</h1><p>${message}</p>!${renderNextStep(next)}
-<p class="quiet">${code}. <a href="/">All sources</a></p>`
+  const details = [html`<p><b>${message}</b></p>`, renderNextStep(next), html`<p class="quiet">${code}</p>`]
+  const main = pageHeading(title) + panel(undefined, [...details, linkButton('All sources', '/')])
   return renderPage({ title, person }, main)
 }

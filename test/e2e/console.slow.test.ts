@@ -32,7 +32,7 @@ it.each(['typical', 'unused', 'starting'] as const)('the views of the %s install
 it('the rows and the filter for 100 sources pass the accessibility checks', async () => {
   const tab = await openTab(SAMPLE_INSTALLATIONS.large)
   await tab.goto('/')
-  await tab.getByLabel('Name, driver or repository').fill('billing')
+  await tab.getByLabel('Search').fill('billing')
   await tab.getByRole('button', { name: 'Filter' }).click()
   await tab.getByRole('link', { name: 'Clear' }).waitFor()
   await expectAccessible(tab)

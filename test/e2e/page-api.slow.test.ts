@@ -6,6 +6,9 @@ import { StdioClientTransport } from '@modelcontextprotocol/client/stdio'
 import { afterAll, beforeAll, describe, expect, it, onTestFinished } from 'vitest'
 import type { WorkflowResult } from '../../src/contract/results.ts'
 import type { PointSummary } from '../../src/core/records.ts'
+import type { CollectorOptions } from '../../src/status/collect.ts'
+import { createCauseLookup } from '../../src/status/failure-causes.ts'
+import type { HealthReason, Overview, SourceOverview } from '../../src/status/health.ts'
 import { expectAccessible, openBrowser, signIn } from '../support/browser.ts'
 import { openPageStack, type PageStack } from '../support/page-stack.ts'
 
@@ -67,6 +70,22 @@ it('the list of runs filters by outcome, type and source, and the audit log show
     expect(await read(`/runs?${query}`), query).toContain('No runs found')
   expect(await read('/runs')).not.toMatch(/resourceLock|Resource lock/)
   expect(await read('/audit')).toMatch(/Verification of shop.*Failed.*"Who">op<.*Valid.*Backup of shop.*Succeeded.*Valid/s)
+})
+
+it('the page of a source shows a hold, and the cause of a failed run is read from Temporal', async () => {
+  const headers = { authorization: `Bearer ${tokens.vi}` }
+  const overview = (await api<Overview>('/api/v1/status')).said
+  const source = overview.sources[0] as SourceOverview
+  const hold = (held: boolean) => stack.run('holdRecoveryPoint', { source: 'shop', recoveryPoint: source.newest ?? '', held, actor: 'ana', reason: 'test' })
+  await hold(true)
+  expect(await (await fetch(`${page.url}/sources/shop`, { headers })).text()).toMatch(/On hold.*Verified/s)
+  await hold(false)
+
+  const { runs } = (await api<Overview>('/api/v1/runs?type=verifyRestore')).said
+  const reasons = runs.map(({ workflowId }) => ({ code: 'runFailed', subject: workflowId, run: workflowId }) as HealthReason)
+  const addCauses = createCauseLookup({ client: async () => stack.client } as Required<CollectorOptions>)
+  const [explained] = await addCauses([{ ...source, reasons }], overview)
+  expect(explained?.reasons.map(({ detail }) => detail)).toEqual([expect.stringContaining('shop has no recovery point'), undefined])
 })
 
 describe('an MCP client', () => {

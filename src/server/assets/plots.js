@@ -40,7 +40,7 @@ function buildOptions(element, { unit, timeZone, series }) {
     cursor: { y: false },
     scales: { y: { range: (_plot, _min, max) => [0, max * 1.1 || 1] } },
     axes: [
-      { ...axis, size: 28, space: 70, values: (_plot, ticks, _axis, _space, step) => ticks.map((tick) => formatTick(tick, step)) },
+      { ...axis, size: 32, gap: 10, space: 70, values: (_plot, ticks, _axis, _space, step) => ticks.map((tick) => formatTick(tick, step)) },
       {
         ...axis,
         size: 60,

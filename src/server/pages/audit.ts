@@ -66,8 +66,12 @@ function renderRow({ writer, number, record, problem }: AuditEntry): string[] {
   const { id, requestedBy, reason, message, actions } = reportSchema.parse(record.report)
   const details = [id, reason, message, problem && `Warning: ${problem}`].filter(Boolean).join(' · ')
   const time = new Date(at).toLocaleString('en-GB', { dateStyle: 'medium', timeStyle: 'medium' })
-  const requester = requestedBy ? html`${requestedBy}` : html`<span class="quiet">${isManualRun(record) ? 'not recorded' : 'schedule'}</span>`
-  const decisions = actions.map(({ actor, action, refused }) => html` <small class="quiet">${action}: ${actor}${refused && ' (refused)'}</small>`)
+  const requester = requestedBy
+    ? html`${requestedBy}`
+    : html`<span class="quiet">${isManualRun(record) ? 'not recorded' : 'schedule'}</span>`
+  const decisions = actions.map(
+    ({ actor, action, refused }) => html` <small class="quiet">${action}: ${actor}${refused && ' (refused)'}</small>`,
+  )
   return [
     // Not a link, because Temporal may have dropped the run, or a later run may have reused its ID.
     html`<b>${runName({ type, subject })}</b><small class="quiet">${details}</small>`,

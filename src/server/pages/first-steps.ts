@@ -34,7 +34,7 @@ export const newSourceBadge = (run: RunListing | undefined): string =>
 const STEPS = [
   {
     title: 'Add a source',
-    text: 'Finds the databases of a server and writes the configuration.',
+    text: 'The configuration has no sources. Add one to holdfast.yaml, or start again in an empty folder.',
     command: 'holdfast init --connection postgres://…',
   },
   {

@@ -54,13 +54,14 @@ export function updateForm({ person }: Pick<FormContext, 'person'>, run: string,
 export interface FieldOptions {
   type?: 'text' | 'password' | 'datetime-local' | 'search'
   value?: string
+  placeholder?: string
   required?: boolean
   hint?: string
 }
 
-export function inputField(name: string, label: string, { type = 'text', required = false, hint, value }: FieldOptions = {}): string {
+export function inputField(name: string, label: string, { type = 'text', required = false, hint, value, placeholder }: FieldOptions = {}): string {
   const attributes = `${type === 'datetime-local' ? ' step="1"' : ''}${required ? ' required' : ''}`
-  const input = html`<label>${label}<input name="${name}" type="${type}"!${value && html` value="${value}"`}!${attributes} autocomplete="off"></label>`
+  const input = html`<label>${label}<input name="${name}" type="${type}"!${value && html` value="${value}"`}!${placeholder && html` placeholder="${placeholder}"`}!${attributes} autocomplete="off"></label>`
   return hint === undefined ? input : html`!${input}<p class="quiet hint">${hint}</p>`
 }
 

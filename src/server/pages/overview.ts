@@ -68,8 +68,8 @@ function overviewPage(data: OverviewPageData, context: FormContext): string {
   const { at, groups, waiting, reasons, health } = overview
   const newSources = findNewSources(overview)
   const steps = firstSteps(overview, newSources)
-  // Reasons that several sources share are shown once, above the sources.
-  const shared = reasons.filter(({ isAboutSource }) => !isAboutSource)
+  // Reasons that several sources share are shown once, above the sources. The first steps explain a lack of sources.
+  const shared = reasons.filter(({ isAboutSource, code }) => !isAboutSource && code !== 'noSources')
   const { title, headline, style } = selectHeadline(overview, newSources)
   const main = html`<div class="page-heading"><div><h1 class="${style}">${headline}</h1>!${renderLocations(data.locations)}</div></div>
 !${waiting.map(renderWaitingRun)}
@@ -123,7 +123,7 @@ function renderFilter(sources: readonly SourceOverview[], filter: SourceFilter, 
   const states = HEALTHS.filter((health) => byHealth.has(health) || health === filter.health).map(
     (health) => [health, `${HEALTH_LABELS[health]} (${byHealth.get(health)?.length ?? 0})`] as const,
   )
-  const search = inputField('q', 'Name, driver or repository', { type: 'search', value: filter.q })
+  const search = inputField('q', 'Search', { type: 'search', value: filter.q, placeholder: 'Name, driver or repository' })
   return filterForm('/', [search, selectField('health', 'State', [['', `All (${sources.length})`], ...states], filter.health)], isFiltered)
 }
 

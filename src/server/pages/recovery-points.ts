@@ -59,11 +59,11 @@ export function pointsPanel(source: SourceOverview, all: readonly LocatedPoint[]
 }
 
 function renderRow(point: LocatedPoint, source: SourceOverview, context: FormContext): string[] {
-  const { id, kind, createdAt, held, sizeBytes, storedBytes, storageClasses = [] } = point
+  const { id, createdAt, held, sizeBytes, storedBytes, storageClasses = [] } = point
   const repositories = point.repositories ?? source.repositories?.slice(0, 1) ?? []
   return [
     html`<b>!${renderTime(createdAt)}</b> !${held ? badge('info', 'On hold') : ''}<small class="quiet">${id}</small>`,
-    kind === 'pre_restore' ? html`!${badge('warn', KIND_LABELS[kind])} <small class="quiet">of replaced data</small>` : KIND_LABELS[kind],
+    renderKind(point),
     html`${formatBytes(sizeBytes)} <small class="quiet">${formatBytes(storedBytes)} stored</small>`,
     verificationBadge(point),
     renderOmissions(point),
@@ -72,7 +72,12 @@ function renderRow(point: LocatedPoint, source: SourceOverview, context: FormCon
   ]
 }
 
-function verificationBadge({ verified, verification }: LocatedPoint): string {
+/** Renders the kind of a recovery point. A safety backup stands out, because it holds the data that a restore replaced. */
+export const renderKind = ({ kind }: LocatedPoint): string =>
+  kind === 'pre_restore' ? html`!${badge('warn', KIND_LABELS[kind])} <small class="quiet">of replaced data</small>` : KIND_LABELS[kind]
+
+/** Renders the verification state of a recovery point. Only a test restore counts as verified. */
+export function verificationBadge({ verified, verification }: LocatedPoint): string {
   if (verified) return badge('good', 'Verified')
   if (verification?.ok === false) return badge('bad', 'Failed')
   return badge('neutral', verification ? 'Checked, not restored' : 'Not verified')

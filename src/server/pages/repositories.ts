@@ -3,7 +3,7 @@ import type { FastifyInstance } from 'fastify'
 import { html } from 'ghtml'
 import { listReplicaTargets } from '../../config/lookup.ts'
 import type { Config, RepositoryConfig } from '../../config/schema.ts'
-import { formatBytes, formatConfigSize, formatDuration, plural } from '../../core/format.ts'
+import { formatBytes, formatDuration, plural } from '../../core/format.ts'
 import type { RepositoryUsage } from '../../core/quota.ts'
 import type { Overview } from '../../status/health.ts'
 import type { ReplicaStatus } from '../../status/replica-health.ts'
@@ -76,7 +76,7 @@ function repositoryCard(name: string, settings: RepositoryConfig, overview: Over
 function usageBar({ usedBytes, warnBytes, maxBytes }: RepositoryUsage): string {
   const limit = maxBytes ?? warnBytes
   if (!limit) return ''
-  const label = `${maxBytes ? 'Limit' : 'Warning limit'}: ${formatConfigSize(limit)}`
+  const label = `${maxBytes ? 'Limit' : 'Warning limit'}: ${formatBytes(limit)}`
   return progressBar(label, Math.min(1, usedBytes / limit), `${Math.round((100 * usedBytes) / limit)}% used`)
 }
 
@@ -109,6 +109,6 @@ function replicaTable(repository: string, { sources, at }: Overview): string {
 function replicaInstructions(source: string): string {
   const yaml = `repositories:\n  offsite: { type: s3, bucket: my-backups }\nsources:\n  ${source}:\n    replicas: [offsite]`
   const body = html`<p>Add an S3 bucket or a folder on an SSH host to holdfast.yaml, and list it as a replica of each source:</p><pre>${yaml}</pre>
-<p>Then run !${commandSnippet('holdfast repository init offsite')}. Each new backup is then replicated.</p>`
+<p>Run !${commandSnippet('holdfast repository init offsite')}. Each new backup is then replicated.</p>`
   return html`<div id="replica">!${panel('Add a replica on another machine', body)}</div>`
 }

@@ -7,25 +7,15 @@ import { errors, messageOf } from '../../core/errors.ts'
 import { formatBytes, formatDuration, formatLocalTime, getLocalTimeZone, plural } from '../../core/format.ts'
 import type { RecoveryWindows } from '../../core/pitr-plan.ts'
 import type { PointSummary } from '../../core/records.ts'
-import { choosePoint, describePointKind, findVerifiedAlternative, newestFirst, type PointSelection } from '../../core/select-point.ts'
+import { choosePoint, findVerifiedAlternative, newestFirst, type PointSelection } from '../../core/select-point.ts'
 import { chooseForRestore } from '../../core/shrink.ts'
 import { listRecoveryPoints } from '../../status/list-points.ts'
 import type { WebContext } from '../api.ts'
 import { hasRole, roleToStart } from '../roles.ts'
-import {
-  badge,
-  commandSnippet,
-  emptyState,
-  figureList,
-  linkButton,
-  notice,
-  pageHeading,
-  panel,
-  renderTable,
-  renderTime,
-} from './components.ts'
+import { commandSnippet, emptyState, figureList, linkButton, notice, pageHeading, panel, renderTable, renderTime } from './components.ts'
 import { credentialsField, type FormContext, inputField, startForm } from './forms.ts'
 import { renderPage, sendHtml } from './layout.ts'
+import { renderKind, verificationBadge } from './recovery-points.ts'
 import { readTableChoices, renderTablePicker, type TableChoices } from './restore-tables.ts'
 
 /** The data that the restore page shows. */
@@ -107,7 +97,7 @@ function renderPointChoice(data: RestorePageData, now: number): string {
     .map((other) => [
       link(other.id, renderTime(other.createdAt)),
       renderKind(other),
-      renderVerification(other),
+      verificationBadge(other),
       formatBytes(other.sizeBytes),
     ])
   const others = html`<details!${point ? '' : ' open'}><summary>Choose another recovery point</summary>
@@ -119,7 +109,7 @@ function renderPointChoice(data: RestorePageData, now: number): string {
   const figures = figureList([
     ['Taken', html`!${renderTime(point.createdAt)} <span class="quiet">${age} ago</span>`],
     ['Kind', renderKind(point)],
-    ['Verification', renderVerification(point)],
+    ['Verification', verificationBadge(point)],
     ['Size', formatBytes(point.sizeBytes)],
     ['ID', html`<code>${point.id}</code>`],
   ])
@@ -133,14 +123,6 @@ function renderPointChoice(data: RestorePageData, now: number): string {
     verifiedNote ? notice('info', undefined, verifiedNote) : '',
     points.length > 1 ? others : '',
   ])
-}
-
-const renderKind = ({ kind }: PointSummary): string =>
-  kind === 'pre_restore' ? badge('warn', describePointKind(kind)) : html`${describePointKind(kind)}`
-
-function renderVerification({ verified, verification }: PointSummary): string {
-  if (verified) return badge('good', 'Verified')
-  return verification?.ok === false ? badge('bad', 'Failed') : badge('neutral', 'Not verified')
 }
 
 function renderWindows(data: RestorePageData, now: number): string {

@@ -21,17 +21,20 @@ import { toKebabCase, runPagePath } from '../urls.ts'
 
 /** Registers the routes that render pages. */
 export function addPageRoutes(server: FastifyInstance, context: WebContext): void {
-  for (const add of [addOverviewPage, addSourcePage, addGroupPages, addRunsPage, addRepositoriesPage, addAuditPage]) add(server, context)
-  for (const add of [addRunPageRoutes, addRestorePage, addInstancesPage]) add(server, context)
-
+  addOverviewPage(server, context)
+  addSourcePage(server, context)
+  addRestorePage(server, context)
+  addGroupPages(server, context)
+  addRunsPage(server, context)
+  addRunPageRoutes(server, context)
+  addInstancesPage(server, context)
+  addRepositoriesPage(server, context)
+  addAuditPage(server, context)
   server.setNotFoundHandler(async ({ url }) => {
-    throw notFoundError('page', url)
+    throw errors.notFound(`There is no page ${url}`, { object: url, next: 'choose one on the start page' })
   })
   addEventsRoute(server, context.state)
 }
-
-const notFoundError = (kind: string, name: string) =>
-  errors.notFound(`There is no ${kind} ${name}`, { object: name, next: 'choose one on the start page' })
 
 /** A field that a form sends several times, such as a group of checkboxes, is a list. */
 type FormFields = Record<string, string | string[]>

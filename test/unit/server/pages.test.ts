@@ -45,7 +45,7 @@ describe('the restore page', () => {
     const newer = { ...point, id: 'newer', createdAt: '2026-03-10T10:00:00Z', verified: false }
     const safety = { ...point, id: 'safety', kind: 'pre_restore', createdAt: '2026-03-10T11:00:00Z' } as const
     const page = restorePage({ source: 'shop', points: [safety, newer, point], selected: { id: 'newer', warnings: [] } }, act)
-    expect(page).toContain('safety backup of replaced data')
+    expect(page).toMatch(/Safety backup<.*?>of replaced data/)
     expect(page).toContain(`The newest verified one is from <a href="/sources/shop/restore?point=${point.id}">`)
   })
 

@@ -1,0 +1,120 @@
+/** Renders the views that need a worker or a live database, from sample data. Their times are relative to the clock, as on a real page. */
+import type { PendingDecision } from '../../src/contract/decisions.ts'
+import type { RestoreReport } from '../../src/contract/results.ts'
+import type { RunView, StepView } from '../../src/contract/updates-and-signals.ts'
+import { downloadPage } from '../../src/server/download.ts'
+import type { FormContext } from '../../src/server/pages/forms.ts'
+import { instancesPage } from '../../src/server/pages/instances.ts'
+import { restorePage } from '../../src/server/pages/restore.ts'
+import { runPage } from '../../src/server/pages/run.ts'
+import type { RunDescription } from '../../src/temporal/runs/describe.ts'
+import { ago, SAMPLE_INSTALLATIONS, SAMPLE_NOW } from './installations.ts'
+
+const secondsAgo = (seconds: number) => new Date(Date.now() - seconds * 1000).toISOString()
+const points = SAMPLE_INSTALLATIONS.typical.points.filter(({ source }) => source === 'orders')
+const POINT = '20260310_091600_scheduled'
+const INSTANCE = {
+  source: 'orders',
+  instance: 'restore-0a1b2c3d4e5f',
+  connect: 'psql "host=/var/tmp/holdfast/restore-0a1b2c3d4e5f dbname=orders"',
+}
+
+const step = (name: string, status: StepView['status'], start: number, seconds?: number): StepView => ({
+  name,
+  status,
+  startedAt: secondsAgo(200 - start),
+  seconds,
+})
+
+function renderRun(context: FormContext, run: Partial<RunDescription>, view: Partial<RunView>): string {
+  const identity = { workflowId: 'restore/orders/2026-03-10T09:26:40Z', type: 'restore', status: 'RUNNING', startedAt: secondsAgo(200) }
+  const origin = { startedBy: 'bo', reason: 'INC-4711: a migration deleted invoices' }
+  const fullView: RunView = { phase: 'restore', steps: [], paused: false, log: [], isIrreversible: false, ...view }
+  return runPage({ ...identity, input: { source: 'orders' }, origin, ...run, view: fullView }, context)
+}
+
+function decision(kind: PendingDecision['kind'], preview: Omit<PendingDecision['preview'], 'number' | 'computedAt'>): PendingDecision {
+  const times = { expiresAt: secondsAgo(-3400), refreshedAt: secondsAgo(0) }
+  return { kind, requestedBy: 'bo', reason: 'INC-4711', ...times, preview: { ...preview, number: 1, computedAt: secondsAgo(0) } }
+}
+
+const RESTORE_PREVIEW = {
+  action: `Replace the database orders on db1 with the recovery point ${POINT}`,
+  loss: ['All changes of the last 14 min.'],
+  notes: ['A safety backup is taken first.'],
+  fingerprint: '7412930571823645101/orders',
+}
+const FAILOVER_PREVIEW = {
+  action: 'Unplanned failover of shop from east to west',
+  loss: ['At most 0.4 s of writes.'],
+  details: ['Fence east', 'Promote west', 'Point db.example.com to west'],
+}
+const FAILURE = {
+  code: 'SOURCE_UNREACHABLE',
+  message: 'Cannot connect to db1:5432: the connection was refused',
+  next: 'holdfast doctor --only sources',
+  object: 'orders',
+  exitCode: 8,
+} as const
+const RESTORED_TABLES: RestoreReport = {
+  ...INSTANCE,
+  id: POINT,
+  target: 'new-instance',
+  database: 'orders',
+  bytes: 4e8,
+  expiresAt: secondsAgo(-86_400),
+  tables: [
+    { name: 'public.invoices', rows: 18_204, copyBack: '', changes: ['100 rows are missing, and would be inserted'] },
+    { name: 'public.invoice_lines', rows: 54_612, copyBack: '', changes: ['300 rows are missing, and would be inserted'], isRelated: true },
+  ],
+}
+const TABLES = ['invoices', 'customers', 'invoice_lines', 'products'].map((name, at) => ({
+  name: `public.${name}`,
+  rows: 18_204 * (at + 1),
+  isMissing: at === 0,
+}))
+const WINDOW = { timeline: 1, from: { lsn: '0/1', time: ago(7 * 24 * 60), label: POINT }, to: { lsn: '0/2', time: ago(1), wal: '' } }
+
+const atSampleTime = (context: FormContext): FormContext => ({ ...context, once: new Date(SAMPLE_NOW).toISOString() })
+const RESTORE_FORM = { source: 'orders', points, selected: { id: POINT, warnings: [] }, tables: { tables: TABLES, isCompared: true } }
+
+/** The function that renders each view, by name. */
+export const SAMPLE_PAGES: Record<string, (context: FormContext) => string> = {
+  'run-running': (context) =>
+    renderRun(
+      context,
+      { progress: [{ bytes: 19e9, totalBytes: 48e9, secondsLeft: 210 }] },
+      { steps: [step('checkRestore', 'done', 0, 2), step('verifyPoint', 'done', 2, 58), step('stageRestore', 'running', 60)] },
+    ),
+  'run-failed': (context) =>
+    renderRun(
+      context,
+      { type: 'backup', status: 'FAILED', endedAt: secondsAgo(169), failure: FAILURE },
+      { steps: [step('preflight', 'failed', 0, 31)] },
+    ),
+  'run-confirmation': (context) =>
+    renderRun(context, {}, { decision: decision('confirmation', RESTORE_PREVIEW), steps: [step('preview', 'done', 0, 2)] }),
+  'run-approval': (context) =>
+    renderRun(
+      context,
+      { type: 'failover', input: { group: 'shop' } },
+      { decision: decision('approval', FAILOVER_PREVIEW), plan: { hash: 'ab12', text: [], approvals: [], requiredApprovals: 1 } },
+    ),
+  'run-tables': (context) =>
+    renderRun(
+      context,
+      { status: 'COMPLETED', endedAt: secondsAgo(150), result: RESTORED_TABLES },
+      { steps: [step('stageRestore', 'done', 0, 50)] },
+    ),
+  restore: (context) => restorePage(RESTORE_FORM, atSampleTime(context)),
+  'restore-time': (context) =>
+    restorePage({ ...RESTORE_FORM, isPointInTime: true, windows: { windows: [WINDOW], gaps: [] } }, atSampleTime(context)),
+  instances(context) {
+    const shared = { ...INSTANCE, recoveryPoint: POINT, owner: 'bo', createdAt: ago(5) }
+    const kept = { ...shared, instance: 'restore-9f8e7d6c5b4a', state: 'in use', keptBecause: 'ana asked to keep it' } as const
+    return instancesPage({ instances: [{ ...shared, state: 'running', expiresAt: ago(-1435) }, kept], problems: [] }, atSampleTime(context))
+  },
+  download: ({ person }) =>
+    downloadPage({ manifest: { source: 'orders', id: POINT, createdAt: ago(14), sizeBytes: 48e9 }, repository: 'main' }, person),
+  'instances-empty': (context) => instancesPage({ instances: [], problems: [] }, context),
+}
