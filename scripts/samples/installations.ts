@@ -12,7 +12,7 @@ export const ago = (minutes: number): string => new Date(SAMPLE_NOW - minutes * 
 export interface SampleInstallation {
   /** Top-level sections of holdfast.yaml. */
   config: object
-  /** The recovery points of all sources. Those of one source are sorted newest first. */
+  /** The recovery points of all sources. Within a source, they are sorted newest first. */
   points: PointSummary[]
   /** Newest first. */
   runs: RunListing[]

@@ -84,7 +84,13 @@ export const SAMPLE_PAGES: Record<string, (context: FormContext) => string> = {
     renderRun(
       context,
       { progress: [{ bytes: 19e9, totalBytes: 48e9, secondsLeft: 210 }] },
-      { steps: [step('checkRestore', 'done', 0, 2), step('verifyPoint', 'done', 2, 58), step('stageRestore', 'running', 60)] },
+      {
+        steps: [
+          step('check the request', 'done', 0, 2),
+          step('check the stored objects', 'done', 2, 58),
+          step('restore the data', 'running', 60),
+        ],
+      },
     ),
   'run-failed': (context) =>
     renderRun(
@@ -104,7 +110,7 @@ export const SAMPLE_PAGES: Record<string, (context: FormContext) => string> = {
     renderRun(
       context,
       { status: 'COMPLETED', endedAt: secondsAgo(150), result: RESTORED_TABLES },
-      { steps: [step('stageRestore', 'done', 0, 50)] },
+      { steps: [step('restore the data', 'done', 0, 50)] },
     ),
   restore: (context) => restorePage(RESTORE_FORM, atSampleTime(context)),
   'restore-time': (context) =>

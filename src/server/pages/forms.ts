@@ -59,7 +59,11 @@ export interface FieldOptions {
   hint?: string
 }
 
-export function inputField(name: string, label: string, { type = 'text', required = false, hint, value, placeholder }: FieldOptions = {}): string {
+export function inputField(
+  name: string,
+  label: string,
+  { type = 'text', required = false, hint, value, placeholder }: FieldOptions = {},
+): string {
   const attributes = `${type === 'datetime-local' ? ' step="1"' : ''}${required ? ' required' : ''}`
   const input = html`<label>${label}<input name="${name}" type="${type}"!${value && html` value="${value}"`}!${placeholder && html` placeholder="${placeholder}"`}!${attributes} autocomplete="off"></label>`
   return hint === undefined ? input : html`!${input}<p class="quiet hint">${hint}</p>`
