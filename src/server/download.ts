@@ -12,6 +12,7 @@ import { describeStream } from './openapi.ts'
 import { actionBar, figureList, linkButton, notice, pageHeading, panel, renderTime } from './pages/components.ts'
 import { renderPage, sendHtml } from './pages/layout.ts'
 import { hasRole, type Principal } from './roles.ts'
+import { sourcePagePath } from './urls.ts'
 
 type DownloadContext = { config: Config; services: RepositoryOpener }
 
@@ -75,13 +76,13 @@ export function downloadPage({ manifest, repository }: { manifest: DownloadSumma
     ['Repository', html`${repository}`],
   ])
   const omitted = omissions.map((omission) => html`<p>${omittedNames(omission)} <span class="quiet">(${omission.reason})</span></p>`)
-  const main = html`!${pageHeading(title, { parent: [source, `/sources/${source}`] })}
+  const main = html`!${pageHeading(title, { parent: [source, sourcePagePath(source)] })}
 !${notice('warn', 'The download is not encrypted', html`<p>Anyone who gets the file can read all data in this backup. The audit log records the download under your name.</p>`)}
 !${omitted.length > 0 ? notice('neutral', 'Not in this backup', omitted) : ''}
 !${panel(undefined, [
     figures,
     html`<p>You get one ZIP file. Its <code>RESTORE.txt</code> explains how to load the data without Holdfast. If the backup turns out to be damaged, the download fails, and the audit log has the cause.</p>`,
-    html`<form method="post">!${actionBar([html`<button>Download ZIP file</button>`, linkButton('Back', `/sources/${source}`)])}</form>`,
+    html`<form method="post">!${actionBar([html`<button>Download ZIP file</button>`, linkButton('Back', sourcePagePath(source))])}</form>`,
   ])}`
   return renderPage({ title, section: 'sources', person }, main)
 }

@@ -1,24 +1,29 @@
 /** Tests the HTTP API, MCP and the accessibility of the web UI, with a real PostgreSQL, Temporal server and worker. */
 import { readFile } from 'node:fs/promises'
+import { dirname, join } from 'node:path'
 import { fileURLToPath } from 'node:url'
 import { Client as Agent, StreamableHTTPClientTransport } from '@modelcontextprotocol/client'
 import { StdioClientTransport } from '@modelcontextprotocol/client/stdio'
 import { afterAll, beforeAll, describe, expect, it, onTestFinished } from 'vitest'
+import { createCluster } from '../../scripts/toolbox/postgres.ts'
 import type { WorkflowResult } from '../../src/contract/results.ts'
-import type { PointSummary } from '../../src/core/records.ts'
 import type { CollectorOptions } from '../../src/status/collect.ts'
 import { createCauseLookup } from '../../src/status/failure-causes.ts'
 import type { HealthReason, Overview, SourceOverview } from '../../src/status/health.ts'
+import type { Manifest, PointSummary } from '../../src/core/records.ts'
+import { parseConnection } from '../../src/postgres/conninfo.ts'
+import { run } from '../../src/process/run.ts'
 import { expectAccessible, openBrowser, signIn } from '../support/browser.ts'
 import { openPageStack, type PageStack } from '../support/page-stack.ts'
 
+let cluster: PageStack['cluster']
 let stack: PageStack['stack']
 let page: PageStack['page']
 let tokens: PageStack['tokens']
 let close: PageStack['close']
 
 beforeAll(async () => {
-  ;({ stack, page, tokens, close } = await openPageStack())
+  ;({ cluster, stack, page, tokens, close } = await openPageStack())
   await stack.run('backup', { source: 'shop', verify: 'full' })
 })
 afterAll(() => close?.())
@@ -178,4 +183,30 @@ describe('the HTTP API', () => {
     expect(text).toMatch(/^event: progress\n/)
     expect(text).toMatch(/event: end\ndata: .*"ok":true.*\n\n$/)
   })
+})
+
+it('an admin downloads a dump of several objects in the browser, and its instructions restore it with stock tools', async () => {
+  await cluster.query('create table big as select i, repeat(md5(i::text), 4) as text from generate_series(1, 60000) i', 'shop')
+  const { id } = await stack.run('backup', { source: 'shop' })
+  const { manifest } = (await api<{ manifest: Manifest }>(`/api/v1/admin/backups/shop/${id}`)).said
+  expect(manifest.artifacts.filter(({ role }) => role === 'archive-data').length).toBeGreaterThan(1)
+
+  const [browser, target] = await Promise.all([openBrowser(), createCluster()])
+  onTestFinished(async () => void (await Promise.all([browser.close(), target.destroy()])))
+  const ana = await signIn(browser, page.url, tokens.admin)
+  await ana.goto('/sources/shop')
+  await ana.getByRole('link', { name: 'Download' }).first().click()
+  await ana.getByRole('heading', { name: `Download ${id}` }).waitFor()
+  await expectAccessible(ana)
+  const [download] = await Promise.all([ana.waitForEvent('download'), ana.getByRole('button', { name: 'Download ZIP file' }).click()])
+  const dir = dirname(stack.configFile)
+  await run({ program: 'python3', args: ['-m', 'zipfile', '-e', await download.path(), dir] })
+
+  const { host = '', port = '', user = '', password = '' } = parseConnection(target.connection('postgres'))
+  const env = { PGHOST: host, PGPORT: port, PGUSER: user, PGPASSWORD: password, PATH: `${target.binDir}:${process.env['PATH']}` }
+  await run({ program: 'sh', args: ['-e', 'RESTORE.txt'], cwd: join(dir, `shop-${id}`), env })
+  const digest = "select count(*), md5(string_agg(text, '' order by i)), (select count(*) from orders) as orders from big"
+  expect(await target.query(digest, 'shop')).toEqual(await cluster.query(digest, 'shop'))
+  await ana.goto('/audit')
+  expect(await ana.getByRole('row', { name: /Download of shop.* ana /i }).count()).toBe(2)
 })

@@ -12,7 +12,7 @@ import { openSourceStack } from './source-stack.ts'
 
 export type PageStack = Awaited<ReturnType<typeof openPageStack>>
 
-/** The source has a table `orders` with 1,000 rows. `tokens` has a viewer (`vi`), an operator (`op`) and an agent (`bot`). */
+/** The source has a table `orders` with 1,000 rows. `tokens` has a viewer (`vi`), an operator (`op`), an admin and an agent (`bot`). */
 export async function openPageStack() {
   const cluster = await createCluster({ dbname: 'shop' })
   await cluster.query('create table orders as select i as id, md5(i::text) as note from generate_series(1, 1000) i', 'shop')
@@ -35,6 +35,7 @@ export async function openPageStack() {
   const tokens = {
     vi: await createToken(tokensFile, { name: 'vi', role: 'viewer' }),
     op: await createToken(tokensFile, { name: 'op', role: 'operator' }),
+    admin: await createToken(tokensFile, { name: 'ana', role: 'admin' }),
     bot: await createToken(tokensFile, { name: 'bot', role: 'operator', agent: true }),
   }
   await reconcileSchedules(stack.client, config, { dryRun: false })

@@ -70,6 +70,19 @@ test('rejects and logs self-approval, approval of another plan and duplicate app
   })
 })
 
+test('does not count a renamed OIDC account as a second person', async () => {
+  await stage.play(failoverGroupFakes({ approvals: { count: 2, withinMs: 60_000 } }), async () => {
+    const handle = await start({ ...INPUT, requestedBy: 'ana (oidc:a1)' })
+    const approveAs = (actor: string) => handle.executeUpdate(approve, { args: [{ actor, ...APPROVAL }] })
+    await atApproval(handle)
+    expect(await rejectionMessage(approveAs('anna (oidc:a1)'))).toContain('another person must approve it')
+    await approveAs('bo (oidc:b2)')
+    expect(await rejectionMessage(approveAs('bob (oidc:b2)'))).toContain('has already approved')
+    await approveAs('cy')
+    expect(await handle.result()).toMatchObject({ approvals: ['bo (oidc:b2)', 'cy'] })
+  })
+})
+
 test('rejects an approval after the deadline, while the run waits for an operator', async () => {
   await stage.play(failoverGroupFakes({ approvals: { count: 1, withinMs: 1 } }), async () => {
     const handle = await start()
