@@ -1,11 +1,13 @@
-/** The workflow that sends notifications about incidents. A schedule starts it every minute. */
-import { workflowInfo } from '@temporalio/workflow'
+/** The workflow that sends notifications about incidents. A schedule starts it every minute, unless it is still running. */
+import { sleep, workflowInfo } from '@temporalio/workflow'
 import type { BackupPing, DeliveryFailure, NotificationMessage, NotifyState } from '../src/contract/notify.ts'
+import { parseDurationSeconds } from '../src/core/format.ts'
 import { control, controlWith } from './lib/activity-options.ts'
 import { defineWorkflow } from './lib/define-workflow.ts'
 import { tolerate } from './lib/failure.ts'
+import type { Run } from './lib/run-state.ts'
 
-/** The activities that deliver messages and pings. Their timeouts keep a run under a minute. The next run retries undelivered messages. */
+/** The activities that deliver messages and pings. Their timeouts keep a check under a minute. The next run retries undelivered messages. */
 const { sendMessage, ping } = controlWith({
   startToCloseTimeout: '15s',
   scheduleToCloseTimeout: '40s',
@@ -17,25 +19,44 @@ const { sendMessage, ping } = controlWith({
  */
 const SEND_BUDGET_MS = 30_000
 
-/** Sends the notifications and monitoring pings that are due. Returns the notification state, which the next run reads. */
+/**
+ * Sends the notifications and monitoring pings that are due. Returns the notification state, which the next run reads.
+ *
+ * While there is nothing to send, the run repeats its check for `repeatFor`, so that quiet minutes do not fill Temporal's list of runs. It
+ * ends as soon as it has sent something, because only the result of a completed run prevents duplicate messages.
+ */
 export const notify = defineWorkflow('notify', {
   kind: 'notify',
   isAudited: false,
-  async execute(_, run) {
-    const { state, messages, pings, heartbeat } = await control.detectIncidents((workflowInfo().lastResult as NotifyState) ?? null)
-    const channels = [...Map.groupBy(messages, ({ channel }) => channel).values()]
-    const deliveries = [...channels.map((queue) => sendToChannel(state, queue)), ...pings.map((due) => sendSourcePing(state, due))]
-    const deliveryFailures = (await Promise.all(deliveries)).flat()
-    for (const { to, title, error } of deliveryFailures) run.setStep(`${to}: ${title}`, 'failed', error)
-    if (heartbeat) {
-      // The heartbeat reports undelivered messages, so that an external monitor notices when notifications fail.
-      const signal = deliveryFailures.length > 0 ? 'fail' : 'success'
-      deliveryFailures.push(...(await tryDelivery('heartbeat', signal, () => ping({ signal }, `heartbeat: ${signal}`))))
+  async execute({ repeatFor, interval }, run) {
+    const intervalMs = parseDurationSeconds(interval) * 1000
+    const end = Date.now() + parseDurationSeconds(repeatFor) * 1000
+    let due = Date.now() + intervalMs
+    let last = await checkAndSend(run, (workflowInfo().lastResult as NotifyState) ?? null)
+    while (last.isQuiet && due < end) {
+      await sleep(Math.max(1, due - Date.now()))
+      due = Date.now() + intervalMs
+      // After a failed check, the run returns the previous state. If the problem persists, the next run fails.
+      last = await checkAndSend(run, last.state).catch(tolerate(() => ({ ...last, isQuiet: false })))
     }
-    run.degradeIf(deliveryFailures.length > 0)
-    return { ...state, deliveryFailures, outcome: run.outcome }
+    return { ...last.state, outcome: run.outcome }
   },
 })
+
+async function checkAndSend(run: Run, before: NotifyState | null): Promise<{ state: NotifyState; isQuiet: boolean }> {
+  const { state, messages, pings, heartbeat } = await control.detectIncidents(before)
+  const channels = [...Map.groupBy(messages, ({ channel }) => channel).values()]
+  const deliveries = [...channels.map((queue) => sendToChannel(state, queue)), ...pings.map((due) => sendSourcePing(state, due))]
+  const deliveryFailures = (await Promise.all(deliveries)).flat()
+  for (const { to, title, error } of deliveryFailures) run.setStep(`${to}: ${title}`, 'failed', error)
+  if (heartbeat) {
+    // The heartbeat reports undelivered messages, so that an external monitor notices when notifications fail.
+    const signal = deliveryFailures.length > 0 ? 'fail' : 'success'
+    deliveryFailures.push(...(await tryDelivery('heartbeat', signal, () => ping({ signal }, `heartbeat: ${signal}`))))
+  }
+  run.degradeIf(deliveryFailures.length > 0)
+  return { state: { ...state, deliveryFailures }, isQuiet: messages.length + pings.length + deliveryFailures.length === 0 }
+}
 
 /** Sends the messages of one channel in order, because later messages refer to earlier ones. Stops if the channel does not respond. */
 async function sendToChannel(watch: NotifyState, messages: readonly NotificationMessage[]): Promise<DeliveryFailure[]> {

@@ -31,6 +31,7 @@ const confirmable = {
   reason: reason.optional().describe('why the run is started; shown to the person who confirms it, and stored in the audit log'),
   confirmWithinSeconds: z.number().int().min(1).max(86_400).default(3600).describe('how long the run waits for a confirmation'),
 }
+const shortDuration = z.string().regex(/^\d{1,2}[sm]$/, 'write up to 99 seconds or minutes, like 15m')
 const schemaVersion = z.union([z.string().min(1), z.number()])
 
 const TIME = 'write a time with its offset, like 2026-01-15T12:00:00+01:00'
@@ -325,7 +326,14 @@ export const WORKFLOWS = {
     schema: z.strictObject({ source: source.optional() }),
     example: { source: 'orders' },
   },
-  notify: { description: 'Send notifications about new, changed and resolved incidents', schema: z.strictObject({}), example: {} },
+  notify: {
+    description: 'Send notifications about new, changed and resolved incidents',
+    schema: z.strictObject({
+      repeatFor: shortDuration.default('0s').describe('how long to repeat the check while there is nothing to send'),
+      interval: shortDuration.default('1m').describe('the time between two checks'),
+    }),
+    example: {},
+  },
   walSwitch: {
     description: 'End the current WAL segment, so that an idle database is archived too',
     schema: z.strictObject({ source }),

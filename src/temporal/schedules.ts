@@ -53,6 +53,8 @@ const READINESS_CALENDAR = 'every 30m'
 const DUE_CHECK_CALENDAR = 'every 1m'
 /** How often incidents are evaluated and notifications are sent. */
 const NOTIFY_CALENDAR = 'every 1m'
+/** How long one quiet `notify` run repeats its check. Must be shorter than the hour after which a schedule counts as blocked. */
+const NOTIFY_RUN_LENGTH = '30m'
 
 interface ScheduleDraft extends Pick<DesiredSchedule, 'workflowType' | 'input'> {
   /** The name of the source, set or failover group that the schedule belongs to, or the name of a global schedule. */
@@ -78,7 +80,7 @@ function* draftSchedules({ sources, sets, failoverGroups, encryption, notificati
 
   const hasPings = notifications.heartbeat !== undefined || Object.values(sources).some(({ ping }) => ping !== undefined)
   if (hasPings || Object.keys(notifications.channels).length > 0)
-    yield { subject: 'incidents', workflowType: 'notify', input: {}, calendar: NOTIFY_CALENDAR }
+    yield { subject: 'incidents', workflowType: 'notify', input: { repeatFor: NOTIFY_RUN_LENGTH }, calendar: NOTIFY_CALENDAR }
 }
 
 function* draftSourceSchedules(source: string, config: SourceConfig): Generator<ScheduleDraft> {

@@ -73,11 +73,12 @@ function activitiesOf(config: Config): Fakes {
   return withFailureConversion(createNotifyActivities(services) as unknown as Fakes)
 }
 
-/** Creates the schedule like `holdfast apply`, and pauses it so that it runs only when triggered. */
+/** Creates the schedule like `holdfast apply`, and pauses it so that it runs only when triggered. Each run checks once. */
 async function schedule(config: Config): Promise<ScheduleHandle> {
   expect(await reconcileSchedules(stage.client, config, { dryRun: false })).toMatchObject({ create: [ID] })
   const handle = stage.client.schedule.getHandle(ID)
   await handle.pause()
+  await handle.update((previous) => ({ ...previous, action: { ...previous.action, args: [{}] } }))
   return handle
 }
 
@@ -120,6 +121,20 @@ test('notifies each channel once when an incident opens and once when it resolve
     for (let looks = 0; looks < 2; looks++) await runOnce(handle)
     expect(posts()).toEqual([NEVER, `Resolved: ${NEVER}`])
     expect(mail.mails.map((one) => headerOf(one, 'Subject'))).toEqual([NEVER, `Re: ${NEVER}`])
+  })
+})
+
+test('one run repeats its check while there is nothing to send, and ends after a message', async () => {
+  const config = configOf()
+  await stage.play(activitiesOf(config), async () => {
+    await runOnce(await schedule(config))
+    stage.ran.length = 0
+    const args = [{ repeatFor: '30m', interval: '1s' }]
+    const run = await stage.client.workflow.start('notify', { taskQueue: 'holdfast', workflowId: 'repeating', args })
+    await until(() => stage.ran.filter((name) => name === 'detectIncidents').length >= 2, { ...WAIT, label: 'a second check' })
+    await backUp()
+    expect(await run.result()).toMatchObject({ outcome: 'success' })
+    expect(posts()).toEqual([NEVER, `Resolved: ${NEVER}`])
   })
 })
 

@@ -107,7 +107,7 @@ describe('planSchedules', () => {
       const text = `${base}sources: { orders: { driver: files, root: /etc, repository: hot${source} } }\nnotifications: ${more}`
       return planSchedules(parseConfig(text, 'holdfast.yaml'))
     }
-    const planned = { id: 'holdfast/incidents', workflowType: 'notify', input: {}, calendar: { comment: 'every 1m' } }
+    const planned = { id: 'holdfast/incidents', workflowType: 'notify', input: { repeatFor: '30m' }, calendar: { comment: 'every 1m' } }
     expect(notifying('{ channels: { chat: { type: slack, url: "https://a.example" } } }')).toMatchObject([planned])
     expect(notifying('{ heartbeat: "https://a.example" }')).toMatchObject([planned])
     expect(notifying('{}', ', ping: "https://a.example"')).toMatchObject([planned])
