@@ -22,7 +22,7 @@ export async function askForConfirmation(context: CommandContext, handle: Workfl
     throw new EarlyExit(EXIT.unconfirmed, { workflowId, outcome: 'unconfirmed', ...decision, confirm }, lines)
   }
   context.output.note(['', ...formatDecision(decision), ''].join('\n'))
-  const answer = await prompt('Type yes to continue: ')
+  const answer = await prompt('Type yes to continue, or anything else to cancel the request: ')
   if (answer === undefined) throw new Detached(workflowId)
   if (answer.trim().toLowerCase() !== 'yes') {
     await handle.cancel()

@@ -3,6 +3,7 @@ import type { WorkflowHandle } from '@temporalio/client'
 import { createBackupActivities } from '../../activities/backup/backup.ts'
 import type { Services } from '../../activities/runtime/services.ts'
 import { type Config, logicalSource } from '../../src/config/schema.ts'
+import { confirmUpdate, refreshPreviewUpdate } from '../../src/contract/decisions.ts'
 import {
   abort,
   approve,
@@ -179,6 +180,17 @@ function recoveries(): Scenario[] {
   return [
     { name: 'verifyRestore', type: 'verifyRestore', input: source, fakes: sourceFakes() },
     { name: 'restore', type: 'restore', input: live, fakes: sourceFakes() },
+    {
+      name: 'restore-confirmed',
+      type: 'restore',
+      input: { ...restore, target: 'in-place' },
+      fakes: sourceFakes(),
+      async meanwhile(run) {
+        await viewed(run, 'the preview', (view) => view.decision !== undefined)
+        await run.executeUpdate(refreshPreviewUpdate)
+        await run.executeUpdate(confirmUpdate, { args: [{ actor: 'bo', preview: 2 }] })
+      },
+    },
     { name: 'restore-new-instance', type: 'restore', input: restore, fakes: sourceFakes() },
     { name: 'restore-failed', ends: 'FAILED', type: 'restore', input: live, fakes: sourceFakes({ commitRestore: fail }) },
     { name: 'pointInTimeRecovery', type: 'pointInTimeRecovery', input: pitr, fakes: sourceFakes() },

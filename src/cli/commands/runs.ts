@@ -18,9 +18,8 @@ export function addRunCommands(program: CliCommand): void {
   runs.command('follow <run>').description('watch a run until it ends; Ctrl-C does not stop the run').handle(followToEnd)
   runs
     .command('confirm <run>')
-    .description('confirm a restore in place, a copy-back or a deletion that is waiting, and follow it')
+    .description('confirm a waiting restore in place, copy-back or deletion, and follow it')
     .option('--preview <number>', 'do not ask: confirm the preview with this number', Number)
-    .option(...REASON_OPTION)
     .addOption(byOption())
     .handle(confirmAndFollow)
   runs
@@ -58,10 +57,10 @@ function sendUpdate(context: CommandContext, update: keyof typeof UPDATES, value
   })
 }
 
-function confirmAndFollow(context: CommandContext, { run, preview, reason, requestedBy: actor }: OptionValues): Promise<void> {
+function confirmAndFollow(context: CommandContext, { run, preview, requestedBy: actor }: OptionValues): Promise<void> {
   return withTemporalClient(context, async (client) => {
     const { type, view } = await describeRunNow(client, run)
-    if (preview !== undefined) await confirmRun(client, run, { actor, preview, reason })
+    if (preview !== undefined) await confirmRun(client, run, { actor, preview })
     else if (view && view.decision?.kind !== 'confirmation')
       throw errors.notFound(`${run} is not waiting for a confirmation`, { object: run, next: `holdfast run show ${run}` })
     const result = await followRun(context, client.workflow.getHandle(run))

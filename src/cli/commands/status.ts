@@ -6,6 +6,8 @@ import { formatProgress, readActivityProgress, type RunListing } from '../../tem
 import { createOverviewCollector } from '../../status/collect.ts'
 import type { Overview } from '../../status/health.ts'
 import { type CommandContext, type OpenedServices, withServices } from '../context.ts'
+import { isAwaitingConfirmation } from '../../status/failover-groups.ts'
+import { formatConfirmCommand } from '../../temporal/runs/format-decision.ts'
 import type { CliCommand } from '../global-options-and-errors.ts'
 import {
   formatReplicas,
@@ -71,9 +73,13 @@ export function showStatus({ output }: Pick<CommandContext, 'output'>, overview:
   const { runs, failures: _, slotWaits, ...shown } = overview
   const sources = overview.sources.map(({ days: _, ...source }) => source)
   const repositories = overview.repositories.filter(({ warnBytes, maxBytes }) => (warnBytes ?? maxBytes) !== undefined)
-  const running = runs.flatMap(({ workflowId, type, startedAt, endedAt }) =>
-    endedAt ? [] : { workflowId, type, since: startedAt, waiting: slotWaits?.get(workflowId) },
-  )
+  const running = runs.flatMap((run) => {
+    const { workflowId, type, startedAt, endedAt } = run
+    const waiting = isAwaitingConfirmation(run)
+      ? `waiting for a confirmation: ${formatConfirmCommand(workflowId)}`
+      : slotWaits?.get(workflowId)
+    return endedAt ? [] : { workflowId, type, since: startedAt, waiting }
+  })
   const windows = window ? sources.flatMap(formatRecoveryWindows) : []
   output.result({ ...shown, sources, repositories, running }, [
     ...formatSourceTable(overview.sources),

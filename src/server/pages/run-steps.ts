@@ -56,7 +56,7 @@ export function renderProgress({ view, progress = [] }: RunDescription): string 
 }
 
 /** The distances between the ticks of the time axis, in seconds. */
-const TICK_SECONDS = [0.25, 0.5, 1, 2, 5, 15, 30, 60, 120, 300, 900, 1800, 3600, 7200, 21_600, 86_400]
+const TICK_SECONDS = [0.25, 0.5, 1, 2, 3, 5, 10, 15, 30, 60, 120, 180, 300, 600, 900, 1800, 3600, 7200, 21_600, 86_400]
 const TICKS = [0, 1, 2, 3, 4]
 
 const formatSeconds = (seconds: number): string => (seconds < 10 ? `${Number(seconds.toFixed(2))} s` : formatDuration(seconds))

@@ -42,7 +42,7 @@ export function runPage(run: RunDescription, context: FormContext, temporal?: { 
     isWorking && view && renderProgress(run),
     renderRestoreResult(run, context) ?? (resultLines.length > 0 && panel('Result', resultLines)),
     !view?.decision && panel(undefined, renderOrigin(run, now)),
-    renderSteps(run, now),
+    view?.decision?.kind !== 'confirmation' && renderSteps(run, now),
     isWorking && renderAbort(run, context),
     view && view.log.length > 0 && renderActionLog(view.log),
     panel('More details', [

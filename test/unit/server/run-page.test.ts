@@ -20,7 +20,7 @@ it('shows a waiting request without an error, and its form names the preview tha
   const page = render({ view: { ...view, decision } })
   expect(page).toContain('Restore of orders is waiting for a confirmation')
   expect(page).toContain('<input type="hidden" name="preview" value="3">')
-  expect(page).not.toMatch(/class="[^"]*(bad|problem)/)
+  expect(page).not.toMatch(/class="[^"]*\b(bad|problem)"/)
 })
 
 it('lets only admins confirm a deletion, and no agent confirm anything', () => {

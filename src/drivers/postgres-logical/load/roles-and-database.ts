@@ -81,6 +81,7 @@ async function withLoadProgress<T>(load: LoadJob, body: () => Promise<T>): Promi
       if (size !== undefined && !signal.aborted) load.onProgress({ phase: 'restore', bytes: Number(size), totalBytes })
     }
   }
+  load.onProgress({ phase: 'restore', bytes: 0, totalBytes })
   const polling = poll().catch(() => {})
   try {
     return await body()
