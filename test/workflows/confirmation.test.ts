@@ -1,6 +1,7 @@
 /** Tests requests that wait for a confirmation or an approval, with fake activities. */
 import type { WorkflowHandle } from '@temporalio/client'
-import { afterAll, beforeAll, expect, test } from 'vitest'
+import { afterAll, beforeAll, expect, onTestFinished, test, vi } from 'vitest'
+import { openSamplePage } from '../../scripts/sample-page.ts'
 import { confirmUpdate, refreshPreviewUpdate } from '../../src/contract/decisions.ts'
 import { SEARCH_ATTRIBUTES } from '../../src/contract/search-attributes.ts'
 import { viewQuery } from '../../src/contract/updates-and-signals.ts'
@@ -89,6 +90,33 @@ test('without a safety backup, replaces nothing if a file appears while the data
     expect(await awaitFailureDetails(run.result())).toMatchObject({ code: 'CONFIRM_MISMATCH', message: expect.stringContaining('1 to 2') })
     expect(stage.ran).not.toContain('commitRestore')
     expect(stage.ran).toContain('rollBackRestore')
+  })
+})
+
+test('the page computes an old preview again, and cancels the request; only an admin confirms a deletion through the API', async () => {
+  const page = await openSamplePage(() => ({}), { client: async () => stage.client })
+  onTestFinished(() => page.close())
+  const tokens = { operator: await page.token('op', 'operator'), admin: await page.token('ad', 'admin') }
+  const send = (role: keyof typeof tokens, url: string, payload?: object) =>
+    page.server.inject({ method: payload ? 'POST' : 'GET', url, headers: { authorization: `Bearer ${tokens[role]}` }, payload })
+  let previews = 0
+  await stage.play(sourceFakes({ previewDeletion: async () => ({ action: `Preview ${++previews}`, loss: [] }) }), async () => {
+    const requestDeletion = () => start('deleteRecoveryPoint', { source: 'orders', recoveryPoint: POINT })
+    const declined = await requestDeletion()
+    await awaitDecision(declined)
+    const realNow = Date.now
+    const clock = vi.spyOn(Date, 'now').mockImplementation(() => realNow() + 60_000)
+    const shown = await send('admin', `/runs/${declined.workflowId}`).finally(() => clock.mockRestore())
+    expect(shown.body).toMatch(/Preview 2.*name="preview" value="2"/s)
+    await send('operator', `/runs/${declined.workflowId}/cancel`, {})
+    expect((await awaitFailureDetails(declined.result())).code).toBe('CancelledFailure')
+    expect(stage.ran).not.toContain('deletePoints')
+
+    const run = await requestDeletion()
+    await awaitDecision(run)
+    expect((await send('operator', `/api/v1/runs/${run.workflowId}/confirm`, { preview: 1 })).statusCode).toBe(403)
+    expect((await send('admin', `/api/v1/runs/${run.workflowId}/confirm`, { preview: 1 })).statusCode).toBe(200)
+    expect(await run.result()).toMatchObject({ delete: [{ id: POINT }] })
   })
 })
 
