@@ -217,7 +217,7 @@ function addInstanceCommands(program: CliCommand): void {
     .description('copy dropped tables or missing rows from a restored instance')
     .requiredOption('--table <name>', 'copy this table into the live database; repeatable', collectRepeated)
     .option('--into <name>', 'copy all rows into this new table, and leave the live table unchanged')
-    .option('--with-dependents', 'also recreate the views, foreign keys and other objects that were dropped with the tables')
+    .option('--with-dependents', 'also recreate the views, keys and other objects dropped with the tables')
     .addOption(
       new Option('--only-dependents', 'recreate only those objects, for tables that exist again').conflicts(['withDependents', 'into']),
     )
