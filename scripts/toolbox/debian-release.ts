@@ -80,7 +80,7 @@ export async function openRelease(name: string, state: string, signal?: AbortSig
  *
  * @throws TOOL_MISSING if the package lists name no Debian mirror.
  */
-async function findDebianMirror(signal: AbortSignal | undefined): Promise<string> {
+export async function findDebianMirror(signal: AbortSignal | undefined): Promise<string> {
   const args = ['indextargets', '--format', '$(ORIGIN) $(REPO_URI)', 'Created-By: Packages']
   const { stdout } = await run({ program: 'apt-get', args }, { signal })
   const [, found] = /^Debian (\S+\/debian)\/?$/m.exec(stdout) ?? []

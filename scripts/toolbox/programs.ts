@@ -58,6 +58,9 @@ const ENGINES_DEBIAN = {
   // Installed as a system package, because Alertmanager loads a template from the package's fixed path.
   prometheus: ['prometheus', 'promtool'],
   'prometheus-alertmanager': ['prometheus-alertmanager'],
+  // The service is tested under a real systemd, in a container.
+  'systemd-container': ['systemd-nspawn'],
+  mmdebstrap: ['mmdebstrap'],
 } as const
 
 /** Programs from a newer Debian release. Maps each name to the release, the package and the path in the package. */
@@ -122,7 +125,7 @@ const FALKORDB: readonly ToolboxProgram[] = ['falkordb-redis-server', 'falkordb-
 /** The programs for testing sources other than PostgreSQL (Redis, RocksDB, NATS and so on), SSH repositories, the web page and metrics. */
 export const ENGINES: readonly ToolboxProgram[] = [...debianPrograms(ENGINES_DEBIAN), ...releasePrograms(ENGINES_RELEASES), ...FALKORDB]
 
-const SLOW_SUITE_PACKAGES = [`${POSTGRES_PACKAGE}-cron`, 'gnupg', 'prometheus', 'prometheus-alertmanager']
+const SLOW_SUITE_PACKAGES = [`${POSTGRES_PACKAGE}-cron`, 'gnupg', 'prometheus', 'prometheus-alertmanager', 'systemd-container', 'mmdebstrap']
 
 /** The programs that `npm test` needs, apart from a Vault server. All are available prebuilt. */
 export const FAST_SUITE: readonly ToolboxProgram[] = [...QUICKSTART_PROGRAMS, ...ENGINES].filter(

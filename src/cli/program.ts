@@ -11,6 +11,7 @@ import { addPruneCommand } from './commands/prune.ts'
 import { addRestoreCommands } from './commands/restore.ts'
 import { addRunCommands } from './commands/runs.ts'
 import { addServerCommands } from './commands/servers.ts'
+import { addServiceCommands } from './commands/service.ts'
 import { addSetCommands } from './commands/sets.ts'
 import { addSetupCommands } from './commands/doctor-and-apply.ts'
 import { addStatusCommand } from './commands/status.ts'
@@ -20,7 +21,7 @@ import type { Streams } from './output.ts'
 
 const COMMAND_GROUPS: CommandGroups = {
   'Setup:': [addInitCommands, addSetupCommands, addKeyCommands, addAccessCommands],
-  'Services:': [addServerCommands],
+  'Services:': [addServerCommands, addServiceCommands],
   'Backup:': [addBackupCommands, addPruneCommand, addPointCommands, addSetCommands, addWalCommands],
   'Restore:': [addRestoreCommands],
   'Failover:': [addFailoverCommands],

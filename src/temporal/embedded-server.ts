@@ -12,6 +12,7 @@ import { pathExists } from '../repository/stores/missing-files.ts'
 import { connectClient, type TemporalEndpoint } from './connection.ts'
 import { registerSearchAttributes } from './search-attributes.ts'
 
+const LOOPBACK = '127.0.0.1'
 const STARTUP_TIMEOUT_MS = 120_000
 const DAY_SECONDS = 86_400
 /** How long finished runs are kept. The status must still show the failure of a weekly verification. */
@@ -46,23 +47,23 @@ export interface EmbeddedServer {
 /**
  * Starts the server, and waits until its namespace is ready for Holdfast's workflows. The kernel stops the server if this process dies.
  *
- * @throws CONFIG_INVALID if the address is not a loopback address.
+ * @throws CONFIG_INVALID if the address is not 127.0.0.1.
  * @throws BUSY if a port is in use.
  * @throws INTEGRITY if the state file is corrupt.
  * @throws TEMPORAL_UNREACHABLE if the server exits during start-up.
  */
 export async function startEmbeddedServer(options: EmbeddedServerOptions): Promise<EmbeddedServer> {
   const { address, namespace, stateDir, uiPort, signal } = options
-  const { ip, port } = parseLoopbackAddress(address)
+  const port = parseLoopbackPort(address)
   const program = await ensureTemporal({ signal })
   const [stateFile, logFile] = [join(stateDir, 'temporal.db'), join(stateDir, 'temporal.log')]
   // The server of a killed `holdfast up` may still be shutting down.
   await stopMarked(stateFile)
-  await requireFreePort(ip, port, 'if it is a Temporal server, use holdfast worker; otherwise change temporal.address in holdfast.yaml')
-  if (uiPort) await requireFreePort(ip, uiPort, 'choose another port with --ui-port')
+  await requireFreePort(port, 'if it is a Temporal server, use holdfast worker; otherwise change temporal.address in holdfast.yaml')
+  if (uiPort) await requireFreePort(uiPort, 'choose another port with --ui-port')
   const isStateNew = await prepareStateFile(stateFile)
   const args = [
-    ...['server', 'start-dev', '--ip', ip, '--port', String(port), '--namespace', namespace, '--log-level', 'error'],
+    ...['server', 'start-dev', '--ip', LOOPBACK, '--port', String(port), '--namespace', namespace, '--log-level', 'error'],
     ...['--db-filename', stateFile, '--sqlite-pragma', 'journal_mode=WAL'],
     ...(uiPort ? ['--ui-port', String(uiPort)] : ['--headless']),
     ...Object.entries(DYNAMIC_CONFIG).flatMap(([name, value]) => ['--dynamic-config-value', `${name}=${value}`]),
@@ -73,7 +74,7 @@ export async function startEmbeddedServer(options: EmbeddedServerOptions): Promi
   try {
     const client = await connectWhenReady(options, exited)
     await rm(incompleteMarker(stateFile), { force: true })
-    const uiUrl = uiPort ? `http://${address.replace(/\d+$/, String(uiPort))}` : undefined
+    const uiUrl = uiPort ? `http://${LOOPBACK}:${uiPort}` : undefined
     return { client, stateFile, isStateNew, uiUrl, exited, stop: () => client.connection.close().finally(() => daemon.stop()) }
   } catch (error) {
     await daemon.stop()
@@ -81,18 +82,19 @@ export async function startEmbeddedServer(options: EmbeddedServerOptions): Promi
   }
 }
 
-function parseLoopbackAddress(address: string): { ip: string; port: number } {
-  const [, host, port] = /^(127\.[\d.]+|localhost|\[::1\]):(\d+)$/.exec(address) ?? []
-  if (host) return { ip: host === 'localhost' ? '127.0.0.1' : host.replace(/[[\]]/g, ''), port: Number(port) }
-  throw errors.configInvalid(`Cannot start Temporal at ${address}: holdfast up starts it on the loopback interface only`, {
+/** Other loopback addresses do not work, because the server's internal services always call each other at 127.0.0.1. */
+function parseLoopbackPort(address: string): number {
+  const [, port] = /^(?:127\.0\.0\.1|localhost):(\d+)$/.exec(address) ?? []
+  if (port) return Number(port)
+  throw errors.configInvalid(`Cannot start Temporal at ${address}: holdfast up starts it on ${LOOPBACK} only`, {
     object: address,
     next: 'set temporal.address to 127.0.0.1:7233; to use the server at that address, run holdfast worker and holdfast serve',
   })
 }
 
-async function requireFreePort(ip: string, port: number, next: string): Promise<void> {
-  const object = `${ip}:${port}`
-  if (await isPortOpen(ip, port)) throw errors.busy(`Cannot start Temporal: another program listens on ${object}`, { object, next })
+async function requireFreePort(port: number, next: string): Promise<void> {
+  const object = `${LOOPBACK}:${port}`
+  if (await isPortOpen(LOOPBACK, port)) throw errors.busy(`Cannot start Temporal: another program listens on ${object}`, { object, next })
 }
 
 /** Returns the path of a file that exists while Temporal creates its schema. Temporal cannot start on a partly created schema. */
@@ -133,14 +135,14 @@ const describeReset = (file: string): string =>
   `start again after mv ${quoteShellArg(file)} ${quoteShellArg(`${file}.old`)}. This loses the history of runs, but no backups`
 
 async function connectWhenReady({ address, namespace, signal }: EmbeddedServerOptions, exited: Promise<Error>): Promise<Client> {
-  const { ip, port } = parseLoopbackAddress(address)
+  const port = parseLoopbackPort(address)
   let failure: Error | undefined
   void exited.then((error) => {
     failure = error
   })
   const connect = async () => {
     if (failure) throw failure
-    const client = (await isPortOpen(ip, port)) && (await connectClient({ address, namespace }).catch(() => undefined))
+    const client = (await isPortOpen(LOOPBACK, port)) && (await connectClient({ address, namespace }).catch(() => undefined))
     if (!client) return undefined
     try {
       await prepareNamespace(client)

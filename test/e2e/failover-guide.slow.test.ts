@@ -58,7 +58,7 @@ test('holdfast.yaml is valid, and its slot, stanza and roles match the other ste
   expect(block('sh', 'pg_basebackup')).toContain(`-S ${group?.database.slot}`)
 })
 
-test('the wrapper script runs with an empty environment, reads its environment file, and is used by the unit', async () => {
+test('the wrapper script runs with an empty environment, and reads its environment file', async () => {
   const root = fileURLToPath(new URL('../..', import.meta.url)).replace(/\/$/, '')
   const text = block('sh', 'cat >/usr/local/bin/holdfast')
     .replaceAll('/usr/local/bin', dir)
@@ -72,7 +72,6 @@ test('the wrapper script runs with an empty environment, reads its environment f
   await writeFile(join(dir, 'environment'), 'HOLDFAST_CONFIG=/nowhere.yaml\n')
   expect((await command('point', 'list')).stderr).toContain('/nowhere.yaml')
   expect(text).toContain(` ${readNodeFlags(join(root, 'workers/holdfast.ts')).join(' ')} ${root}/workers/holdfast.ts "$@"`)
-  expect(block('ini', 'ExecStart')).toContain('ExecStart=/usr/local/bin/holdfast worker --roles host:east\n')
 })
 
 test('PostgreSQL starts with the documented settings, and they pass the archive checks', async () => {

@@ -1,0 +1,96 @@
+/** Implements `service install` and `service uninstall`, which manage Holdfast's systemd services. */
+import { stat } from 'node:fs/promises'
+import { resolve } from 'node:path'
+import { fileURLToPath } from 'node:url'
+import { Argument, type OptionValues } from 'commander'
+import { loadConfig } from '../../config/load.ts'
+import { errors } from '../../core/errors.ts'
+import { run } from '../../process/run.ts'
+import { resolveStateDir } from '../../process/state-lock.ts'
+import { findPageUrl } from '../../server/sessions.ts'
+import { installService, uninstallService } from '../../service/install.ts'
+import { ENVIRONMENT_FILE, findSandboxObstacle, type ServiceCommand, type ServiceDefinition, UNIT_NAMES } from '../../service/unit-file.ts'
+import { listRequiredQueues } from '../../status/task-queues.ts'
+import type { CommandContext } from '../context.ts'
+import type { CliCommand } from '../global-options-and-errors.ts'
+import { ADD_SERVER_OPTIONS, parseListenOptions } from './servers.ts'
+
+const COMMANDS = Object.keys(UNIT_NAMES) as ServiceCommand[]
+/** Variables that the service takes from the installing shell, so that it finds the same programs and restored instances. */
+const INHERITED_VARIABLES = ['PATH', 'TMPDIR', 'HOLDFAST_CACHE', 'LANG']
+
+/** Registers `service install` and `service uninstall`. */
+export function addServiceCommands(program: CliCommand): void {
+  const service = program.command('service').description('run Holdfast under systemd, also after a reboot')
+  const install = service.command('install').description('install and start a service, by default up; uses sudo if you are not root')
+  for (const name of COMMANDS) {
+    const command = ADD_SERVER_OPTIONS[name](install.command(name, { isDefault: name === 'up' }))
+    command
+      .description(`run holdfast ${name} as the service ${UNIT_NAMES[name]}`)
+      .handle(async (context, values) => runInstall(context, await defineService(context, command, values)))
+  }
+  service
+    .command('uninstall')
+    .description('stop and remove a service; keeps the configuration, the state and all backups')
+    .addArgument(new Argument('[command]', 'command that the service runs').choices(COMMANDS).default('up'))
+    .handle<{ command: ServiceCommand }>(async ({ output }, { command }) => {
+      const [unit, removed] = [UNIT_NAMES[command], await uninstallService(command)]
+      const consequence = command === 'up' ? ', so scheduled backups no longer run' : ''
+      output.result({ unit, removed }, [
+        removed ? `Removed the service ${unit}${consequence}.` : `The service ${unit} is not installed.`,
+        removed ? `Kept: the configuration, the state, all backups, and any secrets in ${ENVIRONMENT_FILE}` : undefined,
+      ])
+    })
+}
+
+async function defineService({ options }: CommandContext, cliCommand: CliCommand, values: OptionValues): Promise<ServiceDefinition> {
+  const command = cliCommand.name() as ServiceCommand
+  const configFile = resolve(options.config)
+  const config = await loadConfig(options.config)
+  if (command !== 'worker') parseListenOptions(values)
+  const roles = command === 'up' ? listRequiredQueues(config).map((queue) => queue.roles) : [values['roles']]
+  return {
+    command,
+    args: listGivenOptions(cliCommand),
+    // The launcher, so that the service follows an upgrade to another version of Node.
+    executable: fileURLToPath(new URL('../../../scripts/holdfast', import.meta.url)),
+    configFile,
+    config,
+    stateDir: command === 'up' ? resolveStateDir(configFile, values['stateDir']) : undefined,
+    user: await findServiceUser(configFile),
+    hasHostRole: roles.join().includes('host:'),
+    environment: Object.fromEntries(INHERITED_VARIABLES.flatMap((name) => (process.env[name] ? [[name, process.env[name]]] : []))),
+  }
+}
+
+/** Returns the options that the user gave, as arguments for the service's command. */
+function listGivenOptions(command: CliCommand): string[] {
+  return command.options
+    .filter((option) => command.getOptionValueSource(option.attributeName()) === 'cli')
+    .flatMap((option) => [option.long, ...(option.required ? [command.getOptionValue(option.attributeName())] : [])])
+}
+
+/** Returns the owner of the configuration. Its commands run as the service's user, so a more privileged user would be an escalation. */
+async function findServiceUser(configFile: string): Promise<string> {
+  const { uid } = await stat(configFile)
+  const user = (await run({ program: 'id', args: ['--name', '--user', String(uid)] })).stdout.trim()
+  if (process.getuid?.() === uid || process.getuid?.() === 0) return user
+  throw errors.permissionDenied(`The service would run as ${user}, who owns ${configFile}`, {
+    object: configFile,
+    next: `run this command as ${user} or as root, or change the owner of the file`,
+  })
+}
+
+async function runInstall({ output }: CommandContext, service: ServiceDefinition): Promise<void> {
+  const { command, config, user } = service
+  const unit = UNIT_NAMES[command]
+  const unitFile = await installService(service, output.note)
+  const pageUrl = command === 'worker' ? undefined : await findPageUrl(config)
+  const obstacle = findSandboxObstacle(service)
+  output.result({ unit, unitFile, user, pageUrl, isSandboxed: !obstacle }, [
+    `The service ${unit} is ready. It runs as ${user}, and starts after every reboot.`,
+    pageUrl && `Page:     ${pageUrl} (holdfast sign-in prints a link to sign in)`,
+    `Log:      sudo journalctl --unit ${unit} --follow`,
+    `Unit:     ${unitFile}${obstacle ? `, without a sandbox because ${obstacle}` : ''}`,
+  ])
+}
