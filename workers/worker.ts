@@ -112,7 +112,11 @@ export async function startWorker(config: Config, roles: WorkerRoles): Promise<R
     for (const worker of await Promise.all(queues.filter(({ name }) => !workers.has(name)).map(create)))
       workers.set(worker.options.taskQueue, { worker, running: worker.run().finally(stop) })
   }
-  await pollQueues(listQueues(roles))
+  await pollQueues(listQueues(roles)).catch(async (error: unknown) => {
+    // An open connection would keep the process alive. Closing fails if a worker was created, but that must not hide the cause.
+    await connection.close().catch(() => {})
+    throw error
+  })
   const stopExpiry = startInstanceExpiry(() => ({
     services: generations.current.services,
     hosts: [...workers.keys()].filter((queue) => queue !== CONTROL_QUEUE).map(hostOfQueue),

@@ -3,7 +3,7 @@ import { readFile } from 'node:fs/promises'
 import type { LookupFunction } from 'node:net'
 import type { Readable } from 'node:stream'
 import { text } from 'node:stream/consumers'
-import { Agent, type Dispatcher, interceptors, request } from 'undici'
+import type { Agent, Dispatcher } from 'undici'
 import { type ErrorCode, errors, HoldfastError, messageOf } from '../core/errors.ts'
 import { explainNetworkError } from './network-errors.ts'
 
@@ -53,6 +53,9 @@ export interface HttpResponse {
 
 const MAX_REDIRECTS = 20
 
+/** Loaded on first use, because many workers never send a request. */
+const loadUndici = () => import('undici')
+
 /**
  * Sends a request and passes the response to `read`. Any unread part of the body is discarded afterwards.
  *
@@ -61,9 +64,10 @@ const MAX_REDIRECTS = 20
  */
 export async function withResponse<T>(url: string, options: HttpRequest, read: (response: HttpResponse) => Promise<T> | T): Promise<T> {
   const { method, json, idleMs = 0, headersMs = idleMs, ca, newConnection } = options
+  const { Agent, interceptors, request } = await loadUndici()
   const address = new URL(url)
   const { signal, toError } = startRequest({ ...options, peer: options.peer ?? address.origin })
-  const agent = newConnection ? new Agent({ connect: { ca, ...newConnection } }) : getConnectionPool(ca)
+  const agent = newConnection ? new Agent({ connect: { ca, ...newConnection } }) : await getConnectionPool(ca)
   const dispatcher = options.followRedirects ? agent.compose(interceptors.redirect({ maxRedirections: MAX_REDIRECTS })) : agent
   const headers = { ...basicAuthHeader(address), 'content-type': json && 'application/json', ...options.headers }
   const body = json ? JSON.stringify(json) : options.body
@@ -109,7 +113,8 @@ const pools = new Map<string, Agent>()
  * @param ca - The CA certificate to trust, or undefined for the default certificates.
  * @param bodyTimeout - The longest pause in a response body, in milliseconds. 0 means no limit.
  */
-export function getConnectionPool(ca: string | undefined, bodyTimeout = 0): Agent {
+export async function getConnectionPool(ca: string | undefined, bodyTimeout = 0): Promise<Agent> {
+  const { Agent } = await loadUndici()
   const key = `${bodyTimeout} ${ca}`
   const pool = pools.get(key) ?? new Agent({ connect: { ca }, headersTimeout: 0, bodyTimeout })
   pools.set(key, pool)

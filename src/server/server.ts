@@ -2,13 +2,9 @@
 import cookie from '@fastify/cookie'
 import formbody from '@fastify/formbody'
 import rateLimit from '@fastify/rate-limit'
-import { toNodeHandler } from '@modelcontextprotocol/node'
-import { createMcpHandler } from '@modelcontextprotocol/server'
 import fastify, { type FastifyInstance, type FastifyReply, type FastifyRequest } from 'fastify'
-import { createMcpServer } from './mcp/server.ts'
 import { addApi, type WebContext } from './api.ts'
 import { addAssets } from './assets.ts'
-import { renderMetrics } from './metrics.ts'
 import { addFormRoutes, addPageRoutes } from './pages/routes.ts'
 import { problemPage, toHttpProblem } from './errors.ts'
 import { sendHtml } from './pages/layout.ts'
@@ -25,7 +21,7 @@ const SECURITY_HEADERS = {
 const MAX_BODY_BYTES = 64 * 1024
 const RATE_LIMIT = { max: 600, timeWindow: '1 minute' }
 
-/** Creates the server without starting it. */
+/** Creates the server without starting it. MCP and the metrics are loaded on first use, which saves memory in most installations. */
 export async function createWebServer(context: WebContext): Promise<FastifyInstance> {
   const server = fastify({
     forceCloseConnections: true,
@@ -46,6 +42,7 @@ export async function createWebServer(context: WebContext): Promise<FastifyInsta
   addFormRoutes(server, context)
   addMcpRoute(server, context)
   server.get('/metrics', async (_, reply) => {
+    const { renderMetrics } = await import('./metrics.ts')
     const { contentType, text } = await renderMetrics(await context.state.read())
     return reply.type(contentType).send(text)
   })
@@ -66,8 +63,8 @@ function addMcpRoute(server: FastifyInstance, { config, services, client, state 
   server.all('/mcp', async ({ raw, body, person, protocol, host }, reply) => {
     const agent = { ...person, agent: true } as const
     const context = { config, services, client, overview: () => state.read(), person: agent, pageUrl: `${protocol}://${host}` }
+    const { createHttpHandler } = await import('./mcp/server.ts')
     reply.hijack()
-    // Create a server per request, so that agents share no state.
-    await toNodeHandler(createMcpHandler(() => createMcpServer(context)))(raw, reply.raw, body)
+    await createHttpHandler(context)(raw, reply.raw, body)
   })
 }

@@ -59,11 +59,12 @@ export async function openServer({ config, secret, signal }: Pick<QdrantJob, 'co
     { timeout = 'request', ignoresCancellation }: RequestOptions = {},
   ): Promise<Result<Operation>> {
     const options = { peer: endpoint.url, action, timeoutMs: timeouts[timeout], timeoutKey: `timeouts.${timeout}` }
+    const dispatcher = await getConnectionPool(ca, timeouts.idle)
     const attempt = startRequest({ ...options, signal: ignoresCancellation ? undefined : signal })
     const send = api[operation] as (parameters: unknown, init: object) => Promise<{ data?: { result?: unknown } }>
     const watched = { label: `Qdrant at ${endpoint.url}`, isWorking: timeout === 'snapshot' ? isWorking : undefined }
     if (attempt.signal.aborted) throw attempt.toError(attempt.signal.reason)
-    const sending = send(parameters, { signal: attempt.signal, dispatcher: getConnectionPool(ca, timeouts.idle) })
+    const sending = send(parameters, { signal: attempt.signal, dispatcher })
     const { data } = await watchRequest(watched, sending).catch((error: { status?: unknown; data?: unknown }) => {
       const { status } = error
       throw attempt.toError(

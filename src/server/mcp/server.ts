@@ -1,5 +1,6 @@
 /** The Model Context Protocol server. An agent can inspect, back up and verify; a person must confirm destructive operations. */
-import { McpServer } from '@modelcontextprotocol/server'
+import { toNodeHandler } from '@modelcontextprotocol/node'
+import { createMcpHandler, McpServer } from '@modelcontextprotocol/server'
 import { VERSION } from '../../core/version.ts'
 import { addBackupTools, addListTools } from './backup-tools.ts'
 import { addRecoveryTools } from './recovery-tools.ts'
@@ -43,3 +44,6 @@ export async function serveStdin({ services, config, name, pageUrl }: StdioServe
   await served.close()
   await connection.close()
 }
+
+/** Returns a handler for one HTTP request. Each request gets its own server, so that agents share no state. */
+export const createHttpHandler = (context: McpContext) => toNodeHandler(createMcpHandler(() => createMcpServer(context)))
