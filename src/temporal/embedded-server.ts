@@ -18,6 +18,9 @@ const DAY_SECONDS = 86_400
 /** How long finished runs are kept. The status must still show the failure of a weekly verification. */
 const RETENTION_DAYS = 14
 
+/** Makes Go collect garbage earlier than its default of 100. Unlike GOMEMLIMIT, this does not slow down a server that needs more memory. */
+const GOGC = '40'
+
 /** Temporal's dynamic configuration, with values as JSON. The defaults are made for clusters. */
 const DYNAMIC_CONFIG = {
   'matching.numTaskqueueReadPartitions': '1',
@@ -69,7 +72,7 @@ export async function startEmbeddedServer(options: EmbeddedServerOptions): Promi
     ...Object.entries(DYNAMIC_CONFIG).flatMap(([name, value]) => ['--dynamic-config-value', `${name}=${value}`]),
   ]
   await rm(logFile, { force: true })
-  const daemon = await startDaemon({ program, args, env: markerEnv(stateFile) }, { logFile })
+  const daemon = await startDaemon({ program, args, env: { GOGC, ...markerEnv(stateFile) } }, { logFile })
   const exited = daemon.exited.then(() => serverExitedError(stateFile, logFile))
   try {
     const client = await connectWhenReady(options, exited)

@@ -167,6 +167,20 @@ describe('holdfast up', { timeout: 400_000 }, () => {
     expect(await answer(['verify', 'first', '--config', file])).toMatchObject({ ok: true })
   })
 
+  it('continues an interrupted first backup after a restart, without starting another run', async () => {
+    await writeFile(join(dir, 'resumed.hold'), '')
+    await save(createSource('resumed'))
+    await expect.poll(() => countStarts('resumed'), WAIT).toBe(1)
+    expect(await up.stop('SIGTERM'), up.output()).toBe(0)
+    up = await startUp()
+    await up.waitFor('resumed: taking')
+    await rm(join(dir, 'resumed.hold'))
+    await up.waitFor('resumed: the first backup is verified')
+    const client = await connectClient({ address: `127.0.0.1:${ports.temporal}`, namespace: 'default' })
+    const { count } = await client.workflow.count('WorkflowId = "backup/resumed/first"').finally(() => client.connection.close())
+    expect(count).toBe(1)
+  })
+
   it('exits with an error if Temporal dies', async () => {
     const [temporalPid] = await listMarkedPids(join(dir, 'state/temporal.db'))
     process.kill(Number(temporalPid), 'SIGKILL')
