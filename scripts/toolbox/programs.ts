@@ -125,7 +125,14 @@ const FALKORDB: readonly ToolboxProgram[] = ['falkordb-redis-server', 'falkordb-
 /** The programs for testing sources other than PostgreSQL (Redis, RocksDB, NATS and so on), SSH repositories, the web page and metrics. */
 export const ENGINES: readonly ToolboxProgram[] = [...debianPrograms(ENGINES_DEBIAN), ...releasePrograms(ENGINES_RELEASES), ...FALKORDB]
 
-const SLOW_SUITE_PACKAGES = [`${POSTGRES_PACKAGE}-cron`, 'gnupg', 'prometheus', 'prometheus-alertmanager', 'systemd-container', 'mmdebstrap']
+const SLOW_SUITE_PACKAGES = [
+  `${POSTGRES_PACKAGE}-cron`,
+  'gnupg',
+  'prometheus',
+  'prometheus-alertmanager',
+  'systemd-container',
+  'mmdebstrap',
+]
 
 /** The programs that `npm test` needs, apart from a Vault server. All are available prebuilt. */
 export const FAST_SUITE: readonly ToolboxProgram[] = [...QUICKSTART_PROGRAMS, ...ENGINES].filter(

@@ -83,7 +83,11 @@ async function saveEnvironment({ command, config }: ServiceDefinition, report: (
   if (wanted.length === 0) return
   const saved = await runAsRoot(['sh', '-c', '[ ! -e "$0" ] || cat "$0"', ENVIRONMENT_FILE])
   const isSaved = (name: string) => new RegExp(`^\\s*${name}\\s*=`, 'm').test(saved)
-  const { kept = [], added = [], missing = [] } = Object.groupBy(wanted, (name) => (isSaved(name) ? 'kept' : process.env[name] ? 'added' : 'missing'))
+  const {
+    kept = [],
+    added = [],
+    missing = [],
+  } = Object.groupBy(wanted, (name) => (isSaved(name) ? 'kept' : process.env[name] ? 'added' : 'missing'))
   const unset = missing.filter((name) => referenced.includes(name)).join(', ')
   // A worker or a web server may need only some of the secrets.
   if (unset && command === 'up')
