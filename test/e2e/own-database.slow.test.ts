@@ -1,13 +1,15 @@
-/** Runs the commands of the README.md section "Back up your own database" against an ordinary database. */
-import { spawn } from 'node:child_process'
+/**
+ * Runs the commands of README.md against an ordinary database. package.slow.test.ts covers the installation, and service.slow.test.ts the
+ * third command.
+ */
 import { readFile, rm, writeFile } from 'node:fs/promises'
 import { join } from 'node:path'
 import { fileURLToPath } from 'node:url'
-import { afterAll, beforeAll, expect, it } from 'vitest'
+import { afterAll, beforeAll, expect, it, onTestFinished } from 'vitest'
 import { freePort } from '../../scripts/toolbox/ports.ts'
 import { type Cluster, createCluster, createAccessibleTempDir } from '../../scripts/toolbox/postgres.ts'
-import { run } from '../../src/process/run.ts'
-import { until } from '../../src/process/wait.ts'
+import { stopProcessesIn } from '../../src/process/find-processes.ts'
+import { run, startDaemon } from '../../src/process/run.ts'
 import { fillShop } from '../support/shop.ts'
 
 const ROOT = fileURLToPath(new URL('../..', import.meta.url))
@@ -31,44 +33,39 @@ afterAll(async () => {
   await rm(dir, { recursive: true, force: true })
 })
 
-async function commandsOfReadme(): Promise<string[]> {
+/** Returns the lines of the first shell block after a heading. */
+async function readCommands(heading: string): Promise<string[]> {
   const readme = await readFile(join(ROOT, 'README.md'), 'utf8')
-  const block = /^## Back up your own database\n[\s\S]*?```sh\n([\s\S]*?)```/m.exec(readme)?.[1] ?? ''
+  const block = /```sh\n([\s\S]*?)```/.exec(readme.split(`# ${heading}\n`)[1] ?? '')?.[1] ?? ''
   return block.trim().split('\n')
 }
 
-it('the four commands of the README lead from a clone to a verified backup of a database', { timeout: 600_000 }, async () => {
-  const commands = await commandsOfReadme()
+it('the commands of the README lead to verified backups, and all exit with 0', { timeout: 600_000 }, async () => {
+  const commands = await readCommands('Holdfast')
   expect(commands).toEqual([
-    expect.stringMatching(/^git clone /),
-    expect.stringContaining(` init --connection ${CONNECTION}`),
-    expect.stringMatching(/^\S+ dev\b/),
-    expect.stringMatching(/^\S+ backup orders --verify full\b/),
+    expect.stringContaining(`holdfast init --connection ${CONNECTION}`),
+    expect.stringMatching(/^holdfast up /),
+    expect.stringMatching(/^holdfast service install /),
   ])
-  const [, init = '', dev = '', backup = ''] = commands
-  const config = join(dir, 'holdfast.yaml')
-  // The only deviations from the README are the file locations and the ports, because the defaults may be in use.
-  const env = { ...process.env, HOLDFAST_CONFIG: config }
-  const shell = (command: string) => run({ program: 'sh', args: ['-c', command], cwd: ROOT, env }, { timeoutMs: 300_000 })
+  const [init = '', up = ''] = commands
+  const env = { PATH: `${join(ROOT, 'scripts')}:${process.env['PATH']}`, TMPDIR: dir }
+  const inShell = (command: string) => ({ program: 'sh', args: ['-c', `exec ${command}`], cwd: dir, env })
+  const shell = (command: string) => run(inShell(command), { timeoutMs: 300_000 })
+  // The only deviations from the README are the ports, because the defaults may be in use.
   await shell(init.replace(CONNECTION, CONNECTION.replace('5432', String(cluster.port))))
-  const port = await freePort()
-  await writeFile(config, (await readFile(config, 'utf8')).replace('127.0.0.1:7233', `127.0.0.1:${port}`))
+  const config = join(dir, 'holdfast.yaml')
+  await writeFile(config, (await readFile(config, 'utf8')).replace('127.0.0.1:7233', `127.0.0.1:${await freePort()}`))
+  const logFile = join(dir, 'up.log')
+  const server = await startDaemon(inShell(up.replace(' up ', ` up --port ${await freePort()} `)), { logFile })
+  onTestFinished(async () => {
+    await server.stop({ graceMs: 60_000 })
+    // Stops the restored instance.
+    await stopProcessesIn(dir)
+  })
+  for (const source of ['orders', 'holdfast-config'])
+    await expect.poll(() => readFile(logFile, 'utf8'), { timeout: 240_000 }).toContain(`${source}: the first backup is verified`)
 
-  const devOnFreePort = dev.replace(/\bdev\b/, `dev --ui-port ${await freePort()}`)
-  const server = spawn('sh', ['-c', `exec ${devOnFreePort}`], { cwd: ROOT, env, stdio: ['ignore', 'pipe', 'pipe'] })
-  let said = ''
-  for (const stream of [server.stdout, server.stderr])
-    stream.on('data', (chunk) => {
-      said += chunk
-    })
-  const ended = new Promise<number | null>((resolve) => server.once('close', resolve))
-  try {
-    await until(() => said.includes('Ctrl-C') || server.exitCode !== null, { timeoutMs: 180_000, label: `${dev} to be ready` })
-    expect(server.exitCode, said).toBeNull()
-    const { stdout } = await shell(backup)
-    expect(stdout).toMatch(/^Verification \(full\): passed$/m)
-  } finally {
-    server.kill('SIGINT')
-    await ended
-  }
+  const usage = await readCommands('Use it')
+  expect(usage).toContainEqual(expect.stringMatching(/^holdfast restore orders /))
+  for (const command of usage) await shell(command)
 })
