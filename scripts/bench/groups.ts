@@ -1,5 +1,6 @@
 /** The list of benchmarks, grouped by the servers that they share. */
 import type { Bench } from './bench.ts'
+import { benchCost } from './cost.ts'
 import { benchEvents } from './events.ts'
 import { benchFailover } from './failover.ts'
 import { benchLogical } from './logical.ts'
@@ -38,6 +39,7 @@ export const GROUPS: readonly BenchGroup[] = [
   },
   { parts: ['memory'], run: benchMemory },
   { parts: ['status'], run: benchStatus },
+  { parts: ['cost'], run: benchCost },
   { parts: ['rocksdb'], run: benchRocksdb },
   {
     parts: ['events', 'failover'],

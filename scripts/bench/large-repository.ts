@@ -1,8 +1,8 @@
-/** Builds a large folder repository: 100 sources with 200 recovery points each, of which every fourth is verified. */
+/** Builds a large repository in a folder: 100 sources with 200 recovery points each, of which every fourth is verified. */
 import { mkdir, writeFile } from 'node:fs/promises'
 import { dirname, join } from 'node:path'
 import { stringify } from 'yaml'
-import { blake3Hex, canonicalBytes, createSigner, generateSigningKey } from '../../src/repository/catalog/signing.ts'
+import { blake3Hex, canonicalBytes, createSigner, generateSigningKey, type Signer } from '../../src/repository/catalog/signing.ts'
 import { dataPrefix, manifestKey, verificationsPrefix, timestampedKey } from '../../src/repository/catalog/layout.ts'
 import { formatPointId } from '../../src/core/ids.ts'
 import type { Artifact, Manifest, VerificationRecord } from '../../src/core/records.ts'
@@ -16,13 +16,10 @@ const PARTS = ['database', 'globals']
 const RECIPIENT = 'age1ql3z7hjy54pw3hyww5ayyfg7zqgvc7w3j2elw8zmrj2kg5sfn9aqmcac8p'
 
 /**
- * Creates the benchmark repository and returns the path of its configuration file. Bypasses the folder store, whose fsync of every file
- * would be too slow.
+ * Writes the recovery points as files below `repository`, and returns the names of their sources. Bypasses the folder store, whose fsync of
+ * every file would be too slow.
  */
-export async function createLargeRepository(dir: string): Promise<string> {
-  const signing = { keyId: 'bench', ...generateSigningKey() }
-  const signer = createSigner(signing)
-  const repository = join(dir, 'repository')
+export async function writeRecoveryPoints(repository: string, signer: Signer): Promise<string[]> {
   const put = async (key: string, bytes: Buffer | string) => {
     await mkdir(dirname(join(repository, key)), { recursive: true })
     await writeFile(join(repository, key), bytes)
@@ -42,6 +39,14 @@ export async function createLargeRepository(dir: string): Promise<string> {
         canonicalBytes(signer.sign(verification)),
       )
     }
+  return sources
+}
+
+/** Creates a large folder repository, and returns the path of its configuration file. */
+export async function createLargeRepository(dir: string): Promise<string> {
+  const signing = { keyId: 'bench', ...generateSigningKey() }
+  const repository = join(dir, 'repository')
+  const sources = await writeRecoveryPoints(repository, createSigner(signing))
   const privateKeyFile = join(dir, 'signing.pem')
   await writeFile(privateKeyFile, signing.privateKeyPem, { mode: 0o600 })
   const config = {
