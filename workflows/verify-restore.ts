@@ -2,7 +2,7 @@
 import { workflowInfo } from '@temporalio/workflow'
 import type { ParsedInput } from '../src/contract/inputs.ts'
 import type { VerificationResult } from '../src/contract/results.ts'
-import { isRestoreDepth, type VerificationDepth } from '../src/core/records.ts'
+import { isRestoreDepth, type VerificationDepth } from '../src/core/verification-depths.ts'
 import { doubleQuote } from '../src/core/shell.ts'
 import { control, findRepositoryWorker } from './lib/activity-options.ts'
 import { describeMissingRecord } from './lib/audit.ts'

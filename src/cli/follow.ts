@@ -1,4 +1,5 @@
 /** Starts a run and shows its progress until it ends. Ctrl-C stops only the display, never the run. */
+import { setTimeout as delay } from 'node:timers/promises'
 import type { WorkflowHandle } from '@temporalio/client'
 import type { WorkflowType } from '../contract/inputs.ts'
 import { type RunCompletion, type RunView, type StepView, viewQuery } from '../contract/updates-and-signals.ts'
@@ -98,7 +99,8 @@ async function showProgressUntilEnd(context: CommandContext, handle: WorkflowHan
   const result = handle.client.connection.withAbortSignal(requests.signal, () => handle.result())
   result.then(onEnd, onEnd)
   try {
-    while (!hasEnded && !isInterrupted) {
+    // The first poll waits too, so that it does not compete with the start of the run.
+    while (await Promise.race([delay(POLL_INTERVAL_MS, true, { signal: requests.signal }), stopped.promise])) {
       const view = await Promise.race([queryRunView(handle, requests.signal), stopped.promise])
       if (view === 'no worker') output.settled('No worker has picked up the run yet. To start one: holdfast worker')
       else if (view?.decision?.kind === 'confirmation' && !hasEnded) await askForConfirmation(context, handle, view.decision)
@@ -109,19 +111,24 @@ async function showProgressUntilEnd(context: CommandContext, handle: WorkflowHan
         showFinishedSteps(output, view)
         output.progress([formatRunPhase(view), progress].filter(Boolean).join(': '))
       }
-      await Promise.race([new Promise((resolve) => setTimeout(resolve, POLL_INTERVAL_MS)), stopped.promise])
     }
     if (!hasEnded) throw new Detached(handle.workflowId)
     // Show the steps that finished after the last poll.
-    const finalView = await queryRunView(handle, requests.signal)
+    const finalView = (await readFinalSteps(handle)) ?? (await queryRunView(handle, requests.signal))
     if (typeof finalView === 'object') showFinishedSteps(output, finalView)
     return result
   } finally {
     // Keep the handlers after an interrupt, so that a second signal cannot kill the process before it prints how to watch the run.
     if (!isInterrupted) for (const signal of INTERRUPT_SIGNALS) process.off(signal, onInterrupt)
-    // Cancel pending requests, which would otherwise continue after the connection is closed.
+    // Cancel pending requests and the timer, which would otherwise delay the exit of the process.
     requests.abort()
   }
+}
+
+/** Returns the steps that an ended run has left in its memo, or undefined if it has left none or the request fails. */
+async function readFinalSteps(handle: WorkflowHandle): Promise<Pick<RunView, 'steps'> | undefined> {
+  const steps = (await handle.describe().catch(() => undefined))?.memo?.['steps']
+  return Array.isArray(steps) ? { steps } : undefined
 }
 
 /** Queries the state of a run. Returns `'no worker'` if no worker answers, and undefined if the query is aborted or fails otherwise. */
@@ -150,7 +157,7 @@ async function fetchProgressText(handle: WorkflowHandle, live: boolean): Promise
   }
 }
 
-function showFinishedSteps(output: CommandOutput, view: RunView): void {
+function showFinishedSteps(output: CommandOutput, view: Pick<RunView, 'steps'>): void {
   for (const step of view.steps) if (!['waiting', 'running'].includes(step.status)) output.settled(formatStep(step))
 }
 

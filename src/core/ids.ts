@@ -45,3 +45,9 @@ export function parsePointId(id: string): { at: Date; kind: PointKind } | undefi
 export function formatKeyTimestamp(at: Date): string {
   return at.toISOString().replace(/[-:.]/g, '')
 }
+
+/**
+ * The fingerprint reported for a source that can only be restored to a new instance. A fingerprint normally identifies the live system that
+ * a restore will overwrite, but such a restore overwrites nothing.
+ */
+export const NEW_INSTANCE_FINGERPRINT = 'new-instance'

@@ -5,6 +5,7 @@
  */
 import { z } from 'zod'
 import { POINT_KINDS } from './ids.ts'
+import { VERIFICATION_DEPTHS, type VerificationDepth } from './verification-depths.ts'
 
 const bytes = z.number().int().nonnegative()
 /** A time in ISO 8601 with `Z` or a UTC offset. */
@@ -196,13 +197,7 @@ export const manifestSchema = defineRecord('manifest', {
 /** The record that describes a recovery point: its artifacts, consistency point and dependencies (`parents`). */
 export type Manifest = z.infer<typeof manifestSchema>
 
-/**
- * Verification depths, from cheapest to most thorough: list the objects, read them, restore them, and compare the restored data in full.
- */
-export const VERIFICATION_DEPTHS = ['list', 'read', 'restore', 'full'] as const
-export type VerificationDepth = (typeof VERIFICATION_DEPTHS)[number]
-/** True if a verification of this depth restores the recovery point. */
-export const isRestoreDepth = (depth: string): boolean => depth === 'restore' || depth === 'full'
+export { isRestoreDepth, VERIFICATION_DEPTHS, type VerificationDepth } from './verification-depths.ts'
 
 export const checkResultSchema = z.object({ name: z.string(), ok: z.boolean(), expected: z.string(), actual: z.string() })
 /** The result of one check in a verification. */

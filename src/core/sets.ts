@@ -42,12 +42,6 @@ export const setRecordSchema = defineRecord('set', {
 export type SetRecord = z.infer<typeof setRecordSchema>
 
 /**
- * The fingerprint reported for a source that can only be restored to a new instance. A fingerprint normally identifies the live system that
- * a restore will overwrite, but such a restore overwrites nothing.
- */
-export const NEW_INSTANCE_FINGERPRINT = 'new-instance'
-
-/**
  * Sorts the sources of a set so that each follows its dependencies, which `after` lists. Otherwise the given order is kept.
  *
  * @throws CONFIG_INVALID if there is a cycle, or a dependency that is not a member.

@@ -1,5 +1,6 @@
 /** Decides which recovery points count as failed after a verification, and when a later verification clears the failure. */
-import { type PointSummary, VERIFICATION_DEPTHS, type VerificationDepth } from './records.ts'
+import type { PointSummary } from './records.ts'
+import { VERIFICATION_DEPTHS, type VerificationDepth } from './verification-depths.ts'
 
 /**
  * Returns a message if the recovery point failed verification, or if it is unverified and a dependency failed. Otherwise returns undefined.

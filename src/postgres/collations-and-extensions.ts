@@ -3,9 +3,8 @@ import { readdir } from 'node:fs/promises'
 import { join } from 'node:path'
 import type { SourcePreflightCheck } from '../drivers/job.ts'
 import { warningCheck } from '../drivers/kit/checks.ts'
-import { run } from '../process/run.ts'
 import { type Client, queryColumn, withClient } from './client.ts'
-import { findBinDir, parseMajorVersion } from './programs.ts'
+import { findBinDir, parseMajorVersion, readProgramProperty } from './programs.ts'
 
 /**
  * Compares the recorded collation versions with the versions installed on the server. After a version change, indexes on text may be in the
@@ -53,8 +52,8 @@ export async function checkExtensions(
   version: string,
   signal: AbortSignal,
 ): Promise<SourcePreflightCheck | undefined> {
-  const shared = await run({ program: join(binDir, 'pg_config'), args: ['--sharedir'] }, { signal }).catch(() => undefined)
-  const files = shared && (await readdir(join(shared.stdout.trim(), 'extension')).catch(() => undefined))
+  const shared = await readProgramProperty(join(binDir, 'pg_config'), '--sharedir', signal).catch(() => undefined)
+  const files = shared && (await readdir(join(shared.trim(), 'extension')).catch(() => undefined))
   if (!files) return undefined
   const missing = extensions.filter((name) => !files.includes(`${name}.control`))
   const [pronoun, noun] = missing.length > 1 ? ['them', 'these extensions'] : ['it', 'this extension']

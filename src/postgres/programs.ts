@@ -78,22 +78,22 @@ async function probeInstallation(folder: string): Promise<PostgresInstallation |
   const dump = findProgram({ program: join(folder, 'pg_dump') })
   // Skip Debian's pg_wrapper, which selects a version by cluster and may find none.
   if (!dump || (await realpath(dump)).endsWith('/pg_wrapper')) return undefined
-  const version = await readCachedVersion(dump).catch(() => undefined)
+  const version = await readProgramVersion(dump).catch(() => undefined)
   return version === undefined ? undefined : { folder, version, server: findProgram({ program: join(folder, 'postgres') }) !== undefined }
 }
 
-const versionCache = new Map<string, string>()
+const outputCache = new Map<string, string>()
 
 /**
- * Returns the version of a program, cached per file because failover sites are probed every second. A package update changes the inode or
- * mtime, which invalidates the cache entry.
+ * Returns what a program prints for an option such as `--version`. The output is cached per file, because every backup asks, and failover
+ * sites are probed every second. A package update changes the inode or mtime, which invalidates the cache entry.
  */
-async function readCachedVersion(program: string): Promise<string> {
-  const { mtimeMs, ino } = await stat(program)
-  const file = `${program} ${ino} ${mtimeMs}`
-  const version = versionCache.get(file) ?? (await readProgramVersion(program))
-  versionCache.set(file, version)
-  return version
+export async function readProgramProperty(program: string, option: string, signal?: AbortSignal): Promise<string> {
+  const file = await stat(program).catch(() => undefined)
+  const key = `${program} ${option} ${file?.ino} ${file?.mtimeMs}`
+  const output = outputCache.get(key) ?? (await run({ program, args: [option] }, { signal })).stdout
+  if (file) outputCache.set(key, output)
+  return output
 }
 
 /**
@@ -102,7 +102,7 @@ async function readCachedVersion(program: string): Promise<string> {
  * @throws VERSION_UNFIT if the output contains no version.
  */
 export async function readProgramVersion(program: string, signal?: AbortSignal): Promise<string> {
-  const { stdout } = await run({ program, args: ['--version'] }, { signal })
+  const stdout = await readProgramProperty(program, '--version', signal)
   const found = /(\d+(?:\.\d+)*)/.exec(stdout.replace(/^\S+ /, ''))?.[1]
   if (found) return found
   throw errors.versionUnfit(`Cannot read the version of ${program}: it printed ${stdout.trim()}`, { object: program })

@@ -25,6 +25,8 @@ const GOGC = '40'
 const DYNAMIC_CONFIG = {
   'matching.numTaskqueueReadPartitions': '1',
   'matching.numTaskqueueWritePartitions': '1',
+  // Hands a control activity to the worker that scheduled it, without a round trip through the task queue.
+  'system.enableActivityEagerExecution': 'true',
 }
 
 export interface EmbeddedServerOptions extends TemporalEndpoint {

@@ -1,6 +1,7 @@
 import type { WorkflowHandle } from '@temporalio/client'
 import { afterAll, beforeAll, expect, test } from 'vitest'
 import { SEARCH_ATTRIBUTES } from '../../src/contract/search-attributes.ts'
+import { viewQuery } from '../../src/contract/updates-and-signals.ts'
 import { createGate, awaitFailureDetails, POINT, sourceFakes } from '../support/workflows/source.ts'
 import { openStage, type Stage } from '../support/workflows/stage.ts'
 
@@ -31,6 +32,7 @@ test('publishes the recovery point after the dump, and writes an audit record la
     })
     expect(steps()).toEqual(['reserveId', 'preflight', 'dump', 'publish', 'planRetention', 'writeAuditRecord'])
     expect(await outcomeOf(run)).toBe('success')
+    expect((await run.describe()).memo?.['steps']).toEqual((await run.query(viewQuery)).steps)
   })
 })
 

@@ -1,7 +1,8 @@
 /** Tests the recovery of a whole backup set, with fake restore activities. */
 import { afterAll, beforeAll, expect, test } from 'vitest'
 import { confirmUpdate } from '../../src/contract/decisions.ts'
-import { NEW_INSTANCE_FINGERPRINT, type SetMember } from '../../src/core/sets.ts'
+import { NEW_INSTANCE_FINGERPRINT } from '../../src/core/ids.ts'
+import type { SetMember } from '../../src/core/sets.ts'
 import { awaitDecision, awaitFailureDetails, POINT, nonRetryableFailure, sourceFakes } from '../support/workflows/source.ts'
 import { type Fakes, openStage, type Stage } from '../support/workflows/stage.ts'
 

@@ -1,10 +1,22 @@
 /** The state of one workflow run: its progress, its warnings and its rollback actions. */
 import { ApplicationFailure } from '@temporalio/common'
-import { CancellationScope, isCancellation, log, setCurrentDetails, setHandler, upsertSearchAttributes } from '@temporalio/workflow'
+import {
+  CancellationScope,
+  isCancellation,
+  log,
+  setCurrentDetails,
+  setHandler,
+  upsertMemo,
+  upsertSearchAttributes,
+  workflowInfo,
+} from '@temporalio/workflow'
 import { type RunCompletion, type RunView, type StepStatus, type StepView, viewQuery } from '../../src/contract/updates-and-signals.ts'
 import { type RunOutcome, type RunPhase, SEARCH_ATTRIBUTES } from '../../src/contract/search-attributes.ts'
 import { asFailure, ERRORS, type ErrorCode } from '../../src/core/errors.ts'
 import { rootFailure } from './failure.ts'
+
+/** Temporal logs a warning for a memo of more than 2 kB. */
+const MAX_MEMO_LENGTH = 1_500
 
 interface StepOptions<T> {
   /** Text that the progress display shows while the step runs. */
@@ -94,6 +106,9 @@ export class Run {
     for (const { name, status, detail } of this.view.steps)
       if (hasEnded && status === 'running') this.setStep(name, outcome === 'failed' ? 'failed' : 'stopped', detail)
     upsertSearchAttributes([{ key: SEARCH_ATTRIBUTES.outcome, value: outcome }])
+    // The command line reads the final steps from the memo, because a query of an ended run replays its whole history.
+    const { steps } = this.view
+    if (hasEnded && !workflowInfo().parent && steps.length > 0 && JSON.stringify(steps).length < MAX_MEMO_LENGTH) upsertMemo({ steps })
     this.refresh()
   }
 

@@ -99,8 +99,13 @@ function createPartUploader(store: Store, key: string, options: UploadOptions) {
     async write(chunk: Buffer) {
       for (let at = 0; at < chunk.length; ) {
         // Flush a full buffer only when more data follows, so that a stream that fits in one part needs only one request.
-        if (buffer && filled === buffer.length) await flush()
-        buffer ??= acquireBuffer(number)
+        if (buffer && filled === getBufferSize(number)) await flush()
+        buffer ??= number === 1 ? Buffer.allocUnsafeSlow(Math.min(SMALL_STREAM_BYTES, getBufferSize(1))) : acquireBuffer(number)
+        if (filled === buffer.length) {
+          const small = buffer
+          buffer = acquireBuffer(number)
+          small.copy(buffer)
+        }
         const taken = Math.min(chunk.length - at, buffer.length - filled)
         chunk.copy(buffer, filled, at, at + taken)
         filled += taken
@@ -167,6 +172,8 @@ export function createBandwidthLimiter(
 
 const MIB = 1024 * 1024
 const FIRST_PART_BYTES = 8 * MIB
+/** An upload begins with a buffer of this size, because allocating a whole part for a small object causes a garbage collection. */
+const SMALL_STREAM_BYTES = 64 * 1024
 /** Memory limit for all parts that one upload sends at once. A part that exceeds the limit is sent alone. */
 const MAX_IN_FLIGHT_BYTES = 64 * MIB
 const MAX_PARTS_IN_FLIGHT = 4

@@ -21,7 +21,8 @@ function runThatEnds(): WorkflowHandle {
     setImmediate(() => end.resolve('a point'))
     return view(looked === 1 ? 'running' : 'done')
   }
-  return { workflowId: 'backup/x', client: { connection }, result: () => end.promise, query } as unknown as WorkflowHandle
+  const describe = () => Promise.reject(new Error('unavailable'))
+  return { workflowId: 'backup/x', client: { connection }, result: () => end.promise, query, describe } as unknown as WorkflowHandle
 }
 
 test('prints the final steps even if the run ends between two polls', async () => {
