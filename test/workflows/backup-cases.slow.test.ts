@@ -386,7 +386,7 @@ describe('publishing', () => {
       expect(await store.head(KEY)).toBeDefined()
       await run.result()
       frozen.retrieve()
-      expect(await first.ended).toEqual({ id: POINT })
+      expect(await first.ended).toEqual({ id: POINT, isRetentionDue: true })
     })
     expect(await listed(store)).toEqual([POINT])
   })
