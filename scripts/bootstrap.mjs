@@ -5,7 +5,7 @@
  *   node scripts/bootstrap.mjs scripts/test.ts test/unit
  */
 import { spawn } from 'node:child_process'
-import { existsSync, readFileSync } from 'node:fs'
+import { existsSync, readFileSync, symlinkSync } from 'node:fs'
 import { constants } from 'node:os'
 import { delimiter, dirname, join, resolve } from 'node:path'
 import { fileURLToPath } from 'node:url'
@@ -23,15 +23,24 @@ async function main() {
   if (!script) fail('usage: node scripts/bootstrap.mjs <script.ts> [arguments]')
   if (Number(process.versions.node.split('.')[0]) < 20) fail(`Node 20 or later and npm are required; found Node ${process.versions.node}`)
   if (!arePackagesCurrent()) await withLock(root, install, { onWait: () => say('another run is installing the packages: waiting for it') })
+  if (!existsSync(join(bin, 'node'))) await withLock(root, linkNode)
   const path = resolve(root, script)
   execProgram(join(bin, 'node'), [...readNodeFlags(path), path, ...args])
+}
+
+/** npm 10 removes this link when it skips the Node package of another platform, which has a program of the same name. */
+async function linkNode() {
+  const name = `node-${process.platform}-${process.arch}`
+  if (!existsSync(join(root, 'node_modules', name)))
+    fail(`The package ${name} is missing. Holdfast runs on Linux (x86-64 or arm64); there, remove node_modules and try again`)
+  if (!existsSync(join(bin, 'node'))) symlinkSync(join('..', name, 'bin', 'node'), join(bin, 'node'))
 }
 
 /** True if node_modules matches package-lock.json. npm writes its own lock file there as the last step of an install. */
 function arePackagesCurrent() {
   const locked = readLockedPackages(join(root, 'package-lock.json'))
   const present = readLockedPackages(join(root, 'node_modules', '.package-lock.json'))
-  if (!locked || !present || !existsSync(join(bin, 'node'))) return false
+  if (!locked || !present) return false
   const same = (/** @type {string} */ path) => present[path]?.version === locked[path]?.version
   // An optional package for another platform may be missing. Every installed package must have the locked version.
   const needed = Object.keys(locked).filter((path) => path !== '' && !locked[path].optional && !locked[path].devOptional)

@@ -1,5 +1,5 @@
 /** Packs Holdfast, installs the tarball into an empty prefix without root, and uses the installed command. */
-import { chmod, readFile, rm, symlink, writeFile } from 'node:fs/promises'
+import { readFile, rm, symlink, writeFile } from 'node:fs/promises'
 import { delimiter, join } from 'node:path'
 import { afterAll, beforeAll, expect, it, onTestFinished } from 'vitest'
 import { installHoldfast } from '../../scripts/package/install.ts'
@@ -37,7 +37,7 @@ async function start(args: string[], text: string, env?: Record<string, string>)
 
 beforeAll(async () => {
   dir = await createAccessibleTempDir('holdfast-package-')
-  await chmod(dir, 0o777)
+  if (process.getuid?.() === 0) await run({ program: 'chown', args: [USER, dir] })
   holdfast = await installHoldfast(dir, { user: USER })
   installed = join(dir, 'lib/node_modules/holdfast')
   cluster = await createCluster({ dbname: 'orders' })

@@ -1,9 +1,6 @@
-/**
- * Tests signal handling of npm scripts on a Node version without process.execve (Node 20). A terminal sends Ctrl-C to the whole foreground
- * process group.
- */
-import { spawn } from 'node:child_process'
-import { mkdtemp, rm, writeFile } from 'node:fs/promises'
+/** Tests how npm scripts start on Node 20 with npm 10. */
+import { execFileSync, spawn } from 'node:child_process'
+import { cp, mkdir, mkdtemp, rm, symlink, writeFile } from 'node:fs/promises'
 import { tmpdir } from 'node:os'
 import { join } from 'node:path'
 import { fileURLToPath } from 'node:url'
@@ -18,6 +15,7 @@ process.on('SIGINT', () => { console.log('heard ' + ++count); clearTimeout(idle)
 setInterval(() => {}, 1000)
 console.log('ready')`
 
+// Node 20 has no process.execve. A terminal sends Ctrl-C to the whole foreground process group.
 test('each Ctrl-C reaches the program once, and its exit code is propagated', async () => {
   const dir = await mkdtemp(join(tmpdir(), 'holdfast-terminal-'))
   onTestFinished(() => rm(dir, { recursive: true, force: true }))
@@ -44,4 +42,18 @@ test('each Ctrl-C reaches the program once, and its exit code is propagated', as
   const code = await new Promise((resolve) => terminal.once('close', resolve))
   expect(shown.match(/heard \d+/g)?.at(-1)).toBe(`heard ${PRESSES}`)
   expect(code).toBe(7)
+})
+
+test("runs the project's Node even if npm did not link it into node_modules/.bin", async () => {
+  const dir = await mkdtemp(join(tmpdir(), 'holdfast-bootstrap-'))
+  onTestFinished(() => rm(dir, { recursive: true, force: true }))
+  for (const file of ['scripts/bootstrap.mjs', 'scripts/node-flags.mjs', 'src/process/lock.mjs'])
+    await cp(join(BOOTSTRAP, '../..', file), join(dir, file))
+  const nodeBin = join(dir, `node_modules/node-linux-${process.arch}/bin`)
+  for (const folder of [nodeBin, join(dir, 'node_modules/.bin')]) await mkdir(folder, { recursive: true })
+  await symlink(process.execPath, join(nodeBin, 'node'))
+  for (const file of ['package-lock.json', 'node_modules/.package-lock.json']) await writeFile(join(dir, file), '{"packages":{}}')
+  await writeFile(join(dir, 'script.mjs'), 'console.log(process.argv0)')
+  const output = execFileSync(process.execPath, [join(dir, 'scripts/bootstrap.mjs'), 'script.mjs'], { encoding: 'utf8' })
+  expect(output).toBe(`${dir}/node_modules/.bin/node\n`)
 })
