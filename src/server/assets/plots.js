@@ -37,7 +37,8 @@ function buildOptions(element, { unit, timeZone, series }) {
     width: element.clientWidth,
     height: HEIGHT,
     tzDate: (seconds) => uPlot.tzDate(new Date(seconds * 1000), timeZone),
-    cursor: { y: false },
+    // By default, the legend would show the nearest value of every series, even one from another day.
+    cursor: { y: false, dataIdx: (_plot, _series, index) => index },
     scales: { y: { range: (_plot, _min, max) => [0, max * 1.1 || 1] } },
     axes: [
       { ...axis, size: 32, gap: 10, space: 70, values: (_plot, ticks, _axis, _space, step) => ticks.map((tick) => formatTick(tick, step)) },
