@@ -6,6 +6,7 @@ import { bundleWorkflowCode, DefaultLogger } from '@temporalio/worker'
 const { values, positionals } = parseArgs({ options: { traced: { type: 'boolean' } }, allowPositionals: true })
 const { code } = await bundleWorkflowCode({
   workflowsPath: positionals[0] ?? fileURLToPath(new URL('../workflows/index.ts', import.meta.url)),
+  preloadModules: [fileURLToPath(new URL('../workflows/lib/preload-zod.ts', import.meta.url))],
   logger: new DefaultLogger('WARN'),
   workflowInterceptorModules: values.traced ? ['@temporalio/interceptors-opentelemetry/lib/workflow-interceptors'] : [],
 })

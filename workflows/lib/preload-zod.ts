@@ -1,0 +1,8 @@
+/**
+ * Loads zod once per worker. Without this, every workflow run would initialize its own copy, which takes longer than most workflow tasks.
+ * Temporal freezes the exports of preloaded modules, so the schemas themselves cannot be shared.
+ */
+import { z } from 'zod'
+
+// The first schemas complete zod's global configuration, which is frozen afterwards.
+z.object({ text: z.string() })
