@@ -17,6 +17,8 @@ declare module 'fastify' {
     role?: Role
     /** If set, the route needs no authentication. */
     open?: true
+    /** If set, the route is protected against cross-site requests even if its method is GET. */
+    hasSideEffects?: true
   }
   interface FastifyRequest {
     person: Principal
@@ -103,8 +105,8 @@ function refuseTokenInUrl({ url }: FastifyRequest): void {
 }
 
 /** Prevents cross-site request forgery: state-changing requests must come from the same origin or from a non-browser client. */
-function refuseCrossSiteRequest({ method, headers }: FastifyRequest): void {
-  if (method === 'GET' || method === 'HEAD') return
+function refuseCrossSiteRequest({ method, headers, routeOptions }: FastifyRequest): void {
+  if ((method === 'GET' || method === 'HEAD') && !routeOptions.config.hasSideEffects) return
   const site = headers['sec-fetch-site']
   const isCrossSite =
     site === undefined

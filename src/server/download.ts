@@ -43,7 +43,8 @@ export function addDownloadRoutes(server: FastifyInstance, context: DownloadCont
     params: paramsSchema,
     response: { 200: describeStream('application/zip', 'A ZIP file. If the data is damaged, the connection is closed before its end') },
   }
-  routes.get('/api/v1/admin/backups/:source/:id/download', { ...ROUTE_OPTIONS, schema }, send)
+  const config = { ...ROUTE_OPTIONS.config, hasSideEffects: true } as const
+  routes.get('/api/v1/admin/backups/:source/:id/download', { ...ROUTE_OPTIONS, config, schema }, send)
 
   // Only the form starts the download, so that a link on another site or a prefetch cannot.
   const page = { ...ROUTE_OPTIONS, schema: { hide: true, params: paramsSchema } }

@@ -93,7 +93,7 @@ it('sends the decrypted artifacts, including those of a base, with instructions 
   expect(await readAuditLog()).toMatchObject(['started', 'success'].map((outcome) => ({ ...record, outcome })))
 })
 
-it('refuses approvers, agents and cross-site forms, and sends no data for the page or a HEAD request', async () => {
+it('refuses approvers, agents and cross-site forms and links, and sends no data for the page or a HEAD request', async () => {
   await publish(ID, { database: 'rows' })
   const page = `/sources/orders/points/${ID}/download`
   for (const owner of [{ role: 'approver' }, { role: 'admin', agent: true }] as const) {
@@ -103,6 +103,7 @@ it('refuses approvers, agents and cross-site forms, and sends no data for the pa
     expect(canDownload({ name: 'bo', by: 'token', ...owner }, {})).toBe(false)
   }
   expect((await request(page, { method: 'POST', headers: { 'sec-fetch-site': 'cross-site' } })).status).toBe(403)
+  expect((await request(PATH, { headers: { 'sec-fetch-site': 'cross-site' } })).status).toBe(403)
   expect((await request(PATH, { method: 'HEAD' })).status).toBe(404)
   expect(await (await request(page)).text()).toContain('The download is not encrypted')
   expect(await readAuditLog()).toEqual([])
