@@ -37,11 +37,11 @@ export function createCopyBackActivities(services: Services) {
   return {
     /** Compares the restored tables with the live tables, and describes what a copy-back would change now. */
     previewCopyBack: withContext(async (input: CopyBackInput, { signal }): Promise<Preview> => {
-      const { source, instance, credentials } = input
+      const { source, instance, credentials, dependents } = input
       const { config, metadata } = await openInstance(services, source, instance)
       const restored = { restored: metadata.connection, restoredTables: metadata.restoredTables, binDir: config.binDir }
       const live = () => services.liveConnection(source, { credentials })
-      const preview = await previewTables({ ...restored, live, suffix: getTableSuffix(instance), signal }, input.tables)
+      const preview = await previewTables({ ...restored, live, dependents, suffix: getTableSuffix(instance), signal }, input.tables)
       const hasNoRows = ({ name }: { name: string }) => metadata.restoredTables?.includes(name) === false
       const missing = preview.unknown[0] ?? preview.tables.find(hasNoRows)?.name
       if (missing !== undefined) throw notRestoredError(missing)

@@ -23,19 +23,21 @@ export async function createDependents(live: Client, dependents: readonly Depend
       result.remaining.push(dependent)
       continue
     }
-    const run = (body: () => Promise<string[]>) => runTransaction(live, { ...dependent, owner, isSuperuser }, body)
+    const run = (privileges: string[], body: () => Promise<string[]>) =>
+      runTransaction(live, { ...dependent, owner, isSuperuser, privileges }, body)
     let remaining = dependent
     try {
-      const warnings = await run(async () => {
+      const warnings = await run(['usage', 'create'], async () => {
         // Changing a table blocks its users, so a statement that scans the table must not run for long.
         if (table !== null) await live.query(`set local statement_timeout = '${LIVE_LOCK_TIMEOUT}'`)
-        await runAsOwner(live, owner, ['set local check_function_bodies = off', ...statements])
+        await runAsOwner(live, owner, ['set local check_function_bodies = off', ...statements], { isDefinition: true })
         return applyGrants(live, dependent)
       })
       result.warnings.push(...warnings)
       remaining = { ...dependent, statements: [], relations: [], routines: [], grants: [] }
+      // The completion runs the owner's functions, which must not be able to create objects in the schema.
       if (completion !== null)
-        await run(async () => {
+        await run(['usage'], async () => {
           // With row security off, the validation of a constraint fails instead of skipping the rows that a policy hides.
           const steps = table === null ? [completion] : ['set local row_security = off', completion]
           await runAsOwner(live, owner, steps, { bypassPolicies: isSuperuser && forcesPolicies })
@@ -59,16 +61,16 @@ const MAX_ATTEMPTS = 3
 /** The pause before a retry, in which the sessions that queued behind the failed lock request catch up. */
 const RETRY_DELAY_MS = 500
 
-/** Runs `body` in a transaction in which the owner may use the object's schema. Retries if other sessions hold the locks. */
+/** Runs `body` in a transaction in which the owner has `privileges` on the object's schema. Retries if other sessions hold the locks. */
 async function runTransaction(
   live: Client,
-  { owner, schema, isSuperuser }: { owner: string; schema: string | null; isSuperuser: boolean },
+  { owner, schema, isSuperuser, privileges }: { owner: string; schema: string | null; isSuperuser: boolean; privileges: string[] },
   body: () => Promise<string[]>,
 ): Promise<string[]> {
   for (let attempt = 1; ; attempt += 1) {
     try {
       await live.query('begin')
-      const revokes = isSuperuser && schema !== null ? await grantTemporarySchemaAccess(live, owner, [schema], ['usage', 'create']) : []
+      const revokes = isSuperuser && schema !== null ? await grantTemporarySchemaAccess(live, owner, [schema], privileges) : []
       const warnings = await body()
       await fireDeferredTriggers(live, owner, {})
       await live.query([...revokes, 'commit'].join('; '))

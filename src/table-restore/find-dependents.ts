@@ -39,7 +39,7 @@ const DEPENDENTS_SQL = `with recursive own (oid) as (
       when k.convalidated and k.conrelid <> 0 and k.contype in ('c', 'f')
         then format('alter table %s validate constraint %I', k.conrelid::regclass, k.conname) end as completion,
     coalesce(k.convalidated, c.relispopulated, true) as "isComplete",
-    exists (select from pg_class where oid in (k.conrelid, k.confrelid) and relforcerowsecurity) as "forcesPolicies"
+    exists (select from pg_class where k.contype = 'f' and oid in (k.conrelid, k.confrelid) and relforcerowsecurity) as "forcesPolicies"
   from dropped x cross join pg_identify_object(x.classid, x.objid, x.objsubid) named
     left join pg_class c on (x.classid, x.objid, x.objsubid) = ('pg_class'::regclass, c.oid, 0)
     left join pg_constraint k on (x.classid, x.objid) = ('pg_constraint'::regclass, k.oid)
@@ -74,7 +74,7 @@ interface CatalogObject {
   completion: string | null
   /** False for a NOT VALID constraint or an unpopulated materialized view. */
   isComplete: boolean
-  /** True if validating a constraint would be subject to row-level security, even for the owner. */
+  /** True if validating a foreign key would be subject to row-level security, even for the owner. */
   forcesPolicies: boolean
 }
 

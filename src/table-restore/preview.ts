@@ -3,6 +3,7 @@ import type { LostDependents, RestoredTable } from '../contract/results.ts'
 import { hasErrorCode, messageOf } from '../core/errors.ts'
 import { plural } from '../core/format.ts'
 import { compareRows, planTableRestore, requireOwnerPrivileges, type TableRestorePlan } from './choose-strategy.ts'
+import type { CopyTablesOptions } from './copy-tables.ts'
 import { describeDependents, findLostDependents } from './find-dependents.ts'
 import { findRelatedLosses } from './related-tables.ts'
 import { requireNoReusedKeys } from './sequences.ts'
@@ -30,9 +31,13 @@ export interface TablesPreview extends LostDependents {
  * Previews the changes that copying the tables would make. If `names` is empty, only counts the rows of all tables. Errors of the live
  * database are returned as messages and not thrown, because a restore must succeed while the live database is down.
  *
- * @param input - `restoredTables`, if set, lists the tables that were restored in addition to `names`.
+ * @param input - `restoredTables`, if set, lists the tables that were restored in addition to `names`. If `dependents` is set,
+ *   the lost objects of all named tables are listed, because the copy recreates them even for a table that still exists.
  */
-export async function previewTables(input: TableRestoreDatabases, names: readonly string[]): Promise<TablesPreview> {
+export async function previewTables(
+  input: TableRestoreDatabases & Pick<CopyTablesOptions, 'dependents'>,
+  names: readonly string[],
+): Promise<TablesPreview> {
   const connection = await toSuperuserConnection(input.restored)
   return withRestoredSession(connection, input.signal, async (restored) => {
     const named: TableInfo[] = []
@@ -56,19 +61,21 @@ export async function previewTables(input: TableRestoreDatabases, names: readonl
       await add(table.name, changes)
     }
     const merged = named.filter((table) => ways.get(table) === 'merge')
-    const dropped = named.filter((table) => ways.get(table) === 'recreate')
+    const withDependents = named.filter((table) => input.dependents || ways.get(table) === 'recreate')
     const remarks = preview.tables[0]?.changes ?? []
     if (merged.length > 0) {
       const related = await findRelatedLosses(databases, named)
       remarks.push(...related.warnings)
       for (const { table, loss } of related.tables) await add(table.name, [loss, ...(await previewChanges(databases, table)).changes], true)
     }
-    if (dropped.length === 0) return preview
-    const dependents = await withSessions(databases, (sessions) => findLostDependents(sessions, dropped, databases)).catch((error) => {
-      if (input.signal.aborted) throw error
-      remarks.push(`Cannot list the objects that were dropped with the table: ${messageOf(error)}`)
-      return []
-    })
+    if (withDependents.length === 0) return preview
+    const dependents = await withSessions(databases, (sessions) => findLostDependents(sessions, withDependents, databases)).catch(
+      (error) => {
+        if (input.signal.aborted) throw error
+        remarks.push(`Cannot list the objects that were dropped with the table: ${messageOf(error)}`)
+        return []
+      },
+    )
     return { ...preview, ...describeDependents(dependents, databases) }
   })
 }

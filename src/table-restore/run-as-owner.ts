@@ -4,17 +4,22 @@
  * Writing to a table can execute the owner's code, for example in a trigger or a default. SET ROLE is not enough protection, because that
  * code could switch back to the session's role. The statements therefore run in a SECURITY DEFINER function, which forbids role changes.
  */
-import { type Client, queryColumn } from '../postgres/client.ts'
+import { type Client, queryColumn, queryValue } from '../postgres/client.ts'
 import { NO_EVENT_TRIGGERS, USER_SEARCH_PATH } from '../postgres/session-settings.ts'
 import { quoteIdentifier } from '../postgres/sql.ts'
 import { generateTempName } from './sessions.ts'
 
-/** Options for running statements as a table's owner. Both options require a superuser. */
+/** Options for running statements as a table's owner. `enableTriggers` and `bypassPolicies` require a superuser. */
 interface RunAsOwnerOptions {
   /** If true, enables triggers for these statements in a session that has them disabled. */
   enableTriggers?: boolean
   /** If true, bypasses row-level security by running the statements as a temporary role with BYPASSRLS. */
   bypassPolicies?: boolean
+  /**
+   * Set for definitions from the restored instance. They get the user's search path only if it is trustworthy. They cannot always do without
+   * it, because NULLIF, for example, has no syntax for the schema of its operator.
+   */
+  isDefinition?: boolean
 }
 
 /**
@@ -29,6 +34,15 @@ const ENTER_OWNER_SQL = `reset timezone; set row_security = on; select set_confi
  */
 const LEAVE_OWNER_SQL = 'set search_path = pg_catalog, pg_temp; close all'
 
+/**
+ * Query that is true if a role without the privileges of the owner `$1` has overloaded a built-in function or operator on the user's search
+ * path. A definition could then call `public.cardinality(text[])`, for example, and run that role's code as the owner (CVE-2018-1058).
+ */
+const UNTRUSTED_OVERLOAD_SQL = `with callable (name, namespace, owner) as (
+    select proname, pronamespace, proowner from pg_proc union all select oprname, oprnamespace, oprowner from pg_operator)
+  select exists (select from callable join pg_namespace n on n.oid = namespace join ${USER_SEARCH_PATH} on path.schema = n.nspname
+    where not pg_has_role(owner, $1::name, 'member') and name in (select name from callable where namespace = 'pg_catalog'::regnamespace))`
+
 /** Runs the statements as `owner` and returns the row count of the last one. */
 export async function runAsOwner(
   live: Client,
@@ -39,7 +53,9 @@ export async function runAsOwner(
   if (statements.length === 0) return 0
   const name = generateTempName()
   const role = options.bypassPolicies ? name : quoteIdentifier(owner)
-  const steps = statements.map((sql) => `execute ${live.escapeLiteral(sql)};`).join(' ')
+  const isPathUnsafe = options.isDefinition && (await queryValue<boolean>(live, UNTRUSTED_OVERLOAD_SQL, owner))
+  const all = isPathUnsafe ? ['set local search_path = pg_catalog, pg_temp', ...statements] : statements
+  const steps = all.map((sql) => `execute ${live.escapeLiteral(sql)};`).join(' ')
   const body = `declare count int8; begin ${steps} get diagnostics count = row_count; return count; end`
   // Disabling row-level security instead would lock the table.
   if (options.bypassPolicies) await live.query(`create role ${role} bypassrls in role ${quoteIdentifier(owner)}`)

@@ -51,11 +51,11 @@ export async function writeTables(live: Client, all: readonly PreparedTable[], o
     const privileges = plan.way === 'merge' ? ['usage'] : ['usage', 'create']
     if (options.isSuperuser)
       revokes.push(...(await grantTemporarySchemaAccess(live, getTargetOwner(plan), [plan.target, ...relations], privileges)))
-    await runAsOwner(live, getTargetOwner(plan), beforeRows)
+    await runAsOwner(live, getTargetOwner(plan), beforeRows, { isDefinition: true })
   }
   const copied = await insertRows(live, all, options)
   for (const table of all) {
-    await runAsOwner(live, getTargetOwner(table.plan), table.afterRows)
+    await runAsOwner(live, getTargetOwner(table.plan), table.afterRows, { isDefinition: true })
     copied.warnings.push(...table.warnings, ...(await applyGrants(live, table)))
   }
   await options.beforeCommit()

@@ -2,7 +2,17 @@
 import { describe, expect, it } from 'vitest'
 import { withClient } from '../../src/postgres/client.ts'
 import { listReferencingTables } from '../../src/table-restore/related-tables.ts'
-import { cluster, copyBack, live, mistake, newReceipt, previewNamedTables, useDatabases, values } from '../support/copy-back.ts'
+import {
+  cluster,
+  copyBack,
+  live,
+  mistake,
+  newReceipt,
+  previewDependents,
+  previewNamedTables,
+  useDatabases,
+  values,
+} from '../support/copy-back.ts'
 import { connect } from '../support/session.ts'
 
 useDatabases()
@@ -133,6 +143,38 @@ describe('objects that were dropped with a table', () => {
     expect(violated.dependentsSql).toMatch(/lines\nalter table public.lines validate constraint to_t;$/)
     await live('delete from lines')
     expect(await copyBack('t', { dependents: 'only' })).toEqual({ tables: [], warnings: [], createdDependents: blocked.dependents })
+  })
+
+  it('are all listed in the preview of a request to recreate them, even if their table exists', async () => {
+    await mistake('create table t (id int primary key); create view retired as table t', 'drop view retired')
+    const shown = await previewDependents('t')
+    expect((await copyBack('t', { dependents: 'with' })).createdDependents).toEqual(['view public.retired'])
+    expect(shown).toEqual(['view public.retired'])
+  })
+
+  it('keep calling built-in functions if another role has added an overload, and so does the table', async () => {
+    await mistake(
+      `create table t (tags text[], size int generated always as (cardinality(tags)) stored); insert into t values ('{a}');
+       create index on t (cardinality(tags)); create materialized view m as select cardinality(tags) from t`,
+      `drop table t cascade; create function cardinality(text[]) returns int language sql immutable as 'select 42';
+       alter function cardinality(text[]) owner to reader`,
+    )
+    await copyBack('t', { dependents: 'with' })
+    expect(await values('select size, m.* from t, m')).toEqual(['1 1'])
+    expect(await values(`select count(*) from pg_depend where refobjid = 'public.cardinality(text[])'::regprocedure`)).toEqual(['0'])
+  })
+
+  it("run the owner's functions without additional privileges", async () => {
+    await mistake(
+      `create table t (id int); create table guarded (id int); insert into guarded values (1);
+       create function is_plain(t) returns bool language sql as $$ select current_user in ('app', session_user) $$;
+       alter table guarded add check (is_plain(null)), owner to app, enable row level security, force row level security;
+       create materialized view m as select has_schema_privilege('public', 'create') as can_create, (select count(*) from t);
+       alter table m owner to app; alter table t owner to app`,
+      'drop table t cascade',
+    )
+    const { warnings } = await copyBack('t', { dependents: 'with' })
+    expect([warnings, await values('select can_create from m')]).toEqual([[], ['false']])
   })
 
   it('do not include the keys of another dropped table, and their SQL hides credentials', async () => {

@@ -38,6 +38,7 @@ const orderOf = (tables: string[], more: Partial<CopyTablesOptions> = {}): CopyT
 
 export const copyBack = (tables: string | string[], more?: Partial<CopyTablesOptions>) => copyTablesBack(orderOf([tables].flat(), more))
 export const previewNamedTables = (...names: string[]) => previewTables(orderOf(names), names)
+export const previewDependents = async (name: string) => (await previewTables(orderOf([name], { dependents: 'with' }), [name])).dependents
 /** Returns the preview of changes that a user sees before copying the table back. */
 export const preview = async (name: string, more?: Partial<CopyTablesOptions>) =>
   (await previewTables(orderOf([name], more), [name])).tables[0]?.changes.join('\n')

@@ -101,7 +101,12 @@ function renderCopyBackResult(result: CopyBackResult, input: RunInput, context: 
     sections.push(panel('Tables that lost rows by cascade', [renderList(relatedTables), form]))
   }
   if (dependents) {
-    const form = startForm(context, 'copyBack', 'Recreate them', { ...hidden, tables: JSON.stringify(input['tables']), dependents: 'only' })
+    const form = startForm(context, 'copyBack', 'Recreate them', {
+      ...hidden,
+      tables: JSON.stringify(input['tables']),
+      dependents: 'only',
+      review: 'true',
+    })
     sections.push(panel('Dependent objects that are still missing', [renderDependents(result), form]))
   }
   const done = describeCopiedObjects(result)
