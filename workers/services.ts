@@ -130,7 +130,7 @@ async function resolveLiveConnection(config: Config, name: string, login: Source
 }
 
 const resolveSiteConnection = async ({ address, port }: SiteConfig, login: SourceLogin): Promise<string> =>
-  formatConnection({ ...parseConnection(await resolveConfiguredConnection(login)), host: address, port: String(port) })
+  formatConnection(parseConnection(await resolveConfiguredConnection(login)), { host: address, hostaddr: undefined, port: String(port) })
 
 /**
  * Extra slots, beyond a repository's `concurrentBackups` limit, for the safety backup that is taken before a restore overwrites live data.

@@ -60,7 +60,7 @@ export function siteConnectionString(site: Site, options: { dbname?: string; tim
 }
 
 /** Returns the environment for psql. Sets `role` to `none`, which overrides any default role that the database owner has configured. */
-export const sitePsqlEnvironment = (site: Site): Record<string, string> => psqlEnvironment(siteConnectionString(site), { role: 'none' })
+export const sitePsqlEnvironment = (site: Site) => psqlEnvironment(siteConnectionString(site), { role: 'none' })
 
 /**
  * Runs `use` in a session on the site.

@@ -110,13 +110,18 @@ export function validateParameters(params: ConnectionParams): void {
 }
 
 /**
- * Returns the parameters that are in effect: adds the security parameters from the environment, removes empty security parameters, and
- * replaces `sslrootcert=system` with a file, because libpq before version 16 does not know that value.
+ * Returns the parameters that are in effect: adds the host and the security parameters from the environment, removes empty security
+ * parameters, and replaces `sslrootcert=system` with a file, because libpq before version 16 does not know that value.
  *
  * @throws CONFIG_INVALID if the parameters contradict each other.
  */
 export function resolveParameters(given: ConnectionParams): ConnectionParams {
   const params = { ...given }
+  if (!params['hostaddr']) {
+    delete params['hostaddr']
+    // By default, node-postgres uses localhost and libpq a Unix socket, which may belong to another server.
+    params['host'] ||= process.env['PGHOST'] || 'localhost'
+  }
   for (const [keyword, { env = '' }] of Object.entries(SECURITY_PARAMETERS)) {
     const value = given[keyword] || process.env[env]
     if (value) params[keyword] = value
@@ -156,6 +161,14 @@ function findSystemCertificates(): string {
   if (file) return file
   throw invalidConnectionError('sslrootcert=system needs the trusted certificates of this machine', 'apt-get install ca-certificates')
 }
+
+/**
+ * Removes the worker's variables that would give a libpq program another server, or other settings, than Holdfast's own sessions have. For
+ * example, PGHOSTADDR overrides any host, and PGSERVICE overrides all other variables. Spread it into the environment of every such program.
+ */
+export const UNSET_LIBPQ_VARIABLES = Object.fromEntries(
+  ['PGSERVICE', 'PGHOST', 'PGHOSTADDR', 'PGOPTIONS', 'PGTARGETSESSIONATTRS', 'PGDATESTYLE', 'PGTZ'].map((name) => [name, undefined]),
+)
 
 /** Returns the parameters as libpq's environment variables. */
 export function toEnvironment(params: ConnectionParams): Record<string, string> {

@@ -1,9 +1,11 @@
 /** Parses and formats libpq connection strings, and converts them to environment variables so that no password appears in argv. */
+import type { Environment } from '../process/command.ts'
 import {
   type ConnectionParams,
   invalidConnectionError,
   resolveParameters,
   toEnvironment,
+  UNSET_LIBPQ_VARIABLES,
   validateParameters,
 } from './connection-parameters.ts'
 
@@ -46,8 +48,9 @@ export function describeConnection(connection: string): string {
 }
 
 /** Returns the connection as `PG*` environment variables for libpq programs such as pg_dump. */
-export function pgEnvironment(connection: string): Record<string, string> {
-  return toEnvironment(resolveParameters({ application_name: 'holdfast', connect_timeout: '15', ...parseConnection(connection) }))
+export function pgEnvironment(connection: string): Environment {
+  const params = resolveParameters({ application_name: 'holdfast', connect_timeout: '15', ...parseConnection(connection) })
+  return { ...UNSET_LIBPQ_VARIABLES, ...toEnvironment(params) }
 }
 
 /** libpq's URL syntax. Unlike a web URL, it allows an empty host after the user, and has no fragment. */

@@ -6,6 +6,7 @@
  */
 import type { Client } from 'pg'
 import { messageOf } from '../core/errors.ts'
+import type { Environment } from '../process/command.ts'
 import { currentWatchdog, progressWatchdog, watchRequest } from '../process/watchdog.ts'
 import { type ConnectionParams, describeConnection, formatConnection, parseConnection, pgEnvironment, withDatabase } from './conninfo.ts'
 
@@ -126,13 +127,13 @@ export async function withTablesOnly<T>(client: Client, use: () => Promise<T>): 
  *
  * @param more - Additional server settings.
  */
-export function programEnvironment(connection: string, more: Readonly<Record<string, string>> = {}): Record<string, string> {
+export function programEnvironment(connection: string, more: Readonly<Record<string, string>> = {}): Environment {
   const options = appendSettings(parseConnection(connection), { ...STARTUP_SETTINGS, ...deadClientSettings(), ...more })
   return { ...pgEnvironment(connection), PGAPPNAME: sessionName(connection), PGOPTIONS: options }
 }
 
 /** Returns the environment variables for psql: the connection, Holdfast's session settings and the safe search path. */
-export const psqlEnvironment = (connection: string, more: Readonly<Record<string, string>> = {}): Record<string, string> =>
+export const psqlEnvironment = (connection: string, more: Readonly<Record<string, string>> = {}): Environment =>
   programEnvironment(connection, { search_path: SEARCH_PATH, ...more })
 
 /**
@@ -142,7 +143,7 @@ export const psqlEnvironment = (connection: string, more: Readonly<Record<string
  * @param client - Used to read the server's settings and the role's privileges.
  * @param options - `writes` overrides a read-only default and, for a superuser, disables triggers and event triggers.
  */
-export async function longRunningEnvironment(client: Client, connection: string, { writes = false } = {}): Promise<Record<string, string>> {
+export async function longRunningEnvironment(client: Client, connection: string, { writes = false } = {}): Promise<Environment> {
   const { rows } = await client.query<{ known: string[]; superuser: boolean }>(
     `select array(select name from pg_settings where name = any($1)) as known, ${IS_SUPERUSER} as superuser`,
     [NEWER_TIMEOUTS],

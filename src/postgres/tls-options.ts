@@ -18,7 +18,7 @@ import { type ConnectionParams, invalidConnectionError, isTlsRequired } from './
  */
 export async function listTlsOptions(params: ConnectionParams): Promise<(ConnectionOptions | false)[]> {
   const { sslmode = 'prefer', sslcertmode, hostaddr, host } = params
-  if (sslmode === 'disable' || (hostaddr ?? host ?? process.env['PGHOST'])?.startsWith('/')) return [false]
+  if (sslmode === 'disable' || (hostaddr ?? host)?.startsWith('/')) return [false]
   const read = (keyword: string, defaultName?: string) => readPemFile(keyword, params[keyword] ?? findDefaultFile(defaultName))
   // If verification fails in the weaker modes, libpq connects without TLS. Skipping the default file is safer than that fallback.
   const ca = await read('sslrootcert', isTlsRequired(params) ? 'root.crt' : undefined)

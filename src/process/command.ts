@@ -5,13 +5,16 @@ import { delimiter, join, resolve } from 'node:path'
 import { abbreviateRecipient } from '../core/format.ts'
 import { errors } from '../core/errors.ts'
 
+/** Changes to the worker's environment variables. An undefined value removes a variable. */
+export type Environment = Readonly<Record<string, string | undefined>>
+
 /** A program with its arguments and environment, for `run`, `startChain` or `startDaemon`. */
 export interface Command {
   program: string
   /** The program's arguments. They must not contain secrets, because every user of the machine can read the arguments of a process. */
   args: readonly string[]
   /** Environment variables for the program, in addition to the worker's environment. They may contain secrets. */
-  env?: Readonly<Record<string, string>>
+  env?: Environment
   cwd?: string
   /** The operating system user to run as. Ignored unless the worker is root. */
   user?: string | undefined

@@ -106,7 +106,7 @@ export function cancelledError(label: string, signal: AbortSignal | undefined): 
 // A program may print a secret from its environment, for example in an error about a connection string.
 function maskSecrets(text: string, command: Command): string {
   let result = text
-  for (const [name, value] of Object.entries(command.env ?? {})) {
+  for (const [name, value = ''] of Object.entries(command.env ?? {})) {
     if (/PASS|SECRET|TOKEN|KEY|CREDENTIAL/i.test(name) && value.length > 3) result = result.replaceAll(value, '***')
   }
   return result

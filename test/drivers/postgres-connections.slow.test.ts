@@ -9,6 +9,7 @@ import { type Cluster, createAccessibleTempDir, createCluster, OS_USER, POSTGRES
 import { queryValue } from '../../src/postgres/client.ts'
 import { psqlEnvironment } from '../../src/postgres/session-settings.ts'
 import { run } from '../../src/process/run.ts'
+import { openServices } from '../../workers/services.ts'
 
 const it = test.skipIf(!lookUpProgram('postgres-18'))
 
@@ -125,6 +126,33 @@ it('does not send the password to a server that asks for a forbidden method', as
 it('takes security parameters from the environment, as programs do', async () => {
   vi.stubEnv('PGREQUIREAUTH', 'md5')
   await expect(queryValue(connection(''), 'select 1')).rejects.toThrow('require_auth=md5')
+})
+
+it.each([
+  ['PGSERVICE', 'other'],
+  ['PGHOSTADDR', '127.0.0.2'],
+  ['PGTARGETSESSIONATTRS', 'standby'],
+  ['PGDATESTYLE', 'German'],
+])("sessions and programs ignore the worker's %s", async (name, value) => {
+  await writeFile(join(dir, 'services'), '[other]\ndbname=template1\n')
+  vi.stubEnv('PGSERVICEFILE', join(dir, 'services'))
+  vi.stubEnv(name, value)
+  const sql = "select concat_ws(' ', inet_server_addr(), current_database(), current_setting('DateStyle'))"
+  expect((await psql('', sql)).stdout.trim()).toBe(await queryValue(connection(''), sql))
+})
+
+it.each([undefined, '127.0.0.1'])('sessions and programs use the same default host if PGHOST is %s', async (host) => {
+  vi.stubEnv('PGHOST', host)
+  const sql = 'select inet_server_addr()'
+  expect((await psql("host=''", sql)).stdout.trim()).toBe(await queryValue(connection("host=''"), sql))
+})
+
+it("a source in a failover group follows the primary, and not its connection's hostaddr", async () => {
+  const sites = { east: { address: '127.0.0.1', port: cluster.port, binDir: cluster.binDir } }
+  const failoverGroups = { shop: { source: 'shop', sites, database: { user: 'postgres', dbname: 'postgres' } } }
+  const sources = { shop: { driver: 'postgres-logical', connection: connection('hostaddr=127.0.0.2') } }
+  const live = await openServices({ repositories: {}, sources, failoverGroups } as never).liveConnection('shop')
+  expect(await queryValue(live, 'select inet_server_addr()')).toBe('127.0.0.1')
 })
 
 it('refuses a revocation list that would have no effect', async () => {

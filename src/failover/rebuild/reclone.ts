@@ -3,6 +3,7 @@ import { mkdir, readdir, rm } from 'node:fs/promises'
 import { dirname, join } from 'node:path'
 import { errors } from '../../core/errors.ts'
 import { requireFreeSpace } from '../../drivers/kit/free-space.ts'
+import { UNSET_LIBPQ_VARIABLES } from '../../postgres/connection-parameters.ts'
 import { giveToPostgres } from '../../postgres/isolated-instance.ts'
 import { renameDurably } from '../../repository/stores/durable-files.ts'
 import { ifMissing } from '../../repository/stores/missing-files.ts'
@@ -77,7 +78,7 @@ async function runBaseBackup({ site, primary, epoch }: RebuildRequest, target: s
   const { replicationUser, replicationPassword, slot } = primary.database
   const connection = formatSiteConnection(primary, { user: replicationUser, application_name: site.name })
   const args = ['-D', target, '-X', 'stream', '-c', 'fast', '-S', slot, '--no-password', '-d', connection]
-  const env = { LC_ALL: 'C', ...(replicationPassword ? { PGPASSWORD: replicationPassword } : {}) }
+  const env = { ...UNSET_LIBPQ_VARIABLES, LC_ALL: 'C', ...(replicationPassword ? { PGPASSWORD: replicationPassword } : {}) }
   // Run in the target directory, so that `removeFolder` finds and stops a pg_basebackup that outlived its worker.
   const command = { program: join(site.binDir, 'pg_basebackup'), args, env, user: siteUser(site), cwd: target }
   await runUnderEpoch(site, epoch, command, { waitMs: 30_000 })

@@ -8,6 +8,7 @@ import { appendFile, readdir, writeFile } from 'node:fs/promises'
 import { join } from 'node:path'
 import { errors, hasErrorCode } from '../../core/errors.ts'
 import { type Client, queryColumn, queryValue } from '../../postgres/client.ts'
+import { UNSET_LIBPQ_VARIABLES } from '../../postgres/connection-parameters.ts'
 import { quoteIdentifier } from '../../postgres/sql.ts'
 import { run } from '../../process/run.ts'
 import { renameDurably } from '../../repository/stores/durable-files.ts'
@@ -73,10 +74,11 @@ async function runRewind(request: RewindRequest, fork: DivergencePoint, target: 
     throw rewindError(site, 'it has neither data checksums nor wal_log_hints')
   const config = await writeTargetConfig(site, target)
   const restores = await setRestoreCommand(request, target, config)
-  const { connection, env } = await selectSourceConnection(primary)
+  const { connection, env: login } = await selectSourceConnection(primary)
+  const env = { ...UNSET_LIBPQ_VARIABLES, ...login, LC_ALL: 'C' }
   const options = [...(restores ? ['-c'] : []), ...config.map((file) => `--config-file=${file}`)]
   const args = ['-R', '-D', target, `--source-server=${connection}`, ...options]
-  const command = { program: join(site.binDir, 'pg_rewind'), args, env: { ...env, LC_ALL: 'C' }, user: siteUser(site), cwd: target }
+  const command = { program: join(site.binDir, 'pg_rewind'), args, env, user: siteUser(site), cwd: target }
   const { stdout, stderr } = await runUnderEpoch(site, epoch, command, { waitMs: 30_000 }).catch(throwAsRewindFailure)
   if (/no rewind required/.test(stdout + stderr)) await requireAncestor(site, fork, target)
 }

@@ -50,7 +50,7 @@ export interface LocalArchive {
  * Returns the environment variables for running pg_restore or psql during a restore. The variables override restored role and database
  * settings that could break the restore, such as a lock timeout or a read-only default.
  */
-export function loadEnvironment(load: LoadJob, { withoutTriggers = false }): Record<string, string> {
+export function loadEnvironment(load: LoadJob, { withoutTriggers = false }) {
   const environment = programEnvironment(withDatabase(load.connection, load.database), {
     // A job may be idle while another builds an index. Servers before PostgreSQL 14 reject this setting.
     ...(parseMajorVersion(load.manifest.versions['postgresql'] ?? '') >= 14 && { idle_session_timeout: '0' }),

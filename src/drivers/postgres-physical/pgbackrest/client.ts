@@ -6,6 +6,7 @@ import type { Readable } from 'node:stream'
 import type { PitrBase } from '../../../core/pitr-plan.ts'
 import type { DriverContext } from '../../../core/progress.ts'
 import { parseSegmentTimeline } from '../../../core/wal-lsns.ts'
+import { UNSET_LIBPQ_VARIABLES } from '../../../postgres/connection-parameters.ts'
 import { resolvePostgresUser } from '../../../postgres/isolated-instance.ts'
 import { startChain } from '../../../process/pipeline.ts'
 import type { Command } from '../../../process/command.ts'
@@ -30,7 +31,8 @@ export function createPgbackrestClient({ pgbackrestConfig, stanza, osUser }: Sta
   const baseOptions = [`--config=${pgbackrestConfig}`, `--stanza=${stanza}`, ...LOG_OPTIONS]
   const command = (name: string, args: string[], cwd = '/'): Command => {
     const [options, operands] = [args.filter((arg) => arg.startsWith('--')), args.filter((arg) => !arg.startsWith('--'))]
-    return { program: 'pgbackrest', args: [...baseOptions, ...options, name, ...operands], cwd, user, env: { LC_ALL: 'C' } }
+    const env = { ...UNSET_LIBPQ_VARIABLES, LC_ALL: 'C' }
+    return { program: 'pgbackrest', args: [...baseOptions, ...options, name, ...operands], cwd, user, env }
   }
   const translate = (error: unknown): never => {
     throw translatePgbackrestError(error, stanza)
