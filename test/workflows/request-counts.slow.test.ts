@@ -89,7 +89,7 @@ const backUp = (source: string): Promise<BackupResult> =>
     stage.client.workflow.execute('backup', { taskQueue: 'holdfast', workflowId: `backup-${++runs}`, args: [{ source }] }),
   )
 
-/** Returns the number of requests of a backup. The clock is stopped, because the repository ID is read again every ten seconds. */
+/** Returns the number of requests of a backup. The clock is stopped, because a check of the repository ID expires. */
 async function countBackup(source: string, deletions: number): Promise<number> {
   vi.useFakeTimers({ toFake: ['Date'] })
   proxy.requests.length = 0

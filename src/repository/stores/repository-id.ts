@@ -43,8 +43,8 @@ export async function readRepositoryId(store: StoreReader & Pick<Store, 'name'>)
   })
 }
 
-/** How long the writes to a bucket share one successful check. */
-const CHECK_MAX_AGE_MS = 10_000
+/** How long a successful call of `checkId`, with which an operation such as a backup begins, covers the writes to a bucket. */
+const CHECK_MAX_AGE_MS = 30_000
 
 /**
  * Wraps a store so that every write or deletion first checks the repository ID. On a file system the check is never cached, because a disk
@@ -58,23 +58,27 @@ export function guardWrites(store: Store, expected: ExpectedRepository): Store {
     if (found === undefined || found !== expected.id) throw repositoryMismatchError(store.name, expected, found)
   }
   let last: { at: number; result: Promise<void> } | undefined
-  const checkId = (maxAgeMs = CHECK_MAX_AGE_MS) => {
-    if (expected.canBeUnmounted) return compareIds()
-    const now = Date.now()
-    if (last && now >= last.at && now - last.at < maxAgeMs) return last.result
-    last = { at: now, result: compareIds() }
+  const findRecentCheck = (maxAgeMs = CHECK_MAX_AGE_MS) => {
+    const age = Date.now() - (last?.at ?? 0)
+    return !expected.canBeUnmounted && age >= 0 && age < maxAgeMs ? last?.result : undefined
+  }
+  const checkId = (maxAgeMs?: number) => {
+    const recent = findRecentCheck(maxAgeMs)
+    if (recent) return recent
+    last = { at: Date.now(), result: compareIds() }
     last.result.catch(() => {
       last = undefined
     })
     return last.result
   }
+  const checkBeforeWrite = () => findRecentCheck() ?? compareIds()
   const change = async <T>(action: () => Promise<T>): Promise<T> => {
-    await checkId()
+    await checkBeforeWrite()
     return action()
   }
   const publish = async <T>(action: () => Promise<T>): Promise<T> => {
     const result = await change(action)
-    if (expected.canBeUnmounted) await checkId()
+    if (expected.canBeUnmounted) await compareIds()
     return result
   }
   const guardUpload = (upload: MultipartUpload): MultipartUpload => ({
@@ -91,7 +95,7 @@ export function guardWrites(store: Store, expected: ExpectedRepository): Store {
     delete: (key, options) => change(() => store.delete(key, options)),
     // On a file system, this listing also deletes stale temporary files.
     async *pendingUploads(prefix) {
-      await checkId()
+      await checkBeforeWrite()
       yield* store.pendingUploads(prefix)
     },
     // A retrieval from an archive storage class is part of a restore, so `retrieve` is not guarded.

@@ -144,7 +144,7 @@ async function putObject(context: S3Context, learned: BucketFacts, key: string, 
     const { ETag, VersionId } = await send()
     learned.isVersioned ||= VersionId !== undefined
     if (isEmulated && (await isOverwritten(context, key, body, ETag))) return 'exists'
-    if (isEmulated && isTemporary) learned.enforcesCreateOnly ??= await isRepetitionRefused(context, key, send)
+    if (isEmulated && isTemporary) learned.enforcesCreateOnly ??= await isRepetitionRefused(send)
     return 'created'
   } catch (error) {
     if (ifAbsent && parseS3Error(error).status === 412) return 'exists'
@@ -152,17 +152,15 @@ async function putObject(context: S3Context, learned: BucketFacts, key: string, 
   }
 }
 
-/** Repeats a successful create-only write, and returns true if the server refuses it. Returns undefined after any other error. */
-async function isRepetitionRefused(context: S3Context, key: string, send: () => Promise<{ VersionId?: string }>) {
-  try {
-    const { VersionId } = await send()
-    // Remove the second version, so that deleting the object later does not uncover the first.
-    if (VersionId && VersionId !== 'null') await sendDelete(context, key, VersionId).catch(() => {})
-    return false
-  } catch (error) {
-    return parseS3Error(error).status === 412 ? true : undefined
-  }
-}
+/**
+ * Repeats a successful create-only write, and returns true if the server refuses it. Returns undefined after any other error. A second
+ * version of the object is left in place, because Garage 2.2 reports version IDs, but ignores them in a deletion and removes the object.
+ */
+const isRepetitionRefused = (send: () => Promise<unknown>): Promise<boolean | undefined> =>
+  send().then(
+    () => false,
+    (error: unknown) => (parseS3Error(error).status === 412 ? true : undefined),
+  )
 
 const sendDelete = ({ client, bucket, fullKey }: S3Context, key: string, VersionId?: string) =>
   client.send(new DeleteObjectCommand({ Bucket: bucket, Key: fullKey(key), VersionId }))

@@ -112,7 +112,7 @@ export interface Store extends StoreReader {
    * Throws REPOSITORY_MISMATCH if the repository ID in the store differs from the configured ID. Writes run this check automatically. Call
    * this method in operations that might write nothing, so that they too detect a wrong repository.
    *
-   * @param maxAgeMs - How long a successful check of an S3 bucket stays valid; 10 s by default. A file system is always checked again.
+   * @param maxAgeMs - How long a successful check of an S3 bucket stays valid; 30 s by default. A file system is always checked again.
    */
   checkId?(maxAgeMs?: number): Promise<void>
   close(): void
