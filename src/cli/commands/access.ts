@@ -18,7 +18,7 @@ export function addAccessCommands(program: CliCommand): void {
     .command('sign-in')
     .description('print a one-time link that signs you in to the web UI as an admin')
     .addOption(byOption())
-    .option('--page <url>', 'address of the web UI (default: notifications.pageUrl, or the address that the server listens on)')
+    .option('--page <url>', "address of the web UI (default: notifications.pageUrl, or the server's own)")
     .handle(printSignInLink)
   const tokens = program.command('token').description('manage access to the web UI and the API')
   tokens

@@ -38,7 +38,7 @@ export const ADD_SERVER_OPTIONS = {
 /** Registers `up`, `worker`, `serve` and `mcp`. */
 export function addServerCommands(program: CliCommand): void {
   ADD_SERVER_OPTIONS.up(program.command('up'))
-    .description('run Temporal, a worker, the web UI and the schedules on this machine, until stopped')
+    .description('run Temporal, a worker, the web UI and the schedules until stopped')
     .handle(runUp)
   ADD_SERVER_OPTIONS.worker(program.command('worker')).description('run a worker until it is stopped').handle(runWorker)
   ADD_SERVER_OPTIONS.serve(program.command('serve'))
