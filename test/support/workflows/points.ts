@@ -1,4 +1,5 @@
 /** Fixture: a source with a fake driver, and the real replication, verification, retention and restore activities. */
+import { mkdir } from 'node:fs/promises'
 import { createReplicationActivities } from '../../../activities/replicas/replicate.ts'
 import { createVerifyActivities } from '../../../activities/verify/verify.ts'
 import { createPitrActivities } from '../../../activities/restore/point-in-time.ts'
@@ -41,6 +42,7 @@ function createFakeDriver(restored: string[], log: { there: boolean }): Reposito
     kind: 'files',
     restore: async (_, { artifacts }, source, { dir, to }) => {
       for (const artifact of artifacts) restored.push(String(Buffer.concat(await (await source.read(artifact)).toArray())))
+      await mkdir(dir, { recursive: true })
       const stoppedAt = to && { time: to.time ?? '', paused: false }
       return { target: { kind: 'scratch', dir, connection: dir, database: 'orders' }, bytes: 1, ...(stoppedAt && { stoppedAt }) }
     },
