@@ -127,7 +127,7 @@ describe('the image', () => {
 
   test('has the programs that Holdfast runs', () => {
     // Only tests need these.
-    const asked = ['bind9', 'openssh-server', 'chromium', 'prometheus', 'prometheus-alertmanager']
+    const asked = ['bind9', 'openssh-server', 'chromium', 'prometheus', 'prometheus-alertmanager', 'systemd-container', 'mmdebstrap']
     const packages = new Set(PROGRAMS.flatMap(({ from }) => ('debian' in from && !asked.includes(from.debian) ? [from.debian] : [])))
     for (const name of packages) expect(dockerfile, name).toMatch(new RegExp(`\\s${name}\\s`))
   })
