@@ -120,6 +120,25 @@ test('the page computes an old preview again, and cancels the request; only an a
   })
 })
 
+test('the page and the API refuse to cancel a restore that is replacing the live data', async () => {
+  const page = await openSamplePage(() => ({}), { client: async () => stage.client })
+  onTestFinished(() => page.close())
+  const headers = { authorization: `Bearer ${await page.token('op', 'operator')}` }
+  const gate = createGate()
+  await stage.play(sourceFakes({ commitRestore: gate.wait(async () => ({})) }), async () => {
+    const run = await requestRestore()
+    await awaitDecision(run)
+    await confirm(run, 1)
+    await gate.reached()
+    for (const prefix of ['', '/api/v1']) {
+      const response = await page.server.inject({ method: 'POST', url: `${prefix}/runs/${run.workflowId}/cancel`, headers })
+      expect(response.json()).toMatchObject({ code: 'PAST_NO_RETURN' })
+    }
+    gate.open()
+    expect(await run.result()).toMatchObject({ outcome: 'success' })
+  })
+})
+
 test('a refresh that fails leaves the request waiting', async () => {
   let previews = 0
   const previewDeletion = async () => {

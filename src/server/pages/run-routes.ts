@@ -1,8 +1,7 @@
 /** Registers the page of a run, and the forms that confirm or cancel the run. */
 import type { FastifyInstance } from 'fastify'
-import { errors } from '../../core/errors.ts'
 import { cancelRun, confirmRun } from '../../temporal/runs/control.ts'
-import { describeRun, describeRunNow } from '../../temporal/runs/describe.ts'
+import { describeRunNow } from '../../temporal/runs/describe.ts'
 import type { WebContext } from '../api.ts'
 import { requireRoleToConfirm } from '../roles.ts'
 import { runPagePath } from '../urls.ts'
@@ -28,9 +27,6 @@ export function addRunPageRoutes(server: FastifyInstance, { state, config, clien
   })
 
   server.post<RunRequest>('/runs/:run/cancel', options, async ({ params: { run } }, reply) => {
-    // The run may have passed its point of no return since the page was rendered.
-    if ((await describeRun(await client(), run)).view?.isIrreversible)
-      throw errors.pastNoReturn(`Cannot cancel ${run}: it has begun to change live data`, { object: run, next: 'let the run finish' })
     await cancelRun(await client(), run)
     return reply.redirect(runPagePath(run), 303)
   })

@@ -15,6 +15,7 @@ import { SEARCH_ATTRIBUTES } from '../../contract/search-attributes.ts'
 import { CONTROL_QUEUE } from '../../contract/queues-and-roles.ts'
 import { errors } from '../../core/errors.ts'
 import { quoteShellArg } from '../../core/shell.ts'
+import { describeRun, requireHoldfastRun } from './describe.ts'
 
 /** Workflow ID prefixes for types that allow one run per failover group. The ID is fixed, so Temporal rejects a concurrent second run. */
 const SINGLETON_ID_PREFIXES: Partial<Record<WorkflowType, string>> = {
@@ -171,6 +172,7 @@ export async function confirmRun(client: Client, run: string, confirmation: Conf
  *
  * @throws NOT_FOUND if the run has ended or is not a Holdfast run.
  * @throws INPUT_INVALID for a failover, failback or standby rebuild, which must be aborted with a reason instead.
+ * @throws PAST_NO_RETURN if the run reports that it has begun to replace or delete data.
  */
 export async function cancelRun(client: Client, run: string): Promise<void> {
   const handle = client.workflow.getHandle(run)
@@ -186,18 +188,10 @@ export async function cancelRun(client: Client, run: string): Promise<void> {
       object: run,
       next: `holdfast run abort ${quoteShellArg(run)} --reason <text>`,
     })
+  if ((await describeRun(client, run)).view?.isIrreversible)
+    throw errors.pastNoReturn(`Cannot cancel ${run}: it has begun to change live data`, { object: run, next: 'let the run finish' })
   await handle.cancel()
 }
 
 /** True for the workflow types that are stopped with the update `abort` instead of a cancellation. */
 export const needsAbort = (type: string): boolean => Object.hasOwn(SINGLETON_ID_PREFIXES, type)
-
-/**
- * Checks that a workflow is a Holdfast run. Rejects internal lock workflows and workflows of other applications in the namespace.
- *
- * @throws NOT_FOUND if `type` is not a public Holdfast workflow.
- */
-export function requireHoldfastRun(type: string, workflowId: string): void {
-  if (Object.hasOwn(WORKFLOWS, type)) return
-  throw errors.notFound(`${workflowId} is not a Holdfast run`, { object: workflowId, next: 'holdfast status' })
-}

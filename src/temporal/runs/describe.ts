@@ -2,13 +2,13 @@
 import type { Client, WorkflowExecutionDescription, WorkflowHandle } from '@temporalio/client'
 import { defaultPayloadConverter } from '@temporalio/common'
 import { refreshPreviewUpdate } from '../../contract/decisions.ts'
+import { WORKFLOWS } from '../../contract/inputs.ts'
 import type { RunPhase } from '../../contract/search-attributes.ts'
 import { type RunView, viewQuery } from '../../contract/updates-and-signals.ts'
 import { formatBytes, formatDuration } from '../../core/format.ts'
-import { messageOf } from '../../core/errors.ts'
+import { errors, messageOf } from '../../core/errors.ts'
 import type { Progress } from '../../core/progress.ts'
 import { type Failure, toFailure } from './convert-failure.ts'
-import { requireHoldfastRun } from './control.ts'
 
 /** A run as Temporal lists it. */
 export interface RunListing {
@@ -79,6 +79,16 @@ export async function describeRun(client: Client, run: string): Promise<RunDescr
   const progress = pending.length > 0 ? pending : undefined
   const state = { ...start, ...times, ...end, progress, view: view && !isRunning ? toEndedView(view) : view, viewProblem }
   return { workflowId: run, type, status: status.name, ...state }
+}
+
+/**
+ * Checks that a workflow is a Holdfast run. Rejects internal lock workflows and workflows of other applications in the namespace.
+ *
+ * @throws NOT_FOUND if `type` is not a public Holdfast workflow.
+ */
+export function requireHoldfastRun(type: string, workflowId: string): void {
+  if (Object.hasOwn(WORKFLOWS, type)) return
+  throw errors.notFound(`${workflowId} is not a Holdfast run`, { object: workflowId, next: 'holdfast status' })
 }
 
 /** A preview that is younger than this is not computed again. Without this limit, each new preview would cause a reload and another one. */
