@@ -183,7 +183,7 @@ function addRunRoutes(server: FastifyInstance, { client, config }: Pick<WebConte
     },
   }
   api.get('/api/v1/runs/:run/events', { schema: events }, async ({ params: { run } }, reply) => {
-    await streamRunEvents(await client(), run, reply)
+    await streamRunEvents(await client(), run, reply, config.access)
   })
 
   const cancel = {
@@ -264,11 +264,11 @@ function findRuns(client: Client, { source, group, type, before, limit }: z.outp
 
 const POLL_INTERVAL_MS = 1_000
 
-/** Streams each change of a run as a server-sent event, until the run ends or the client disconnects. */
-async function streamRunEvents(client: Client, run: string, reply: FastifyReply): Promise<void> {
+/** Streams each change of a run as a server-sent event, until the run ends or the stream closes. */
+async function streamRunEvents(client: Client, run: string, reply: FastifyReply, access: Config['access']): Promise<void> {
   // Check the run before the stream starts, so that an unknown ID gets a normal error response.
   await client.workflow.getHandle(run).describe()
-  startEventStream(reply)
+  const send = startEventStream(reply, access)
   const { raw } = reply
   let shown = ''
   try {
@@ -276,13 +276,13 @@ async function streamRunEvents(client: Client, run: string, reply: FastifyReply)
       const state = await describeRun(client, run)
       const now = JSON.stringify(state)
       const ended = state.endedAt !== undefined
-      if (now !== shown) raw.write(`event: ${ended ? 'end' : 'progress'}\ndata: ${now}\n\n`)
+      if (now !== shown) await send(ended ? 'end' : 'progress', now)
       if (ended) break
       shown = now
       await sleep(POLL_INTERVAL_MS)
     }
   } catch (error) {
-    raw.write(`event: problem\ndata: ${JSON.stringify(toHttpProblem(error))}\n\n`)
+    await send('problem', JSON.stringify(toHttpProblem(error)))
   } finally {
     raw.end()
   }

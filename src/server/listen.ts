@@ -114,7 +114,8 @@ async function createRequestHandler({ services, config, onClose }: WebSettings, 
     },
     async close() {
       // Event streams never end by themselves. Browsers reconnect, and then reach the new handler.
-      for (const response of responses) if (response.req.headers.accept === 'text/event-stream') response.destroy()
+      for (const response of responses)
+        if ([response.req.headers.accept, response.getHeader('content-type')].includes('text/event-stream')) response.destroy()
       await Promise.allSettled([...responses].map((response) => once(response, 'close')))
       state.close()
       await routes.close()

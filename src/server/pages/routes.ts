@@ -33,7 +33,7 @@ export function addPageRoutes(server: FastifyInstance, context: WebContext): voi
   server.setNotFoundHandler(async ({ url }) => {
     throw errors.notFound(`There is no page ${url}`, { object: url, next: 'choose one on the start page' })
   })
-  addEventsRoute(server, context.state)
+  addEventsRoute(server, context.state, context.config.access)
 }
 
 /** A field that a form sends several times, such as a group of checkboxes, is a list. */

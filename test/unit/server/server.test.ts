@@ -1,5 +1,7 @@
 import { readFileSync } from 'node:fs'
 import { afterEach, beforeEach, describe, expect, it } from 'vitest'
+import { getEventsUrl } from '../../../src/server/live-updates.ts'
+import { revokeToken } from '../../../src/server/tokens.ts'
 import { type Observations, buildSourceFacts } from '../../../src/status/overview.ts'
 import { emptyObservations, openSamplePage, type SamplePage } from '../../../scripts/sample-page.ts'
 
@@ -110,6 +112,21 @@ it('sends a change event only if the state changed, not on every poll', async ()
   } finally {
     await aging.close()
   }
+})
+
+it('closes an event stream instead of sending an event after its token was revoked', async () => {
+  const headers = { authorization: `Bearer ${await page.token('ana', 'viewer')}` }
+  await page.token('bo', 'viewer')
+  const url = await page.server.listen({ port: 0, host: '127.0.0.1' })
+  const stream = await fetch(`${url}${getEventsUrl(await page.state.read())}`, { headers })
+  await revokeToken(page.tokensFile, 'ana')
+  overview.groups = [{ group: 'shop', command: '' }]
+  let received = ''
+  const read = async () => {
+    for await (const chunk of stream.body ?? []) received += Buffer.from(chunk)
+  }
+  await expect(read()).rejects.toThrow('terminated')
+  expect(received).toBe(': watching\n\n')
 })
 
 it('sends a change event for a change between page load and subscription', async () => {

@@ -57,6 +57,15 @@ it('prints a link to the running server, which previews do not use up and which 
   expect((await fetch(link, { headers: { cookie }, redirect: 'manual' })).headers.get('location')).toBe('/')
 })
 
+it('closes an idle event stream after its session has ended', async () => {
+  const cookie = await signIn()
+  vi.useFakeTimers({ toFake: ['setInterval', 'clearInterval'] })
+  const stream = await fetch(`${server.url}/events`, { headers: { cookie } })
+  await fetch(`${server.url}/sign-out`, { method: 'POST', headers: { cookie }, redirect: 'manual' })
+  vi.advanceTimersByTime(25_000)
+  await expect(stream.text()).rejects.toThrow('terminated')
+})
+
 it('does not accept the code of a link as a session', async () => {
   expect(await tryAdminRoute(`holdfast=${(await createLink()).searchParams.get('code')}`)).toBe(401)
 })
