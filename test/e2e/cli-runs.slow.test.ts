@@ -100,7 +100,7 @@ describe('status of an unsuccessful run', () => {
     const { failure } = await answer<{ failure: object }>(args)
     expect(failure).toMatchObject({ code: 'STORE_DENIED', message: 'the store refuses', next: 'give the key', object: 'hot' })
     const { stdout } = await holdfast(args)
-    expect(stdout).toMatch(/^backup\/failed: FAILED.*\nSTORE_DENIED: the store refuses\nnext: give the key\n/)
+    expect(stdout).toMatch(/^backup\/failed: FAILED.*\nstarted by .*\nSTORE_DENIED: the store refuses\nnext: give the key\n/)
   })
 
   it('shows the termination reason if an operator terminated the run', async () => {
