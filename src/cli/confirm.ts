@@ -3,8 +3,9 @@ import { createInterface } from 'node:readline/promises'
 import type { WorkflowHandle } from '@temporalio/client'
 import { confirmUpdate, type PendingDecision } from '../contract/decisions.ts'
 import { EXIT } from '../core/errors.ts'
+import { cancelRun } from '../temporal/runs/control.ts'
 import { formatConfirmCommand, formatDecision } from '../temporal/runs/format-decision.ts'
-import { type CommandContext, Detached, EarlyExit, getCurrentUser } from './context.ts'
+import { type CommandContext, Detached, EarlyExit, getCurrentUser, withTemporalClient } from './context.ts'
 
 /**
  * Shows the preview of a waiting request, and sends the confirmation if the user types `yes`. Any other answer cancels the run.
@@ -25,7 +26,8 @@ export async function askForConfirmation(context: CommandContext, handle: Workfl
   const answer = await prompt('Type yes to continue, or anything else to cancel the request: ')
   if (answer === undefined) throw new Detached(workflowId)
   if (answer.trim().toLowerCase() !== 'yes') {
-    await handle.cancel()
+    // The request may have been confirmed on the page in the meantime, and may already be irreversible.
+    await withTemporalClient(context, (client) => cancelRun(client, workflowId))
     throw new EarlyExit(EXIT.unconfirmed, { workflowId, outcome: 'declined' }, ['Declined. Nothing was changed.'])
   }
   // The request may have expired, or been confirmed on the page, in the meantime. The caller then reports how the run has ended.
