@@ -37,6 +37,22 @@ export const OPTIONAL_PINNED = {
   garage: {
     conda: { name: 'garage==2.2.0', sha256: '57da8bd12c48db813a0874949e30238f90bcf53194957f5cee1d37f8624e84c9' },
   },
+  // The next five check the files for deployment.
+  'kube-apiserver': {
+    conda: { name: 'kubernetes-server==1.34.3', sha256: '631a0431adb3dde7c9599b4dc0f8b8b2c53d2c7bb3b1dc558f66adef0024c907' },
+  },
+  kubectl: {
+    conda: { name: 'kubernetes-client==1.34.3', sha256: '1d64241b9bc5bd6513094543b98e19ce80918b9df392cee6e001aebaafadcc8e' },
+  },
+  etcd: {
+    conda: { name: 'etcd==3.4.16', sha256: '0ecaf7feef2caa0eb0d9f7fb5054c40a54d269167020ec870f8697617361e8a4' },
+  },
+  actionlint: {
+    conda: { name: 'actionlint==1.7.12', sha256: '1fff5ee0d83045ef90104ca83f52b4c44feb4ab2036fc7903fe9733f50721209' },
+  },
+  'docker-compose': {
+    conda: { name: 'docker-compose==5.5.1', sha256: '3e0d851dd1a79de75ae7b07d4821179dac2724d870a76b207a6832670bec1bc0' },
+  },
   vault: {
     conda: { name: 'vault==2.0.1', sha256: 'c76ca68dffd0ef1a685e5261e1e4ab9b40afc7e45ddc599b39cd65eddaef3f95' },
   },

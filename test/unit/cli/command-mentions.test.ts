@@ -6,7 +6,7 @@ import { createProgram } from '../../../src/cli/program.ts'
 
 const ROOT = join(import.meta.dirname, '../../..')
 const FILES = [
-  '{src,workflows,activities,workers,docs,examples}/**/*.{ts,md,yaml}',
+  '{src,workflows,activities,workers,docs,examples,deploy}/**/*.{ts,md,yaml}',
   '{README,CONTRIBUTING,SECURITY}.md',
   'docker-compose.yml',
 ]
