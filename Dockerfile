@@ -1,31 +1,40 @@
-# Everything a worker needs, and what a site of the sample pair needs: one image, so that client and server programs are
-# never of two versions. glibc, because Temporal's core has no musl build.
-FROM node:24-bookworm-slim
+# The Holdfast image: the npm package, and the programs that its sources need. docs/containers.md explains how to use it.
 
-# Without create_main_cluster the package would start a cluster of its own in the image.
-RUN apt-get update \
- && apt-get install -y --no-install-recommends postgresql-common \
- && echo 'create_main_cluster = false' >> /etc/postgresql-common/createcluster.conf \
- && apt-get install -y --no-install-recommends \
-      postgresql-15 postgresql-15-cron pgbackrest age zstd bind9-dnsutils openssl ca-certificates util-linux \
-      redis-server redis-tools rocksdb-tools sqlite3 gnupg git openssh-client \
- && rm -rf /var/lib/apt/lists/*
-
-WORKDIR /app
+FROM docker.io/library/node:24-trixie-slim AS package
+WORKDIR /source
 COPY package.json package-lock.json ./
-RUN npm ci --omit=dev --no-audit --no-fund && npm cache clean --force
+RUN npm ci --ignore-scripts --no-audit --no-fund
+COPY . .
+RUN npm pack --pack-destination /tmp
 
-COPY LICENSE tsconfig.json ./
-COPY src src
-COPY workflows workflows
-COPY activities activities
-COPY workers workers
-COPY scripts scripts
-RUN chmod +x workers/holdfast.ts && ln -s /app/workers/holdfast.ts /usr/local/bin/holdfast
+FROM docker.io/library/node:24-trixie-slim
 
-# Debian keeps the server's programs off PATH.
-ENV PATH=/usr/lib/postgresql/15/bin:$PATH NODE_ENV=production HOLDFAST_CONFIG=/etc/holdfast/holdfast.yaml
+# Debian has only PostgreSQL 17. The other versions come from the PostgreSQL project's repository.
+ARG POSTGRES_VERSIONS="14 15 16 17 18"
 
-# A worker started as root runs PostgreSQL's programs as the user postgres; as any other user, as itself.
-ENTRYPOINT ["holdfast"]
-CMD ["worker", "--roles", "control,data"]
+# The user has the ID of postgres in the official PostgreSQL image, so that a worker can share a volume with such a server.
+# locales-all is needed to restore a database with any collation, and libgomp1 to load FalkorDB's module.
+RUN groupadd --gid 999 postgres \
+ && useradd --uid 999 --gid 999 --create-home --home-dir /var/lib/holdfast postgres \
+ && apt-get update \
+ && apt-get install --yes --no-install-recommends ca-certificates curl postgresql-common \
+ && echo 'create_main_cluster = false' >> /etc/postgresql-common/createcluster.conf \
+ && if [ "$POSTGRES_VERSIONS" != 17 ]; then /usr/share/postgresql-common/pgdg/apt.postgresql.org.sh -y; fi \
+ && apt-get install --yes --no-install-recommends \
+      $(for version in $POSTGRES_VERSIONS; do echo "postgresql-$version postgresql-$version-cron"; done) \
+      age bind9-dnsutils git gnupg kubectl libgomp1 locales-all nats-server openssh-client openssl pgbackrest \
+      redis-server redis-tools rocksdb-tools sqlite3 tini valkey-server zstd \
+ && rm -rf /var/lib/apt/lists/* /etc/ssl/private/ssl-cert-snakeoil.key
+
+COPY --from=docker.io/temporalio/temporal:1.9.1 /usr/local/bin/temporal /usr/local/bin/temporal
+
+# The package's own Node is removed, because the base image has one.
+RUN --mount=type=bind,from=package,source=/tmp,target=/mnt \
+    npm install --global --ignore-scripts --no-audit --no-fund /mnt/holdfast-*.tgz \
+ && rm -rf "$(npm root --global)"/holdfast/node_modules/node-linux-* /root/.npm
+
+USER 999:999
+WORKDIR /var/lib/holdfast
+# Restored instances outlive the process that started them, so an init process must reap them.
+ENTRYPOINT ["tini", "--", "holdfast"]
+CMD ["worker"]

@@ -52,7 +52,7 @@ export async function ensureForSlowTests(options: Omit<EnsureOptions, 'only'> = 
     progress(`${message}; tests that need it are skipped. To install it: ${next}`)
   const programs = uninstallable.flatMap((group) => group.programs)
   await ensureToolbox({ ...options, only: [...QUICKSTART_PROGRAMS, ...ENGINES].filter((program) => !programs.includes(program)) })
-  const optional = Map.groupBy(OPTIONAL, ({ name, from }) => ('release' in from ? from.release : name))
+  const optional = Map.groupBy(OPTIONAL, ({ name, from }) => ('release' in from ? from.release : 'debian' in from ? 'debian' : name))
   for (const only of optional.values())
     await ensureToolbox({ ...options, only }).catch((error: unknown) => {
       if (options.signal?.aborted) throw error

@@ -26,7 +26,7 @@ export function lookUpProgram(name: string): string | undefined {
   if (name.endsWith('.so')) return [join(POSTGRES_BIN, '../lib', name)].find(existsSync)
   const onPath = (process.env.PATH ?? '').split(delimiter).filter((folder) => folder.startsWith('/'))
   const from = PROGRAMS.find((program) => program.name === name)?.from
-  const folders = [...onPath, from && 'pinned' in from ? pinnedBin(from.pinned) : cacheBin(), '/usr/sbin', '/sbin']
+  const folders = [...onPath, from && 'pinned' in from ? pinnedBin(from.pinned) : cacheBin(), '/usr/sbin', '/sbin', '/usr/lib/podman']
   // Take all PostgreSQL programs from one version, regardless of PATH.
   if (from && 'debian' in from && from.debian === POSTGRES_PACKAGE) folders.unshift(POSTGRES_BIN)
   return folders.map((folder) => join(folder, name)).find(isExecutable)

@@ -109,7 +109,7 @@ export async function createPair(options: PairOptions = {}): Promise<Pair> {
 /**
  * Returns SQL that creates the standby's replication slot, and the role `repl` with the minimum privileges for streaming and `pg_rewind`.
  */
-export function replicationSetupSql(slot: string): string {
+function replicationSetupSql(slot: string): string {
   const functions = [
     'pg_ls_dir(text, boolean, boolean)',
     'pg_stat_file(text, boolean)',

@@ -63,6 +63,17 @@ const ENGINES_DEBIAN = {
   mmdebstrap: ['mmdebstrap'],
 } as const
 
+/** Maps Debian packages to the programs that build and run the container image. */
+const CONTAINER_DEBIAN = {
+  podman: ['podman'],
+  runc: ['runc'],
+  netavark: ['netavark'],
+  'aardvark-dns': ['aardvark-dns'],
+  iptables: ['iptables'],
+  iproute2: ['ip'],
+  curl: ['curl'],
+} as const
+
 /** Programs from a newer Debian release. Maps each name to the release, the package and the path in the package. */
 const ENGINES_RELEASES = {
   'nats-server': ['forky', 'nats-server', 'usr/sbin/nats-server'],
@@ -140,7 +151,11 @@ export const FAST_SUITE: readonly ToolboxProgram[] = [...QUICKSTART_PROGRAMS, ..
 )
 
 /** Optional programs: additional S3 servers, Vault, Valkey and other versions. Their tests are skipped if they cannot be installed. */
-export const OPTIONAL: readonly ToolboxProgram[] = [...pinnedPrograms(OPTIONAL_PINNED), ...releasePrograms(OPTIONAL_RELEASES)]
+export const OPTIONAL: readonly ToolboxProgram[] = [
+  ...debianPrograms(CONTAINER_DEBIAN),
+  ...pinnedPrograms(OPTIONAL_PINNED),
+  ...releasePrograms(OPTIONAL_RELEASES),
+]
 
 /** Every external program that `npm run toolbox` can install. */
 export const PROGRAMS: readonly ToolboxProgram[] = [...QUICKSTART_PROGRAMS, ...ENGINES, ...OPTIONAL, ...releasePrograms(MATRIX_RELEASES)]
