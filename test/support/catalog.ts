@@ -2,6 +2,7 @@
 import { createCatalog, type Catalog } from '../../src/repository/catalog/catalog.ts'
 import { blake3Hex, createSigner, createVerifier, generateSigningKey } from '../../src/repository/catalog/signing.ts'
 import { dataPrefix } from '../../src/repository/catalog/layout.ts'
+import { createCatalogCache } from '../../src/repository/catalog/memory-cache.ts'
 import { parsePointId } from '../../src/core/ids.ts'
 import type { Artifact, Manifest, VerificationRecord } from '../../src/core/records.ts'
 import { computeCrc32, type Store } from '../../src/repository/stores/store.ts'
@@ -17,6 +18,9 @@ export const stranger = createSigner(STRANGER)
 export function catalogOn(store: Store, by = signer): Catalog {
   return createCatalog({ store, signer: by, verifier })
 }
+
+/** Creates a catalog that remembers its listings, as the catalog of a worker does. */
+export const cachingCatalogOn = (store: Store): Catalog => createCatalog({ store, signer, verifier, cache: createCatalogCache() })
 
 /** Stores an artifact and returns its manifest entry, as the backup pipeline does. */
 export async function putArtifact(

@@ -39,6 +39,9 @@ interface ListedPoint extends Pick<CachedPoint, 'fingerprint' | 'storageClasses'
 /** The number of recovery points that a listing reads individually before it uses or rewrites the index. */
 const MAX_INDEX_DRIFT = 16
 
+/** The fingerprint of a recovery point with a listed record that was not found. It matches no listing. */
+const INCOMPLETE = ''
+
 /** Lists the recovery points of one source, or of all sources. If a signing key is available, also updates the repository's index. */
 export function listCatalog(context: CachingContext, source?: string): Promise<CatalogListing> {
   // The listing is streamed, because a repository can have millions of data objects.
@@ -51,7 +54,8 @@ const BACKUP_LISTING_MAX_AGE_MS = 60_000
 
 /**
  * Lists the recovery points of a source for the running backup `id`. Reuses a recent listing that contains the backup's reservation. The
- * backup has held the lock of the source since then, so that listing lacks no recovery point. Never use the result to decide on a deletion.
+ * backup has held the lock of the source since then, so that listing lacks no recovery point. It may include deleted ones. Never use the
+ * result to decide on a deletion.
  */
 export async function listEarlierPoints(context: CachingContext, source: string, id: string): Promise<PointSummary[]> {
   const cached = context.cache?.sources.get(source)
@@ -151,7 +155,10 @@ async function readPoint(context: CatalogContext, { fingerprint, ...objects }: L
   const { source, id, key } = objects.manifest
   const point: CachedPoint = { fingerprint, problems: [] }
   const readValid = async <T>(records: PointObject[], read: (key: string) => Promise<T>) => {
+    const earlierProblems = point.problems.length
     const found = await mapConcurrently(records, ({ key }) => readOrReport(point.problems, key, () => read(key)))
+    // A listed record can be missing only temporarily, as on an unmounted disk. The next listing must then read it again.
+    if (found.filter((record) => record === undefined).length > point.problems.length - earlierProblems) point.fingerprint = INCOMPLETE
     return found.filter((record) => record !== undefined)
   }
 
@@ -167,11 +174,11 @@ async function readPoint(context: CatalogContext, { fingerprint, ...objects }: L
 }
 
 /**
- * Returns the entries to cache in the index. Leaves out recovery points that have an invalid record, because caching them would hide the
- * problem from later listings.
+ * Returns the entries to cache in the index. Leaves out recovery points that have an invalid or missing record, because caching them
+ * would hide the problem from later listings.
  */
 function selectIndexableEntries(points: CachedPoint[]): IndexEntry[] {
-  return points.flatMap(({ entry, problems }) => (entry && problems.length === 0 ? [entry] : []))
+  return points.flatMap(({ fingerprint, entry, problems }) => (entry && problems.length === 0 && fingerprint !== INCOMPLETE ? [entry] : []))
 }
 
 /** Combines the recovery points of several sources into a sorted listing. */

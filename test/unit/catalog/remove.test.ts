@@ -3,7 +3,15 @@ import type { Catalog } from '../../../src/repository/catalog/catalog.ts'
 import { dataPrefix, manifestKey, pointPrefix, reservationKey } from '../../../src/repository/catalog/layout.ts'
 import { createMemoryStore, type MemoryStore } from '../../support/memory-store.ts'
 import type { Store } from '../../../src/repository/stores/store.ts'
-import { addPoint, catalogOn, keysIn, manifestOf, buildTestVerificationRecord, putArtifact } from '../../support/catalog.ts'
+import {
+  addPoint,
+  cachingCatalogOn,
+  catalogOn,
+  keysIn,
+  manifestOf,
+  buildTestVerificationRecord,
+  putArtifact,
+} from '../../support/catalog.ts'
 
 const ID = '20251018_214530_manual'
 const OTHER = '20251019_214530_manual'
@@ -56,6 +64,16 @@ describe('deleting a recovery point', () => {
     expect(await below(ID)).toEqual([])
     expect(await below(OTHER)).toHaveLength(5)
     expect(await catalog.deletePoint('orders', ID)).toEqual({ deleted: [], locked: [] })
+  })
+
+  it('protects the parent of a recovery point whose manifest was unreadable during an earlier listing', async () => {
+    await addPoint(store, ID)
+    await addPoint(store, OTHER, { parents: [ID] })
+    let isMounted = false
+    const reader = cachingCatalogOn({ ...store, get: (key) => (isMounted ? store : createMemoryStore()).get(key) })
+    expect(await reader.listPoints('orders')).toEqual([])
+    isMounted = true
+    await expect(reader.deletePoint('orders', ID)).rejects.toMatchObject({ code: 'POINT_PROTECTED' })
   })
 
   it('never leaves it listed without data if interrupted, and completes on retry', async () => {
