@@ -1,12 +1,14 @@
 /** Lists, keeps and expires the restored instances on a worker's machine. */
 import { readFile } from 'node:fs/promises'
+import { join } from 'node:path'
 import type { ListedInstance } from '../../src/contract/instances.ts'
 import { SEARCH_ATTRIBUTES } from '../../src/contract/search-attributes.ts'
 import { errors, messageOf } from '../../src/core/errors.ts'
-import { shortPath } from '../../src/drivers/kit/scratch-dir.ts'
+import { INSTANCE_RECORD_FILE, shortPath } from '../../src/drivers/kit/scratch-dir.ts'
 import { logger } from '../../src/observability/logger.ts'
 import { countRowChanges, wasStartedManually } from '../../src/postgres/instance-use.ts'
-import { processesIn } from '../../src/process/find-processes.ts'
+import { isFolderOpen, processesIn } from '../../src/process/find-processes.ts'
+import { run } from '../../src/process/run.ts'
 import { createSemaphore } from '../../src/repository/stream/semaphore.ts'
 import { getActivityHost } from '../runtime/heartbeat-context.ts'
 import type { Services } from '../runtime/services.ts'
@@ -112,15 +114,33 @@ async function expireInstance(services: Services, dir: string, now: number): Pro
   if (record?.expiresAt === undefined) return
   const { source, instance, host } = record
   const state = await inspectState(record)
-  // Checked before the instance is due too, because a reboot erases the server's statistics.
-  const keptBecause = await findOwnData(record, state)
+  const isDue = now >= Date.parse(record.expiresAt)
+  // PostgreSQL is checked before it is due too, because a reboot erases the server's statistics.
+  const keptBecause = (await findOwnData(record, state)) ?? (isDue ? await findChangedFiles(record) : undefined)
   if (keptBecause) {
     await writeInstanceRecord({ ...record, expiresAt: undefined, keptBecause })
     return log.warn({ source, instance }, `the restored instance no longer expires, because ${keptBecause}`)
   }
-  if (now < Date.parse(record.expiresAt) || state === 'in use' || state === 'unknown' || (await hasOpenCopyBack(services, source))) return
-  await (await services.repositoryDriver(source, host)).destroy({ dir })
+  if (!isDue || state === 'in use' || state === 'unknown' || (await hasOpenCopyBack(services, source))) return
+  const driver = await services.repositoryDriver(source, host)
+  // Checked last, because a client may have connected during the queries above.
+  if (!(await isIdle(record))) return
+  await driver.destroy({ dir })
   log.info({ source, instance }, 'removed an expired restored instance')
+}
+
+/** Returns true if the instance's server has no client. Without a running server, no process may have the instance's files open. */
+async function isIdle(record: InstanceRecord): Promise<boolean> {
+  const state = await inspectState(record)
+  return state === 'stored' || state === 'stopped' ? !(await isFolderOpen(record.dir)) : state === 'running'
+}
+
+/** Returns a reason to keep an instance without a server if one of its files has changed since its record was written. */
+async function findChangedFiles({ dir, serverNames }: InstanceRecord): Promise<string | undefined> {
+  if (serverNames.length > 0) return undefined
+  const isNewer = ['-type', 'f', '!', '-name', INSTANCE_RECORD_FILE, '-cnewer', join(dir, INSTANCE_RECORD_FILE)]
+  const { stdout } = await run({ program: 'find', args: [dir, ...isNewer, '-print', '-quit'] })
+  return stdout.length > 0 ? 'its files were changed after the restore' : undefined
 }
 
 /** Returns the reason why a PostgreSQL instance may hold data that no backup has, if there is one. */
@@ -134,8 +154,8 @@ async function findOwnData({ dir, postgres }: InstanceRecord, state: ListedInsta
 /** Returns true if a copy-back to the source is running, even if it only waits for a confirmation, a lock or a retry. */
 function hasOpenCopyBack({ client }: Services, source: string): Promise<boolean> {
   return client.connection.withDeadline(Date.now() + 10_000, async () => {
-    for await (const run of client.workflow.list({ query: `WorkflowType = 'copyBack' AND ExecutionStatus = 'Running'` }))
-      if ((run.typedSearchAttributes.get(SEARCH_ATTRIBUTES.source) ?? source) === source) return true
+    for await (const copyBack of client.workflow.list({ query: `WorkflowType = 'copyBack' AND ExecutionStatus = 'Running'` }))
+      if ((copyBack.typedSearchAttributes.get(SEARCH_ATTRIBUTES.source) ?? source) === source) return true
     return false
   })
 }

@@ -1,5 +1,5 @@
 /** Finds and stops processes by their working directory or by a marker in their environment, even if their parent has exited. */
-import { readFile, readlink, realpath, stat } from 'node:fs/promises'
+import { readdir, readFile, readlink, realpath, stat } from 'node:fs/promises'
 import { join } from 'node:path'
 import { setTimeout as delay } from 'node:timers/promises'
 import { errors } from '../core/errors.ts'
@@ -97,6 +97,23 @@ async function findHiddenServer(root: string, denied: number[], readableUids: nu
 async function hasArgumentIn(root: string, pid: number): Promise<boolean> {
   const line = await readProc(readFile(`/proc/${pid}/cmdline`, 'utf8'))
   return typeof line === 'string' && ['\0', '/', ' '].some((end) => line.includes(`${root}${end}`))
+}
+
+/** Returns true if a process has an open file or its working directory in `folder`. Ignores processes that the worker may not inspect. */
+export async function isFolderOpen(folder: string): Promise<boolean> {
+  if ((await processesIn(folder)).length > 0) return true
+  const root = await realpath(folder)
+  const isInside = (path: unknown) => typeof path === 'string' && `${path}/`.startsWith(`${root}/`)
+  const denied: number[] = []
+  for (const pid of await listPids()) {
+    const descriptors = (await readProc(readdir(`/proc/${pid}/fd`))) ?? []
+    const paths =
+      descriptors === DENIED ? [DENIED] : await Promise.all(descriptors.map((fd) => readProc(readlink(`/proc/${pid}/fd/${fd}`))))
+    if (paths.some(isInside)) return true
+    if (paths.includes(DENIED)) denied.push(pid)
+  }
+  const { records } = await readAsOwners(denied, 'find', (pids) => [...pids.map((pid) => `/proc/${pid}/fd`), '-printf', '%l\\0'])
+  return records.some(isInside)
 }
 
 /** Sends a signal to each process, and ignores processes that have already exited. */
