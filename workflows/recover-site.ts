@@ -114,12 +114,25 @@ async function restoreMember(
   const started = Date.now()
   const restore = async () => {
     const report = await runChild('restore', source, { source, recoveryPoint: id, ...input })
-    return { warnings: [...(report.warnings ?? []), ...(input.target === 'in-place' ? [] : [describeNewInstance(report)])] }
+    return { warnings: [...(report.warnings ?? []), ...(input.target === 'in-place' ? [] : await keepNewInstance(report))] }
   }
   const outcome = await run
     .step(source, restore, { detail: id, describe: () => id })
     .catch(tolerate(({ message }) => ({ warnings: [], problem: message })))
   return { source, recoveryPoint: id, seconds: (Date.now() - started) / 1000, ...outcome }
+}
+
+/** Stops the new instance of a source from expiring, because it replaces the lost system. Returns the warnings for the operator. */
+async function keepNewInstance(report: RestoreReport): Promise<string[]> {
+  const { source, instance, host } = report
+  const warnings = [describeNewInstance(report)]
+  if (instance === undefined) return warnings
+  await dataWorker(host, 'restore')
+    .keepInstance({ source, instance, keptBecause: 'it was restored with a recovery set' }, instance)
+    .catch(
+      tolerate(({ message }) => warnings.push(`${instance} may expire: ${message}. Run: holdfast instance keep ${source} ${instance}`)),
+    )
+  return warnings
 }
 
 /** Builds the warning for a source that was restored to a new instance. The instance is isolated until an operator makes it the primary. */

@@ -92,6 +92,19 @@ test('uses a new instance for a member that cannot be restored in place, and war
       outcome: 'degraded',
       warnings: [expect.stringMatching(/^db: restored to the new instance restore-.*Make it the new primary by hand/)],
     })
+    expect(stage.ran.filter((name) => name === 'keepInstance')).toHaveLength(1)
+  })
+})
+
+test('counts a member as restored if its new instance cannot be kept, and warns that it expires', async () => {
+  const own: Fakes = {
+    readTargetFingerprint: async () => NEW_INSTANCE_FINGERPRINT,
+    checkRestore: async () => ({ fingerprint: 'none' }),
+    keepInstance: () => Promise.reject(nonRetryableFailure('SPACE_SHORT', 'the disk is full')),
+  }
+  await stage.play(siteFakes([member('db')], [], own), async () => {
+    const { warnings } = await (await start()).result()
+    expect(warnings).toContainEqual(expect.stringMatching(/the disk is full.*holdfast instance keep db restore-/))
   })
 })
 
