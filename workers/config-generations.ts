@@ -67,8 +67,10 @@ export class ConfigGenerations<T extends { close(): Promise<void> }> {
   }
 
   #findLease({ workflowId, runId }: RunIdentity): Lease<T> | undefined {
+    // Retention plans its own deletions, which must follow the current rules and not those from the start of a long backup.
+    const inherits = !workflowId.endsWith('/retention')
     // A workflow ID can be reused, so a child belongs to the newest run with the parent's ID.
-    return [...this.#leases].findLast((lease) => lease.runId === runId || workflowId.startsWith(`${lease.workflowId}/`))
+    return [...this.#leases].findLast((lease) => lease.runId === runId || (inherits && workflowId.startsWith(`${lease.workflowId}/`)))
   }
 
   #release(lease: Lease<T>): void {

@@ -22,3 +22,12 @@ it('keeps the generation of a run and its children until the run is idle, and th
   expect(generations.get(RUN)).toBe(next)
   expect([old.close.mock.calls.length, next.close.mock.calls.length]).toEqual([1, 0])
 })
+
+it('plans the retention after a backup with the current generation', async () => {
+  const [old, next] = [createGeneration(), createGeneration()]
+  const generations = new ConfigGenerations(old)
+  await generations.hold(RUN, async () => generations.replace(next))
+  const retention = { workflowId: `${RUN.workflowId}/retention`, runId: 'child' }
+  await generations.hold(retention, async () => generations.replace(createGeneration()))
+  expect(generations.get(retention)).toBe(next)
+})
