@@ -10,6 +10,7 @@ import { lockStateDir } from '../src/process/state-lock.ts'
 import { ensureBackupPrograms } from '../src/programs/required-programs.ts'
 import { type RunningWebServer, startWebServer } from '../src/server/listen.ts'
 import { listRecoveryPoints } from '../src/status/list-points.ts'
+import { describeLostState } from '../src/status/lost-state.ts'
 import { listRequiredQueues } from '../src/status/task-queues.ts'
 import { type EmbeddedServer, startEmbeddedServer } from '../src/temporal/embedded-server.ts'
 import { createFirstBackupQueue } from '../src/temporal/first-backups.ts'
@@ -130,7 +131,7 @@ function openPageContext(config: Config, uiUrl: string | undefined) {
 
 const listAllRoles = (config: Config): WorkerRoles => parseRoles(['data', ...listRequiredQueues(config).map(({ roles }) => roles)].join())
 
-async function countRecoveryPoints(config: Config, source?: string): Promise<number> {
+async function countRecoveryPoints(config: Config, source: string): Promise<number> {
   const services = openServices(config)
   try {
     return (await listRecoveryPoints(services, config, source)).points.length
@@ -139,14 +140,9 @@ async function countRecoveryPoints(config: Config, source?: string): Promise<num
   }
 }
 
-/** Tells the user what is missing if Temporal starts empty although backups exist. */
+/** Tells the user what is missing if Temporal starts empty although backups may exist. */
 async function reportLostState({ config, temporal }: Installation, report: UpOptions['report']): Promise<void> {
-  // The first backups and the web UI report an unreachable repository.
-  const count = await countRecoveryPoints(config).catch(() => 0)
-  if (count === 0) return
-  report(
-    `${temporal.stateFile} was missing, so Temporal started empty. The repositories have ${plural(count, 'recovery point')}.\n` +
-      '  Kept: recovery points, verifications, holds and the audit log.\n' +
-      '  Lost: the list of runs, runs in progress, open approvals, and pauses of schedules. Repeat any restore that was running.',
-  )
+  const services = openServices(config)
+  const notice = await describeLostState(services, config, temporal.stateFile).finally(() => services.close())
+  if (notice) report(notice)
 }

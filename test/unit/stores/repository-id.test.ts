@@ -16,6 +16,7 @@ import { computeCrc32, readObject, type Store } from '../../../src/repository/st
 import { createMemoryStore } from '../../support/memory-store.ts'
 import { openStore } from '../../../src/repository/stores/open.ts'
 import { encodeRepositoryId, guardWrites, REPOSITORY_ID_KEY } from '../../../src/repository/stores/repository-id.ts'
+import { describeLostState } from '../../../src/status/lost-state.ts'
 import { createServices, openServices } from '../../../workers/services.ts'
 import { inActivity } from '../../support/activity.ts'
 import { type ArchiveUnderTest, createArchive } from '../../support/archive.ts'
@@ -213,4 +214,14 @@ it('holdfast init creates the repository that it configures', async () => {
   await store.put('small', BODY, { ifAbsent: true })
   expect(await readObject(store, 'small')).toEqual(BODY)
   expect(await configuredId()).toMatch(/^[0-9a-f-]{36}$/)
+})
+
+it('a loss of the Temporal state is reported if a repository is not mounted, but not in a new installation', async () => {
+  for (const name of ['hot', 'dr']) await holdfast('repository', 'init', name)
+  const config = await loadConfig(configFile)
+  const services = openServices(config)
+  expect(await describeLostState(services, config, 'temporal.db')).toBeUndefined()
+  await replaceDisk(hot, (path) => mkdir(path))
+  expect(await describeLostState(services, config, 'temporal.db')).toContain('Temporal started empty. A repository is unavailable')
+  await services.close()
 })
