@@ -57,7 +57,9 @@ export function createPublishActivities(services: Services) {
         return { id, shrink: findUnacceptedShrink(await catalog.listPoints(source)) }
       }
       const { driver, shrinkThreshold } = getSourceConfig(config, source)
-      const points = await catalog.listEarlierPoints(source, id)
+      const dependsOn = staged.reference?.dependsOn ?? []
+      // Another worker may have deleted a parent since the cached listing, and no later check covers pgBackRest backups.
+      const points = await (dependsOn.length > 0 ? catalog.listPoints(source) : catalog.listEarlierPoints(source, id))
       const counts = countItems(staged)
       // An imported backup says nothing about the current size of the source.
       const threshold = staged.imported ? undefined : parseShrinkThreshold(shrinkThreshold)
@@ -66,7 +68,7 @@ export function createPublishActivities(services: Services) {
         points,
         threshold,
       )
-      const parents = [...resolveParentIds(source, staged.reference?.dependsOn ?? [], points), ...listObjectOwners(id, staged.artifacts)]
+      const parents = [...resolveParentIds(source, dependsOn, points), ...listObjectOwners(id, staged.artifacts)]
       const manifest: Manifest = {
         format: 'holdfast/v1',
         type: 'manifest',

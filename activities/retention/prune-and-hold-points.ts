@@ -80,7 +80,12 @@ export function createRetentionActivities(services: Services) {
      */
     async deletePoints(planned: RetentionReport): Promise<RetentionReport> {
       return withProgress(async (context) => {
-        const { source, repository } = planned
+        const { source, repository, ownRepository } = planned
+        if (ownRepository !== undefined && ownRepository !== resolveRepositoryName(config, source))
+          throw errors.configInvalid(`Cannot apply the retention plan of ${source}: its repository is no longer ${ownRepository}`, {
+            object: source,
+            next: `holdfast prune ${source}`,
+          })
         const catalog = await openCatalog(source, repository)
         const driver = await services.repositoryDriver(source, context.host)
         const report = await keepRequiredBaseBackups(services, planned, driver)
@@ -225,7 +230,7 @@ function toRetentionReport(config: Config, source: string, repository: string, p
   if (isReplica) return { ...report, repository }
   // An engine's own WAL archive and its host snapshots are pruned only together with the source's own repository.
   const keepSnapshots = 'keepSnapshots' in configured ? configured.keepSnapshots : undefined
-  return { ...report, pitrWindow: getPitrWindow(configured), keepSnapshots }
+  return { ...report, ownRepository: repository, pitrWindow: getPitrWindow(configured), keepSnapshots }
 }
 
 const unlessEmpty = <T>(items: T[]): T[] | undefined => (items.length > 0 ? items : undefined)

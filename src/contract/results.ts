@@ -279,6 +279,8 @@ export interface RetentionReport {
   source: string
   /** The replica repository that the report is about. Absent for the source's own repository. */
   repository?: string
+  /** The source's own repository at the time of planning. Absent for a replica. */
+  ownRepository?: string
   keep: { id: string; reasons: string[] }[]
   delete: { id: string; reason: string; label?: string }[]
   /** Recovery points that were not deleted because of an object lock. */
