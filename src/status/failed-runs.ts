@@ -44,12 +44,14 @@ export function failedRuns({ runs, sources, keys, at }: FailedRunsInput): RunLis
   // A parent workflow reports the failures of its children. A scheduled backup is the exception: it only ends as degraded, which would go
   // unnoticed.
   const reporting = new Set(runs.filter((run) => run.type !== 'backup' || isManualRun(run)).map(({ workflowId }) => workflowId))
+  const workflowIds = new Set(runs.map(({ workflowId }) => workflowId))
   const visitedKeys = new Set<string>()
   const found: RunListing[] = []
   for (const run of runs) {
     const { type, subject, workflowId, endedAt, outcome } = run
     // A backup starts no retention run if nothing is due, so its success also clears the retention failure of an earlier backup.
-    if (type === 'backup' && outcome === 'success') visitedKeys.add(`${getRunSeriesKey(run)}/retention`)
+    if (type === 'backup' && outcome === 'success' && !workflowIds.has(`${workflowId}/retention`))
+      visitedKeys.add(`${getRunSeriesKey(run)}/retention`)
     if (endedAt === undefined || outcome === 'cancelled' || outcome === 'skipped' || SEPARATELY_REPORTED_TYPES.includes(type)) continue
     if (reporting.has(workflowId.slice(0, workflowId.lastIndexOf('/')))) continue
     if (visitedKeys.has(getRunSeriesKey(run)) || visitedKeys.has(manualRunKey(run))) continue

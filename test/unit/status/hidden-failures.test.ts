@@ -50,6 +50,13 @@ it('a later backup that needs no retention clears the retention failure of the s
   expect(await reasonsOf('full', -10, [scheduled('full', -9, 'success'), ...earlier])).toEqual([])
 })
 
+it('a later backup whose retention was skipped does not clear a retention failure', async () => {
+  const step = { type: 'retention', suffix: '/retention' }
+  const earlier = [scheduled('full', -60, 'failed', step), scheduled('full', -60, 'degraded')]
+  const later = [scheduled('full', -9, 'skipped', step), scheduled('full', -9, 'success')]
+  expect(await reasonsOf('full', -10, [...later, ...earlier])).toEqual(['runFailed'])
+})
+
 it('a scheduled copy that ended with warnings is reported', async () => {
   const copy = scheduled('full', -8, 'degraded', { type: 'replicate', suffix: '/replicas/dr' })
   expect(await reasonsOf('full', -10, [copy, scheduled('full', -8, 'degraded')])).toEqual(['runFailed'])
