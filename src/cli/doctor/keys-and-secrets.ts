@@ -14,7 +14,7 @@ import type { DoctorRecorder } from './report.ts'
 /** Checks that the signing key and the encryption keys are usable and private. */
 export async function checkConfig(config: Config, recorder: DoctorRecorder): Promise<void> {
   const { sources, repositories, failoverGroups, encryption, signing } = config
-  const count = (section: object, name: string) => `${Object.keys(section).length} ${name}`
+  const count = (section: object, name: string) => `${name}: ${Object.keys(section).length}`
   const shape = [count(sources, 'sources'), count(repositories, 'repositories'), count(failoverGroups, 'failover groups')]
   recorder.pass('holdfast.yaml', 'structure', shape.join(', '))
   for (const { schedule, description } of listUpcomingClockChanges(config, Date.now())) recorder.pass(schedule, 'clock change', description)
@@ -22,7 +22,7 @@ export async function checkConfig(config: Config, recorder: DoctorRecorder): Pro
   await recorder.guard('encryption', 'recipients', async () => {
     const recipients = listRecipients(encryption)
     await checkAgeKeys(recipients)
-    recorder.pass('encryption', 'recipients', `a test message could be encrypted for all ${recipients.length} recipients`)
+    recorder.pass('encryption', 'recipients', 'a test message was encrypted for every recipient')
   })
   await recorder.guard('encryption', 'identity', () => checkIdentity(encryption, recorder))
 }

@@ -27,7 +27,7 @@ export async function preflight({ config, signal, onProgress }: Job<FilesSourceC
   const isComplete = files < MAX_SAMPLED_FILES
 
   // These two checks are not required, because the safety backup must succeed even if the directory has lost its files.
-  const found = files > 0 ? `${files}${isComplete ? '' : ' and more'} below ${root}` : `${root} has no files to back up`
+  const found = files > 0 ? `${isComplete ? '' : 'at least '}${files} found in ${root}` : `${root} has no files to back up`
   const checks: SourcePreflightCheck[] = [
     { ...warningCheck('files', files > 0, found, 'check the root, include and exclude settings of the source'), report: 'byBackup' },
   ]
