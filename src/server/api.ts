@@ -169,13 +169,13 @@ const updateBodySchemas: Partial<Record<UpdateName, z.ZodObject>> = {
 
 /**
  * Builds the input of a workflow update, with the authenticated user as the actor. If the action needs a second person, that person is
- * identified by the access token in `secondToken`.
+ * identified only by the access token in `secondToken`, never by a name in the request.
  *
  * @throws UNAUTHENTICATED if `secondToken` is invalid or belongs to an agent.
  * @throws PERMISSION_DENIED if the second person is not an approver.
  */
 export async function buildUpdateInput(
-  { secondToken, ...fields }: { secondToken?: string },
+  { secondToken, secondPerson: _, ...fields }: { secondToken?: string; secondPerson?: string },
   { name: actor }: Principal,
   tokensFile: string,
 ): Promise<object> {

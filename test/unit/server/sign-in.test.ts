@@ -2,6 +2,7 @@ import { readFile, stat } from 'node:fs/promises'
 import { afterEach, beforeEach, describe, expect, it } from 'vitest'
 import { openSamplePage, type SamplePage } from '../../../scripts/sample-page.ts'
 import { createToken, revokeToken } from '../../../src/server/token-roles.ts'
+import { buildUpdateInput } from '../../../src/server/api.ts'
 import { buildSourceFacts } from '../../../src/status/overview.ts'
 
 const AT = '2026-03-10T12:00:00.000Z'
@@ -132,6 +133,12 @@ describe('roles', () => {
       payload,
     })
     expect([status, problem().detail]).toEqual([401, expect.stringContaining('belongs to an agent')])
+  })
+
+  it('a name in a form does not count as the second person', async () => {
+    const form = { reason: 'it is off', secondPerson: 'bo' }
+    const input = await buildUpdateInput(form, { name: 'ana', role: 'approver', by: 'token' }, page.tokensFile)
+    expect(input).toEqual({ reason: 'it is off', actor: 'ana' })
   })
 
   it('a viewer sees the command, and an operator sees a button', async () => {
