@@ -1,7 +1,7 @@
 /** Describes what a restore in place or a copy-back would change, for the person who confirms it. Performs no I/O. */
 import type { ItemsAtRisk, Preview } from '../../src/contract/decisions.ts'
 import type { CopyBackInput } from '../../src/contract/inputs.ts'
-import { formatDuration } from '../../src/core/format.ts'
+import { formatTimeSpan } from '../../src/core/format.ts'
 import { omissionLines, printable } from '../../src/core/omissions.ts'
 import type { Manifest } from '../../src/core/records.ts'
 import type { LiveTarget, RestoreDiff } from '../../src/drivers/driver.ts'
@@ -21,7 +21,7 @@ interface InPlaceFacts {
 /** Builds the preview of a restore in place. */
 export function describeRestorePreview({ manifest, options, safetyBackup, target, difference }: InPlaceFacts): Preview {
   const { id, createdAt, omissions = [] } = manifest
-  const age = formatDuration((Date.now() - Date.parse(createdAt)) / 1000)
+  const age = formatTimeSpan(createdAt)
   const choices = Object.entries(options).flatMap(([name, value]) => (value === undefined ? [] : `${name}: ${[value].flat().join(', ')}`))
   // The safety backup contains the source, which is not the destination if `into` is set.
   const isBackedUp = safetyBackup && options.into === undefined

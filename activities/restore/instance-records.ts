@@ -9,7 +9,7 @@ import { isPostgres } from '../../src/config/schema.ts'
 import { DEFAULT_INSTANCE_EXPIRY } from '../../src/config/schema/source-common.ts'
 import type { ListedInstance } from '../../src/contract/instances.ts'
 import { parseDurationSeconds } from '../../src/core/format.ts'
-import { doubleQuote } from '../../src/core/shell.ts'
+import { formatConnectCommand } from '../../src/core/shell.ts'
 import type { RestoredInstance } from '../../src/drivers/job.ts'
 import { INSTANCE_RECORD_FILE } from '../../src/drivers/kit/scratch-dir.ts'
 import { countRowChanges } from '../../src/postgres/instance-use.ts'
@@ -32,7 +32,7 @@ type InstanceOrigin = Pick<InstanceRecord, 'source' | 'host' | 'recoveryPoint' |
 
 /** Records a newly restored instance, and returns the time at which it expires, or undefined if the source's instances never expire. */
 export async function recordInstance(services: Services, target: RestoredInstance, origin: InstanceOrigin): Promise<string | undefined> {
-  const { dir, connection, connect = `psql ${doubleQuote(connection)}` } = target
+  const { dir, connection } = target
   const config = getSourceConfig(services.config, origin.source)
   const { instanceExpiry = DEFAULT_INSTANCE_EXPIRY } = config
   const now = Date.now()
@@ -41,7 +41,7 @@ export async function recordInstance(services: Services, target: RestoredInstanc
     ...origin,
     instance: basename(dir),
     dir,
-    connect,
+    connect: formatConnectCommand(target),
     createdAt: new Date(now).toISOString(),
     expiresAt,
     keptBecause: expiresAt ? undefined : 'instanceExpiry is never',

@@ -24,7 +24,7 @@ import { withProgress } from '../runtime/heartbeat-context.ts'
 import { createStorageClassActivities, getTransitions } from './move-storage-class.ts'
 import { getSourceConfig, type RepositoryDriver, resolveRepositoryName, type Services } from '../runtime/services.ts'
 import type { Preview } from '../../src/contract/decisions.ts'
-import { formatBytes, formatDuration, plural } from '../../src/core/format.ts'
+import { formatBytes, formatTimeSpan, plural } from '../../src/core/format.ts'
 import { printable } from '../../src/core/omissions.ts'
 import { pointHeldError, pointNeededError } from '../../src/repository/catalog/delete.ts'
 
@@ -59,7 +59,7 @@ export function createRetentionActivities(services: Services) {
     async previewDeletion({ source, id, repository }: { source: string; id: string; repository?: string }): Promise<Preview> {
       const points = await (await openCatalog(source, repository)).listPoints(source)
       const { createdAt, storedBytes, verified, description } = requireDeletable(source, id, points)
-      const age = formatDuration((Date.now() - Date.parse(createdAt)) / 1000)
+      const age = formatTimeSpan(createdAt)
       const others = points.filter((point) => point.id !== id)
       return {
         action: `Delete the recovery point ${id} of ${source} from the repository ${resolveRepositoryName(config, source, repository)}`,

@@ -1,4 +1,4 @@
-/** Parses and formats durations, sizes and times, for the configuration and for display, and abbreviates keys. */
+/** Parses and formats durations, sizes and times, for the configuration and for display, and formats text for messages. */
 import { errors } from './errors.ts'
 
 const SECONDS_PER_UNIT: Record<string, number> = { s: 1, m: 60, h: 3600, d: 86_400 }
@@ -52,6 +52,16 @@ export function formatDuration(seconds: number): string {
   const text = name === 'day' ? plural(count, name) : `${count} ${name}`
   return smaller && rest > 0 ? `${text} ${rest} ${smaller[0]}` : text
 }
+
+/** Formats the time between two moments like {@link formatDuration}. Each is an ISO 8601 time or epoch milliseconds. */
+export const formatTimeSpan = (from: string | number, to: string | number = Date.now()): string =>
+  formatDuration((new Date(to).getTime() - new Date(from).getTime()) / 1000)
+
+/** Converts the first letter to upper case. */
+export const capitalize = (text: string): string => text.charAt(0).toUpperCase() + text.slice(1)
+
+/** Joins items like `a, b and c`. */
+export const formatList = (items: readonly string[]): string => new Intl.ListFormat('en-GB').format(items)
 
 /** Returns the count and the noun, with an `s` appended unless the count is 1. */
 export const plural = (count: number, noun: string): string => `${count} ${noun}${count === 1 ? '' : 's'}`

@@ -6,11 +6,15 @@ export const doubleQuote = (text: string): string => `"${text.replace(/[\\"$`]/g
 /** Returns the text as a single shell argument, in single quotes if necessary. */
 export const quoteShellArg = (word: string): string => (/^[\w@%+=:,./-]+$/.test(word) ? word : `'${word.replaceAll("'", `'\\''`)}'`)
 
+/** Returns the command that opens a restored instance: the driver's `connect`, or else psql with the connection string. */
+export const formatConnectCommand = ({ connect, connection = '' }: { connect?: string; connection?: string }): string =>
+  connect ?? `psql ${doubleQuote(connection)}`
+
 /** The options of a restore in place, from which its `holdfast restore` command line is built. */
 export interface InPlaceCommandOptions {
   source: string
   recoveryPoint: string
-  /** The fingerprint that confirms which live system is replaced. If omitted, the command fails and prints the required fingerprint. */
+  /** The fingerprint that confirms which live system is replaced. If omitted, the command shows a preview and asks. */
   confirm?: string
   parts?: readonly string[]
   into?: string

@@ -1,6 +1,6 @@
 /** Formats a notification as plain text and as the request body for each channel type. Performs no I/O. */
 import type { NotificationMessage } from '../contract/notify.ts'
-import { formatLocalTime, formatDuration, getLocalTimeZone } from '../core/format.ts'
+import { formatLocalTime, formatTimeSpan, getLocalTimeZone } from '../core/format.ts'
 
 /** Matches Unicode control and format characters, which could move a terminal cursor, hide text or inject a header. */
 const CONTROL_CHARACTERS = /[\p{Cc}\p{Cf}\u2028\u2029]+/gu
@@ -42,8 +42,7 @@ export function formatBody(message: NotificationMessage): string {
 
 function formatIncidentTimes({ openedAt, endedAt, customers, id, key }: NotificationMessage): string {
   const since = `${formatLocalTime(openedAt)} (${getLocalTimeZone()})`
-  const lasted =
-    endedAt !== undefined && endedAt !== openedAt ? `, lasted ${formatDuration((Date.parse(endedAt) - Date.parse(openedAt)) / 1000)}` : ''
+  const lasted = endedAt !== undefined && endedAt !== openedAt ? `, lasted ${formatTimeSpan(openedAt, endedAt)}` : ''
   return customers ? `${since}${lasted}` : `Since ${since}${lasted}. Incident ${toSingleLine(id)} ${key}`
 }
 

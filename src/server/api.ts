@@ -4,6 +4,7 @@ import type { Client } from '@temporalio/client'
 import type { FastifyInstance, FastifyReply } from 'fastify'
 import type { ZodTypeProvider } from 'fastify-type-provider-zod'
 import { z } from 'zod'
+import { nameSchema } from './pages/lists.ts'
 import { requireRole, requireRoleToConfirm, roleToStart, roleToUpdate, type UpdateName, type Principal } from './roles.ts'
 import { authenticateToken, readTokens } from './tokens.ts'
 import { getConfigEntry } from '../config/lookup.ts'
@@ -67,7 +68,6 @@ function addInstanceRoutes(server: FastifyInstance, { client, config }: Pick<Web
 }
 
 const POINT_TAGS = ['Recovery points']
-const nameSchema = z.string().regex(/^[\w-]+$/)
 const booleanParameter = z.enum(['true', 'false']).transform((text) => text === 'true')
 const pointFilterSchema = z.object({
   source: z.string().optional(),

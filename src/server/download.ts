@@ -11,12 +11,12 @@ import type { RepositoryOpener } from '../download/send-point.ts'
 import { describeStream } from './openapi.ts'
 import { actionBar, figureList, linkButton, notice, pageHeading, panel, renderTime } from './pages/components.ts'
 import { renderPage, sendHtml } from './pages/layout.ts'
+import { nameSchema } from './pages/lists.ts'
 import { hasRole, type Principal } from './roles.ts'
 import { sourcePagePath } from './urls.ts'
 
 type DownloadContext = { config: Config; services: RepositoryOpener }
 
-const nameSchema = z.string().regex(/^[\w-]+$/)
 const paramsSchema = z.object({ source: nameSchema, id: nameSchema })
 type PointRequest = FastifyRequest<{ Params: z.infer<typeof paramsSchema> }>
 

@@ -5,7 +5,7 @@
  * To add a reason, add its code to {@link REASONS} and yield it from one of the functions that `findReasons` calls.
  */
 import type { IncidentKind } from '../contract/notify.ts'
-import { formatDuration, parseDurationSeconds, plural } from '../core/format.ts'
+import { formatDuration, formatTimeSpan, parseDurationSeconds, plural } from '../core/format.ts'
 import { quoteShellArg } from '../core/shell.ts'
 import { acceptShrinkCommand, describeShrink } from '../core/shrink.ts'
 import { runName } from '../temporal/runs/format.ts'
@@ -179,7 +179,7 @@ function* findReasons(observed: Observations, now: number): Generator<ScopedReas
   if (all.length + observed.groups.length === 0)
     yield { code: 'noSources', text: 'The configuration has no sources', command: 'holdfast init', affects: [] }
   if (now - observedAt > MAX_AGE_MS) {
-    const text = `This status is ${formatDuration((now - observedAt) / 1000)} old`
+    const text = `This status is ${formatTimeSpan(observedAt, now)} old`
     yield { code: 'dataOutdated', text, command: 'holdfast status', affects: all }
   }
 }
@@ -245,7 +245,7 @@ function* replicaReasons({ source, points, replicas = [], notInPrimary }: Source
     if (points > 0 && newest === undefined)
       yield { code: 'replicaMissing', text: `No recovery point was replicated to ${repository}`, command }
     if (staleSince !== undefined) {
-      const text = `The replica ${repository} has been behind for ${formatDuration((now - Date.parse(staleSince)) / 1000)}`
+      const text = `The replica ${repository} has been behind for ${formatTimeSpan(staleSince, now)}`
       yield { code: 'replicaStale', text, command }
     }
     for (const id of failed) yield { code: 'replicaFailed', text: `The verification of ${id} in ${repository} failed`, command }

@@ -118,15 +118,17 @@ async function inspectWaitingRun({ connection, workflow }: Client, run: RunListi
   return describeWaitingRun(run, await connection.withDeadline(Date.now() + QUERY_TIMEOUT_MS, queryView).catch(() => undefined))
 }
 
-/** Returns up to `limit` runs that match a Temporal list filter, newest first. */
-export async function listRuns({ workflow }: Client, query: string, limit: number): Promise<RunListing[]> {
+/** Returns up to `limit` runs that match a Temporal list filter, newest first. With `outcomes`, skips all other outcomes. */
+export async function listRuns({ workflow }: Client, query: string, limit: number, outcomes?: readonly string[]): Promise<RunListing[]> {
   const runs: RunListing[] = []
-  for await (const run of workflow.list({ query })) if (runs.push(toRunListing(run)) === limit) break
+  for await (const info of workflow.list({ query, pageSize: Math.min(limit, 1000) })) {
+    const run = toRunListing(info)
+    if ((!outcomes || outcomes.includes(run.outcome)) && runs.push(run) === limit) break
+  }
   return runs
 }
 
-/** Converts an entry of a Temporal listing. */
-export function toRunListing({ workflowId, type, status, startTime, closeTime, typedSearchAttributes }: WorkflowExecutionInfo): RunListing {
+function toRunListing({ workflowId, type, status, startTime, closeTime, typedSearchAttributes }: WorkflowExecutionInfo): RunListing {
   const subject = typedSearchAttributes.get(SEARCH_ATTRIBUTES.source) ?? typedSearchAttributes.get(SEARCH_ATTRIBUTES.group)
   const phase = typedSearchAttributes.get(SEARCH_ATTRIBUTES.phase) as RunPhase | undefined
   return {

@@ -9,7 +9,7 @@ import { plural } from '../../core/format.ts'
 import { isRestoreDepth, type PointSummary, type VerificationDepth } from '../../core/records.ts'
 import { newestFirst } from '../../core/select-point.ts'
 import { getDepthRank } from '../../core/verification-failures.ts'
-import { doubleQuote } from '../../core/shell.ts'
+import { formatConnectCommand } from '../../core/shell.ts'
 import { findArchiveClass } from '../../core/storage-classes.ts'
 import { validateWorkflowInput } from '../../temporal/runs/control.ts'
 import { type Failure, toFailure } from '../../temporal/runs/convert-failure.ts'
@@ -140,7 +140,7 @@ function formatVerification(source: string, result: VerificationResult): string[
   const { connection, instance } = result
   const lines = formatWorkflowResult('verifyRestore', result)
   if (!connection || !instance) return lines
-  return [...lines, `The restored instance is running: psql ${doubleQuote(connection)}`, formatDiscardHint({ source, instance })]
+  return [...lines, `The restored instance is running: ${formatConnectCommand({ connection })}`, formatDiscardHint({ source, instance })]
 }
 
 interface BulkVerifyOptions {

@@ -1,7 +1,7 @@
 /**
  * Checks the confirmation of a restore in place. The operator must repeat the fingerprint of the live target before the target is replaced.
  */
-import { formatDuration } from '../../core/format.ts'
+import { formatTimeSpan } from '../../core/format.ts'
 import { errors, type HoldfastError } from '../../core/errors.ts'
 import type { Manifest } from '../../core/records.ts'
 import { formatInPlaceCommand } from '../../core/shell.ts'
@@ -17,7 +17,7 @@ export function confirmMismatch(
   { fingerprint, name, condition }: LiveTarget,
 ): HoldfastError {
   const reason = confirm ? `The confirmation ${confirm} is wrong` : 'Nothing was changed yet. This restore in place needs a confirmation'
-  const age = `The recovery point ${id} is ${formatDuration((Date.now() - Date.parse(createdAt)) / 1000)} old`
+  const age = `The recovery point ${id} is ${formatTimeSpan(createdAt)} old`
   return errors.confirmMismatch(`${reason}: ${name} has the fingerprint ${fingerprint}. ${age}`, {
     object: fingerprint,
     next: `if ${condition}: ${formatInPlaceCommand({ source, recoveryPoint: id, confirm: fingerprint })}`,

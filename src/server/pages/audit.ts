@@ -3,6 +3,7 @@ import type { FastifyInstance } from 'fastify'
 import { html } from 'ghtml'
 import { z } from 'zod'
 import { messageOf } from '../../core/errors.ts'
+import { capitalize } from '../../core/format.ts'
 import type { AuditRecord } from '../../core/records.ts'
 import type { AuditEntry } from '../../repository/catalog/audit-log.ts'
 import { isManualRun } from '../../status/failed-runs.ts'
@@ -10,7 +11,7 @@ import { runName } from '../../temporal/runs/format.ts'
 import type { WebContext } from '../api.ts'
 import { badge, emptyState, notice, OUTCOME_BADGES, pageHeading, panel, renderTable } from './components.ts'
 import { renderPage, sendHtml } from './layout.ts'
-import { pageNumber, pager, parseQuery, withQuery } from './lists.ts'
+import { pageNumber, paginate, parseQuery, withQuery } from './lists.ts'
 
 const PAGE_SIZE = 25
 
@@ -29,16 +30,10 @@ export function addAuditPage(server: FastifyInstance, { config, services }: WebC
       }
     })
     const all = (await Promise.all(listings)).flat().sort((a, b) => b.key.storedAt - a.key.storedAt)
-    const current = Math.max(1, Math.min(page, Math.ceil(all.length / PAGE_SIZE)))
-    const [start, end] = [(current - 1) * PAGE_SIZE, Math.min(current * PAGE_SIZE, all.length)]
-    const shown = all.slice(start, end)
-    const entries = await Promise.all(shown.map(({ catalog, key }) => catalog.readAuditEntry(key)))
-    const links = {
-      newer: current > 1 && withQuery('/audit', { page: current - 1 }),
-      older: end < all.length && withQuery('/audit', { page: current + 1 }),
-    }
+    const { items, pager } = paginate(all, page, PAGE_SIZE, (page) => withQuery('/audit', { page }))
+    const entries = await Promise.all(items.map(({ catalog, key }) => catalog.readAuditEntry(key)))
     const table = renderTable('Audit log', ['What', 'Outcome', 'When', 'Who', 'Signature'], entries.map(renderRow))
-    const list = all.length === 0 ? emptyState('No audit records') : table + pager(`${start + 1} to ${end} of ${all.length}`, links)
+    const list = all.length === 0 ? emptyState('No audit records') : table + pager
     const description =
       'Signed records of backups, restores, deletions and failovers. They are stored in the repositories, and outlive the runs.'
     const main = html`!${pageHeading('Audit log', { description })}!${notices}!${panel(undefined, list)}`
@@ -84,5 +79,5 @@ function renderRow({ writer, number, record, problem }: AuditEntry): string[] {
 
 function outcomeBadge({ outcome }: AuditRecord): string {
   const [, known] = Object.entries(OUTCOME_BADGES).find(([name]) => name === (outcome === 'aborted' ? 'cancelled' : outcome)) ?? []
-  return known ? badge(...known) : badge('neutral', outcome.charAt(0).toUpperCase() + outcome.slice(1))
+  return known ? badge(...known) : badge('neutral', capitalize(outcome))
 }

@@ -3,6 +3,7 @@ import { html } from 'ghtml'
 import { formatLocalTime } from '../../core/format.ts'
 import type { Health } from '../../status/health.ts'
 import type { RunListing } from '../../temporal/runs/describe.ts'
+import { sourcePagePath } from '../urls.ts'
 
 export const HEALTH_LABELS: Record<Health, string> = {
   failing: 'Failing',
@@ -53,6 +54,17 @@ export function panel(title: string | undefined, body: Html, actions?: Html): st
   return html`<section class="panel">!${header}!${body}</section>`
 }
 
+interface CardHeader {
+  title: Html
+  subtitle?: string
+  /** A {@link badge} at the right. */
+  status: Html
+}
+
+/** Renders the summary of a source, failover group or repository, with a coloured edge. */
+export const card = (tone: Tone, { title, subtitle, status }: CardHeader, body: Html): string =>
+  html`<section class="panel card ${tone}"><header><h2>!${title}</h2>!${subtitle && html`<span class="quiet">${subtitle}</span>`}!${status}</header>!${body}</section>`
+
 /** Renders a coloured box for a result, warning or pending decision. `body` consists of block elements. */
 export const notice = (tone: Tone, title: string | undefined, body: Html): string =>
   html`<section class="notice ${tone}">!${title && html`<h2>${title}</h2>`}!${body}</section>`
@@ -72,6 +84,14 @@ export type ButtonStyle = 'primary' | 'second' | 'danger'
 
 export const linkButton = (label: string, path: string, style: ButtonStyle = 'second'): string =>
   html`<a class="button ${style}" href="${path}">${label}</a>`
+
+export const sourceLink = (source: string): string => html`<a href="${sourcePagePath(source)}">${source}</a>`
+
+/** Renders lines of plain text as a list. */
+export const bulletList = (lines: readonly string[]): string => html`<ul>!${lines.map((line) => html`<li>${line}</li>`)}</ul>`
+
+/** Renders lines of plain text as paragraphs. */
+export const paragraphs = (lines: readonly string[]): string => html`!${lines.map((line) => html`<p>${line}</p>`)}`
 
 /** Renders a definition list. The values must already be HTML. */
 export const figureList = (figures: readonly (readonly [term: string, value: string])[]): string =>

@@ -10,16 +10,14 @@ import type { WebContext } from '../api.ts'
 import { getEventsUrl } from '../live-updates.ts'
 import { runPagePath } from '../urls.ts'
 import { type FormContext, radioGroup, inputField, startForm, checkbox } from './forms.ts'
-import { badge, emptyState, figureList, getHealthTone, notice, pageHeading, panel } from './components.ts'
+import { badge, card, emptyState, figureList, getHealthTone, notice, pageHeading, panel } from './components.ts'
 import { renderPage, sendHtml } from './layout.ts'
-import { runsPanel } from './runs.ts'
+import { latestRunsPanel } from './runs.ts'
 
 const MODES = [
   ['planned', 'Planned: both sites are up, and nothing is lost'],
   ['unplanned', 'Unplanned: the primary has failed. The run first shows the expected data loss'],
 ] as const
-
-const MAX_RUNS_SHOWN = 8
 
 /** Registers the routes of the list of failover groups, and of a group's page. */
 export function addGroupPages(server: FastifyInstance, { state }: WebContext): void {
@@ -42,9 +40,9 @@ export function addGroupPages(server: FastifyInstance, { state }: WebContext): v
 
 /** Renders the summary of a failover group, with a link to its page. */
 export function groupCard(group: GroupOverview): string {
-  const link = html`<a href="/groups/${encodeURIComponent(group.group)}">${group.group}</a>`
-  return html`<section class="panel card ${getHealthTone(getReadinessLabel(group).health)}"><header><h2>!${link}</h2>!${groupBadge(group)}</header>
-!${failingChecks(group)}!${groupFigures(group)}</section>`
+  const title = html`<a href="/groups/${encodeURIComponent(group.group)}">${group.group}</a>`
+  const tone = getHealthTone(getReadinessLabel(group).health)
+  return card(tone, { title, status: groupBadge(group) }, [...failingChecks(group), groupFigures(group)])
 }
 
 function groupFigures(group: GroupOverview): string {
@@ -110,10 +108,9 @@ export function groupPage(overview: Overview, group: GroupOverview, context: For
   ]
   const actions = startForm(context, 'evaluateReadiness', 'Run the checks now', { group: name }, '', 'second')
   const failing = failingChecks(group)
-  const runs = overview.runs.filter(({ subject }) => subject === name).slice(0, MAX_RUNS_SHOWN)
   const main = html`!${pageHeading(name, { parent: ['Failover groups', '/groups'], status: groupBadge(group), actions })}
 !${failing.length > 0 ? notice('bad', undefined, failing) : ''}!${panel(undefined, groupFigures(group))}
 !${failover && html`<div class="columns">!${switchForms}</div>`}
-!${runsPanel('Latest runs', runs, Date.parse(overview.at), { source: name })}`
+!${latestRunsPanel(overview, name)}`
   return renderPage({ section: 'groups', title: name, at: overview.at, person: context.person, events: getEventsUrl(overview) }, main)
 }

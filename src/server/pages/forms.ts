@@ -87,11 +87,12 @@ export const radioGroup = (name: string, legend: string, all: readonly (readonly
       html`<label class="choice"><input type="radio" name="${name}" value="${value}"!${at === 0 ? ' checked' : ''}> ${label}</label>`,
   )}</fieldset>`
 
-export const checkbox = (name: string, label: string): string =>
-  html`<label class="choice"><input type="checkbox" name="${name}" value="true"> ${label}</label>`
+export const checkbox = (name: string, label: string, value = 'true'): string =>
+  html`<label class="choice"><input type="checkbox" name="${name}" value="${value}"> ${label}</label>`
 
-/** Renders the optional field for a reference to a privileged login, which the worker resolves for one run. */
-export const credentialsField = (source: string): string =>
+/** Renders the field for a reference to a privileged login, which the worker resolves for one run. */
+export const credentialsField = (source: string, { required = false } = {}): string =>
   inputField('credentials', 'Secret reference', {
-    hint: `Optional, like \${file:${source}}: the worker's file credentials/${source}, which has a privileged login for this run. Never the password itself.`,
+    required,
+    hint: `${required ? 'Like' : 'Optional, like'} \${file:${source}}: the worker's file credentials/${source}, which has a privileged login for this run. Never the password itself.`,
   })

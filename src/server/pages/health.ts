@@ -1,6 +1,6 @@
 /** Renders the health of sources: their key figures, their problems and the advisory about local backups. */
 import { html } from 'ghtml'
-import { formatBytes, formatDuration, plural } from '../../core/format.ts'
+import { formatBytes, formatDuration, formatList, formatTimeSpan, plural } from '../../core/format.ts'
 import type { HealthReason, SourceOverview } from '../../status/health.ts'
 import { missesRpo, missesRto } from '../../status/recovery-objectives.ts'
 import { runPagePath } from '../urls.ts'
@@ -19,7 +19,7 @@ export function listSourceFigures(source: SourceOverview, now: number): [term: s
     ['Would lose at most', renderWithObjective(loss, rpoSeconds, missesRpo(source))],
     ['Restore takes', renderWithObjective(restore, rtoSeconds, missesRto(source))],
     ['Size', sizeBytes === undefined ? '–' : formatBytes(sizeBytes)],
-    ['Next backup', next === undefined ? unscheduled : `in ${formatDuration((Date.parse(next) - now) / 1000)}`],
+    ['Next backup', next === undefined ? unscheduled : `in ${formatTimeSpan(now, next)}`],
   ]
 }
 
@@ -48,7 +48,7 @@ const MAX_NAMES = 3
 /** Renders a warning about the sources whose only backups are on the same machine as their data. It does not affect their health. */
 export function localBackupAdvisory(sources: readonly string[]): string {
   if (sources.length === 0) return ''
-  const names = sources.length > MAX_NAMES ? plural(sources.length, 'source') : new Intl.ListFormat('en-GB').format(sources)
+  const names = sources.length > MAX_NAMES ? plural(sources.length, 'source') : formatList(sources)
   const text = html`<p><b>The backups of ${names} are on the same machine as the data.</b> If the machine or its disk fails, both are lost.
 <a href="/repositories#replica">Add a replica on another machine</a></p>`
   return notice('warn', undefined, text)

@@ -15,6 +15,7 @@ import {
   pageHeading,
   panel,
   renderTime,
+  sourceLink,
   type Tone,
 } from './components.ts'
 import { type FormContext, startForm } from './forms.ts'
@@ -53,7 +54,7 @@ function renderInstance(listed: ListedInstance, context: FormContext): string {
   const { source, instance, host, state, recoveryPoint, recoveredTo, owner, createdAt, connect, destination } = listed
   const figures = figureList([
     ['State', badge(...STATE_BADGES[state])],
-    ['Source', html`<a href="/sources/${source}">${source}</a>`],
+    ['Source', sourceLink(source)],
     ['Recovery point', html`<code>${recoveryPoint}</code>!${recoveredTo && html` <span class="quiet">recovered to ${recoveredTo}</span>`}`],
     ['Restored by', html`${owner ?? 'unknown'} <span class="quiet">!${renderTime(createdAt)}</span>`],
     [destination ? 'Listed until' : 'Expires', renderExpiry(listed, Date.parse(context.once))],
@@ -79,19 +80,11 @@ export const renderConnectCommand = (connect: string, host: string | undefined):
 export const renderDestinationNote = (destination: string | undefined): string =>
   destination === undefined ? '' : html`<p class="quiet">Holdfast never deletes ${destination}. Discarding removes only this entry.</p>`
 
-/** Renders the buttons that keep and discard an instance. A kept instance may hold the only copy of some data, so discarding it asks first. */
-export function renderInstanceActions(
-  {
-    source,
-    instance,
-    host,
-    expiresAt,
-    destination,
-    keptBecause,
-    state,
-  }: Pick<ListedInstance, 'source' | 'instance'> & Partial<ListedInstance>,
-  context: FormContext,
-): string {
+type InstanceRef = Pick<ListedInstance, 'source' | 'instance'> & Partial<ListedInstance>
+
+/** Renders the buttons that keep and discard an instance. A kept instance may have the only copy of some data, so Discard asks first. */
+export function renderInstanceActions(listed: InstanceRef, context: FormContext): string {
+  const { source, instance, host, expiresAt, destination, keptBecause, state } = listed
   const input = { source, instance, host: host ?? '' }
   const keep = expiresAt && !destination ? startForm(context, 'keepInstance', 'Keep', input, '', 'second') : ''
   if (destination || (keptBecause === undefined && state !== 'in use'))

@@ -6,6 +6,9 @@ import { actionBar, linkButton } from './components.ts'
 
 type Query = Record<string, string | number | undefined>
 
+/** A name or ID in a URL. It cannot contain a quote, so it is safe in a Temporal query. */
+export const nameSchema = z.string().regex(/^[\w-]+$/)
+
 /** The query parameter `page`, which counts from 1. */
 export const pageNumber = z.coerce.number().int().min(1).max(10_000).default(1)
 
@@ -35,4 +38,15 @@ export const filterForm = (path: string, fields: readonly string[], isFiltered: 
 export function pager(summary: string, { newer, older }: { newer?: string | false; older?: string | false }): string {
   const links = [newer ? linkButton('Newer', newer) : '', older ? linkButton('Older', older) : '']
   return newer || older ? html`<div class="pager"><span class="quiet">${summary}</span>!${actionBar(links)}</div>` : ''
+}
+
+/**
+ * Returns one page of a list, and the HTML of its pager. A page beyond the end becomes the last page, because the list may have become
+ * shorter since the link was made.
+ */
+export function paginate<T>(all: readonly T[], page: number, pageSize: number, getUrl: (page: number) => string) {
+  const current = Math.max(1, Math.min(page, Math.ceil(all.length / pageSize)))
+  const [start, end] = [(current - 1) * pageSize, Math.min(current * pageSize, all.length)]
+  const links = { newer: current > 1 && getUrl(current - 1), older: end < all.length && getUrl(current + 1) }
+  return { items: all.slice(start, end), pager: pager(`${start + 1} to ${end} of ${all.length}`, links) }
 }

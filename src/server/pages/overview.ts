@@ -2,7 +2,7 @@
 import type { FastifyInstance } from 'fastify'
 import { html } from 'ghtml'
 import { z } from 'zod'
-import { plural } from '../../core/format.ts'
+import { formatList, plural } from '../../core/format.ts'
 import type { WaitingRun } from '../../status/failover-groups.ts'
 import { createCauseLookup } from '../../status/failure-causes.ts'
 import { formatHealthHeadline, HEALTHS, type Overview, sortByHealth, type SourceOverview } from '../../status/health.ts'
@@ -11,9 +11,22 @@ import type { RunListing } from '../../temporal/runs/describe.ts'
 import { runName } from '../../temporal/runs/format.ts'
 import type { WebContext } from '../api.ts'
 import { getEventsUrl } from '../live-updates.ts'
-import { runPagePath, sourcePagePath } from '../urls.ts'
+import { runPagePath } from '../urls.ts'
 import { dayLegend, dayStrip } from './calendar.ts'
-import { emptyState, figureList, getHealthTone, HEALTH_LABELS, healthBadge, linkButton, notice, panel, renderTable } from './components.ts'
+import {
+  bulletList,
+  card,
+  emptyState,
+  figureList,
+  getHealthTone,
+  HEALTH_LABELS,
+  healthBadge,
+  linkButton,
+  notice,
+  panel,
+  renderTable,
+  sourceLink,
+} from './components.ts'
 import { groupCard } from './failover-group.ts'
 import { findNewSources, firstSteps, newSourceBadge, type NewSources } from './first-steps.ts'
 import { type FormContext, inputField, selectField } from './forms.ts'
@@ -22,7 +35,6 @@ import { renderPage, sendHtml } from './layout.ts'
 import { filterForm, parseQuery } from './lists.ts'
 import { runsPanel } from './runs.ts'
 
-const MAX_RUNS_SHOWN = 8
 /** Up to this number of sources, each has a card. Above it, only the worst problems have cards, and the other sources have rows. */
 const MAX_CARDS = 6
 const MAX_LOCATIONS = 3
@@ -96,11 +108,11 @@ function renderLocations(locations: OverviewPageData['locations']): string {
   if (locations.length === 0) return ''
   const shown = locations.slice(0, MAX_LOCATIONS).map(([name, location]) => html`<a href="/repositories">${name}</a> (${location})`)
   if (locations.length > MAX_LOCATIONS) shown.push(`${locations.length - MAX_LOCATIONS} more`)
-  return html`<p>Backups are stored in !${new Intl.ListFormat('en-GB').format(shown)}.</p>`
+  return html`<p>Backups are stored in !${formatList(shown)}.</p>`
 }
 
 function renderWaitingRun({ run: { workflowId, type, subject }, text }: WaitingRun): string {
-  const body = html`<ul>!${text.map((line) => html`<li>${line}</li>`)}</ul>!${linkButton('Review and decide', runPagePath(workflowId), 'primary')}`
+  const body = [bulletList(text), linkButton('Review and decide', runPagePath(workflowId), 'primary')]
   return notice('warn', `${runName({ type, subject })} is waiting for an operator`, body)
 }
 
@@ -108,12 +120,12 @@ function renderSources({ overview, filter, cards, rows }: OverviewPageData, newS
   if (overview.sources.length === 0) return ''
   const now = Date.parse(overview.at)
   const isFiltered = (filter.q ?? filter.health) !== undefined
-  const card = (source: SourceOverview) =>
+  const renderCard = (source: SourceOverview) =>
     newSources.has(source.source) ? newSourceCard(source, newSources.get(source.source), context) : sourceCard(source, now, context)
   const legend = html`<div class="legend quiet"><span>The figures count verified recovery points, and the WAL archived since.</span>
 <span>Last 90 days:</span>!${dayLegend()}</div>`
   return html`!${isFiltered || overview.sources.length > MAX_CARDS ? renderFilter(overview.sources, filter, isFiltered) : ''}
-!${cards.map(card)}!${rows.length === 0 ? '' : sourceTable(rows, newSources, now)}
+!${cards.map(renderCard)}!${rows.length === 0 ? '' : sourceTable(rows, newSources, now)}
 !${cards.length + rows.length === 0 ? panel(undefined, emptyState('No source matches the filter')) : ''}
 !${[...cards, ...rows].some(({ source }) => !newSources.has(source)) ? legend : ''}`
 }
@@ -127,15 +139,13 @@ function renderFilter(sources: readonly SourceOverview[], filter: SourceFilter, 
   return filterForm('/', [search, selectField('health', 'State', [['', `All (${sources.length})`], ...states], filter.health)], isFiltered)
 }
 
-const sourceLink = (source: string): string => html`<a href="${sourcePagePath(source)}">${source}</a>`
-
 function sourceCard(source: SourceOverview, now: number, context: FormContext): string {
   const { source: name, driver, health, reasons, days, points } = source
   const own = reasons.filter(({ isAboutSource }) => isAboutSource)
   const facts = source.isUnknown ? '' : figureList(listSourceFigures(source, now)) + dayStrip(days)
-  const summary = source.isUnknown ? driver : `${driver}, ${plural(points, 'recovery point')}`
-  return html`<section class="panel card ${getHealthTone(health)}"><header><h2>!${sourceLink(name)}</h2><span class="quiet">${summary}</span>!${healthBadge(health)}</header>
-!${renderReasons(own, context)}!${facts}</section>`
+  const subtitle = source.isUnknown ? driver : `${driver}, ${plural(points, 'recovery point')}`
+  const header = { title: sourceLink(name), subtitle, status: healthBadge(health) }
+  return card(getHealthTone(health), header, [...renderReasons(own, context), facts])
 }
 
 function newSourceCard({ source, driver, reasons }: SourceOverview, run: RunListing | undefined, context: FormContext): string {
@@ -143,7 +153,7 @@ function newSourceCard({ source, driver, reasons }: SourceOverview, run: RunList
   const body = run
     ? html`<div class="reason"><div>The first backup is being taken and verified.</div>!${linkButton('Show progress', runPagePath(run.workflowId))}</div>`
     : renderReasons(own, context)
-  return html`<section class="panel card ${run ? 'info' : 'neutral'}"><header><h2>!${sourceLink(source)}</h2><span class="quiet">${driver}</span>!${newSourceBadge(run)}</header>!${body}</section>`
+  return card(run ? 'info' : 'neutral', { title: sourceLink(source), subtitle: driver, status: newSourceBadge(run) }, body)
 }
 
 function sourceTable(sources: readonly SourceOverview[], newSources: NewSources, now: number): string {
@@ -161,6 +171,6 @@ function renderRuns({ runs, failures, temporal, at }: Overview): string {
   // The reason `temporalUnreachable` explains why no runs are known.
   if (temporal !== undefined) return ''
   const now = Date.parse(at)
-  const failed = runsPanel('Failed or incomplete in the last 7 days', failures.slice(0, MAX_RUNS_SHOWN), now, { outcome: 'problem' })
-  return html`!${failures.length > 0 ? failed : ''}!${runs.length > 0 ? runsPanel('Latest runs', runs.slice(0, MAX_RUNS_SHOWN), now) : ''}`
+  const failed = runsPanel('Failed or incomplete in the last 7 days', failures, now, { outcome: 'problem' })
+  return html`!${failures.length > 0 ? failed : ''}!${runs.length > 0 ? runsPanel('Latest runs', runs, now) : ''}`
 }

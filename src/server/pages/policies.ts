@@ -4,18 +4,17 @@ import { html } from 'ghtml'
 import { listSourceRepositories } from '../../config/lookup.ts'
 import { resolveRetentionRules } from '../../config/merge-retention-settings.ts'
 import type { Config, SourceConfig } from '../../config/schema.ts'
-import { formatDuration, parseDurationSeconds, plural } from '../../core/format.ts'
+import { formatDuration, formatList, parseDurationSeconds, plural } from '../../core/format.ts'
 import type { PointKind } from '../../core/ids.ts'
 import { type KeepRules, SAFETY_BACKUP_DAYS } from '../../core/retention-policy.ts'
 import type { Calendar } from '../../core/schedule-calendar.ts'
 import { listScheduledSources } from '../../status/schedule-health.ts'
 import { runName } from '../../temporal/runs/format.ts'
 import { type DesiredSchedule, ignoreMissingSchedule, planSchedules } from '../../temporal/schedules.ts'
-import { badge, emptyState, panel, renderTable, renderTime } from './components.ts'
+import { badge, bulletList, emptyState, panel, renderTable, renderTime } from './components.ts'
 import { KIND_LABELS } from './recovery-points.ts'
 
 const TIMEOUT_MS = 3_000
-const listFormat = new Intl.ListFormat('en-GB')
 
 /** Renders the configured schedules of a source. Asks Temporal for their next runs, unless `connect` is undefined. */
 export async function schedulesPanel(config: Config, source: string, connect?: () => Promise<Client>): Promise<string> {
@@ -59,7 +58,7 @@ export function describeCalendar({ minute, hour, dayOfWeek, dayOfMonth }: Calend
   if (dayOfMonth !== undefined) return `Day ${dayOfMonth} of every month ${time}`
   const name = (day: string) => day.charAt(0) + day.slice(1).toLowerCase()
   const days = dayOfWeek?.map(({ start, end }) => (start === end ? name(start) : `${name(start)} to ${name(end)}`))
-  return `${days ? listFormat.format(days) : 'Every day'} ${time}`
+  return `${days ? formatList(days) : 'Every day'} ${time}`
 }
 
 /** Renders the retention rules of a source. Repositories with the same rules are described together. */
@@ -69,10 +68,10 @@ export function retentionPanel(source: SourceConfig): string {
     const byKind = Object.entries(kinds).map(([kind, rules]) => `${KIND_LABELS[kind as PointKind]}: ${describeKeepRules(rules)}`)
     const lines = [...byKind, `${byKind.length > 0 ? 'Other kinds' : 'Recovery points'}: ${describeKeepRules(general)}`]
     if (pitrWindow) lines.push(`Everything that point-in-time recovery needs for the last ${formatPeriod(pitrWindow)}`)
-    return html`<ul>!${lines.map((line) => html`<li>${line}</li>`)}</ul>`
+    return bulletList(lines)
   }
   const lists = [...Map.groupBy(listSourceRepositories(source), describe)].map(
-    ([list, repositories]) => html`<div><h3>Kept in ${listFormat.format(repositories)}</h3>!${list}</div>`,
+    ([list, repositories]) => html`<div><h3>Kept in ${formatList(repositories)}</h3>!${list}</div>`,
   )
   const always = `The newest and the newest verified recovery point, and those on hold, are always kept. Safety backups are kept for ${SAFETY_BACKUP_DAYS} days.`
   return panel('Retention', html`!${lists}<p class="quiet">${always}</p>`)
@@ -81,9 +80,9 @@ export function retentionPanel(source: SourceConfig): string {
 const formatPeriod = (duration: string): string => formatDuration(parseDurationSeconds(duration))
 
 /** Describes retention rules, such as `the newest 7 and one per month for 12 months`. */
-export function describeKeepRules({ keepLast, keepWithin, daily, weekly, monthly, yearly }: KeepRules): string {
+function describeKeepRules({ keepLast, keepWithin, daily, weekly, monthly, yearly }: KeepRules): string {
   const periods = Object.entries({ day: daily, week: weekly, month: monthly, year: yearly })
-  return listFormat.format([
+  return formatList([
     ...(keepLast ? [`the newest ${keepLast}`] : []),
     ...(keepWithin ? [`all of the last ${formatPeriod(keepWithin)}`] : []),
     ...periods.flatMap(([period, count]) => (count ? [`one per ${period} for ${plural(count, period)}`] : [])),

@@ -12,7 +12,7 @@ import { sourcePagePath } from '../urls.ts'
 import { toLocalDay } from './calendar.ts'
 import { actionBar, badge, emptyState, linkButton, panel, renderTable, renderTime } from './components.ts'
 import { type FormContext, inputField, startForm } from './forms.ts'
-import { pageNumber, pager, withQuery } from './lists.ts'
+import { pageNumber, paginate, withQuery } from './lists.ts'
 
 const PAGE_SIZE = 10
 const MAX_PLOTTED_POINTS = 500
@@ -40,19 +40,13 @@ export const pointsUrl = (source: string, query: Partial<PointQuery>): string =>
 /** Renders one page of the recovery points, which must be sorted newest first. */
 export function pointsPanel(source: SourceOverview, all: readonly LocatedPoint[], { page, day }: PointQuery, context: FormContext): string {
   const points = day === undefined ? all : all.filter(({ createdAt }) => toLocalDay(createdAt) === day)
-  // Retention may have shortened the list since the link to this page was made.
-  const current = Math.min(page, Math.ceil(points.length / PAGE_SIZE))
-  const [start, end] = [(current - 1) * PAGE_SIZE, Math.min(current * PAGE_SIZE, points.length)]
-  const rows = points.slice(start, end).map((point) => renderRow(point, source, context))
-  const links = {
-    newer: current > 1 && pointsUrl(source.source, { day, page: current - 1 }),
-    older: end < points.length && pointsUrl(source.source, { day, page: current + 1 }),
-  }
+  const { items, pager } = paginate(points, page, PAGE_SIZE, (page) => pointsUrl(source.source, { day, page }))
+  const rows = items.map((point) => renderRow(point, source, context))
   const headings = ['Recovery point', 'Kind', 'Size', 'Verification', 'Left out', 'Stored in', 'Actions']
   const body =
     rows.length === 0
       ? emptyState('No recovery points', day === undefined ? 'Each backup adds a recovery point here.' : 'Retention may have pruned them.')
-      : renderTable('Recovery points', headings, rows) + pager(`${start + 1} to ${end} of ${points.length}`, links)
+      : renderTable('Recovery points', headings, rows) + pager
   const date = day && new Date(day).toLocaleDateString('en-GB', { dateStyle: 'long', timeZone: 'UTC' })
   const showAll = day && html`<a href="${pointsUrl(source.source, {})}">Show all</a>`
   return html`<div id="points">!${panel(date ? `Recovery points of ${date}` : 'Recovery points', body, showAll)}</div>`

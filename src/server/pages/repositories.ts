@@ -3,16 +3,16 @@ import type { FastifyInstance } from 'fastify'
 import { html } from 'ghtml'
 import { listReplicaTargets } from '../../config/lookup.ts'
 import type { Config, RepositoryConfig } from '../../config/schema.ts'
-import { formatBytes, formatDuration, plural } from '../../core/format.ts'
+import { formatBytes, formatDuration, formatTimeSpan, plural } from '../../core/format.ts'
 import type { RepositoryUsage } from '../../core/quota.ts'
 import type { Overview } from '../../status/health.ts'
 import type { ReplicaStatus } from '../../status/replica-health.ts'
 import { findSourcesWithoutRemoteCopy, formatRepositoryLocation } from '../../status/storage-locations.ts'
 import type { WebContext } from '../api.ts'
 import { getEventsUrl } from '../live-updates.ts'
-import { sourcePagePath } from '../urls.ts'
 import {
   badge,
+  card,
   commandSnippet,
   emptyState,
   figureList,
@@ -22,6 +22,7 @@ import {
   panel,
   progressBar,
   renderTable,
+  sourceLink,
   type Tone,
 } from './components.ts'
 import type { FormContext } from './forms.ts'
@@ -69,8 +70,10 @@ function repositoryCard(name: string, settings: RepositoryConfig, overview: Over
     ['Backups of', countLink(sources.filter(({ repository }) => repository === name).length)],
     ['Replicas of', countLink(sources.filter((source) => listReplicaTargets(source).some(({ to }) => to === name)).length)],
   ])
-  return html`<section class="panel card ${tone}"><header><h2>${name}</h2><span class="quiet">${TYPE_LABELS[settings.type]}</span>!${badge(tone, PROBLEM_LABELS[worst?.code ?? ''] ?? 'Reachable')}</header>
-<p><code class="command">${formatRepositoryLocation(settings)}</code></p>!${renderReasons(problems, context)}!${figures}!${usage && usageBar(usage)}!${replicaTable(name, overview)}</section>`
+  const status = badge(tone, PROBLEM_LABELS[worst?.code ?? ''] ?? 'Reachable')
+  const body = html`<p><code class="command">${formatRepositoryLocation(settings)}</code></p>
+!${renderReasons(problems, context)}!${figures}!${usage && usageBar(usage)}!${replicaTable(name, overview)}`
+  return card(tone, { title: html`${name}`, subtitle: TYPE_LABELS[settings.type], status }, body)
 }
 
 function usageBar({ usedBytes, warnBytes, maxBytes }: RepositoryUsage): string {
@@ -82,7 +85,7 @@ function usageBar({ usedBytes, warnBytes, maxBytes }: RepositoryUsage): string {
 
 function describeReplica({ failed, newest, staleSince }: ReplicaStatus, now: number): [Tone, label: string] {
   if (failed) return ['bad', 'Verification failed']
-  if (staleSince !== undefined) return ['warn', `Behind for ${formatDuration((now - Date.parse(staleSince)) / 1000)}`]
+  if (staleSince !== undefined) return ['warn', `Behind for ${formatTimeSpan(staleSince, now)}`]
   return newest === undefined ? ['warn', 'Nothing replicated'] : ['good', 'On schedule']
 }
 
@@ -97,7 +100,7 @@ function replicaTable(repository: string, { sources, at }: Overview): string {
   const { problems = [], healthy = [] } = Object.groupBy(all, ({ state: [tone] }) => (tone === 'good' ? 'healthy' : 'problems'))
   const shown = [...problems, ...healthy].slice(0, Math.max(problems.length, MAX_REPLICAS_SHOWN))
   const rows = shown.map(({ source, state, points, ageHours }) => [
-    html`<a href="${sourcePagePath(source)}">${source}</a>`,
+    sourceLink(source),
     badge(...state),
     String(points),
     ageHours === undefined ? '–' : `${formatDuration(ageHours * 3600)} old`,

@@ -2,10 +2,10 @@
 import { html } from 'ghtml'
 import type { CopyBackResult, LostDependents, RecoveryReport, RestoreReport } from '../../contract/results.ts'
 import { plural } from '../../core/format.ts'
-import { doubleQuote } from '../../core/shell.ts'
+import { formatConnectCommand } from '../../core/shell.ts'
 import type { RunDescription } from '../../temporal/runs/describe.ts'
 import { describeCopiedObjects, formatStopPosition } from '../../temporal/runs/format.ts'
-import { badge, figureList, notice, panel, renderTime } from './components.ts'
+import { badge, bulletList, figureList, notice, panel, paragraphs, renderTime } from './components.ts'
 import { credentialsField, type FormContext, inputField, selectField, startForm } from './forms.ts'
 import { renderConnectCommand, renderDestinationNote, renderInstanceActions } from './instances.ts'
 import { formatRowCount } from './restore-tables.ts'
@@ -21,14 +21,11 @@ export function renderRestoreResult({ type, input = {}, result }: RunDescription
   return renderWarnings(report.warnings) + renderCopyBackOffer(report, input, context) + renderInstanceReport(report, context)
 }
 
-const renderList = (lines: readonly string[]): string => html`<ul>!${lines.map((line) => html`<li>${line}</li>`)}</ul>`
-
 const renderWarnings = (warnings: readonly string[] = [], title = 'Warnings'): string =>
-  warnings.length === 0 ? '' : notice('warn', title, renderList(warnings))
+  warnings.length === 0 ? '' : notice('warn', title, bulletList(warnings))
 
 function renderInstanceReport(report: InstanceReport, context: FormContext): string {
-  const { source, instance, host, repository, expiresAt, destination, connection, notes = [] } = report
-  const connect = ('connect' in report && report.connect) || `psql ${doubleQuote(connection ?? '')}`
+  const { source, instance, host, repository, expiresAt, destination, notes = [] } = report
   const figures: [string, string][] = [
     ['Instance', html`<a href="/instances">${instance}</a>`],
     [
@@ -40,8 +37,8 @@ function renderInstanceReport(report: InstanceReport, context: FormContext): str
   if (expiresAt && !destination) figures.push(['Expires unless it is kept', renderTime(expiresAt)])
   return panel('Restored instance', [
     figureList(figures),
-    renderConnectCommand(connect, host),
-    ...notes.map((note) => html`<p>${note}</p>`),
+    renderConnectCommand(formatConnectCommand(report), host),
+    paragraphs(notes),
     renderDestinationNote(destination),
     renderInstanceActions({ source, instance, host, expiresAt, destination }, context),
   ])
@@ -63,7 +60,7 @@ function renderCopyBackOffer(report: InstanceReport, input: RunInput, context: F
   if (tables.length === 0) return ''
   const choices = tables.map(({ name, rows, changes = [], isRelated }) => {
     const title = html`<b>${name}</b> <span class="quiet">${formatRowCount(rows)} in the backup</span> !${isRelated ? badge('warn', 'Lost rows by cascade') : ''}`
-    return renderOffer('tables[]', name, title, renderList(changes))
+    return renderOffer('tables[]', name, title, bulletList(changes))
   })
   if (report.dependents) {
     const title = html`<b>Recreate ${plural(report.dependents.length, 'dependent object')}</b> <span class="quiet">with their owners and privileges</span>`
@@ -86,7 +83,7 @@ const renderOffer = (name: string, value: string, title: string, details: string
   html`<div class="offer"><label class="choice"><input type="checkbox" name="${name}" value="${value}" checked><span>!${title}</span></label>!${details}</div>`
 
 const renderDependents = ({ dependents = [], dependentsSql }: LostDependents): string =>
-  html`!${renderList(dependents)}<details><summary>Show their SQL</summary><pre>${dependentsSql}</pre></details>`
+  html`!${bulletList(dependents)}<details><summary>Show their SQL</summary><pre>${dependentsSql}</pre></details>`
 
 function renderCopyBackResult(result: CopyBackResult, input: RunInput, context: FormContext): string {
   const { source, instance, warnings, relatedTables, dependents } = result
@@ -98,7 +95,7 @@ function renderCopyBackResult(result: CopyBackResult, input: RunInput, context: 
       tables: JSON.stringify(relatedTables),
       review: 'true',
     })
-    sections.push(panel('Tables that lost rows by cascade', [renderList(relatedTables), form]))
+    sections.push(panel('Tables that lost rows by cascade', [bulletList(relatedTables), form]))
   }
   if (dependents) {
     const form = startForm(context, 'copyBack', 'Recreate them', {
@@ -110,7 +107,7 @@ function renderCopyBackResult(result: CopyBackResult, input: RunInput, context: 
     sections.push(panel('Dependent objects that are still missing', [renderDependents(result), form]))
   }
   const done = describeCopiedObjects(result)
-  const summary = done.length === 0 ? html`<p>Nothing was created.</p>` : renderList(done)
+  const summary = done.length === 0 ? html`<p>Nothing was created.</p>` : bulletList(done)
   const instanceNote = html`<p class="quiet">The restored instance <a href="/instances">${instance}</a> stays until it expires or is discarded.</p>`
   return sections.join('') + panel('Result', [summary, instanceNote, renderInstanceActions({ source, instance }, context)])
 }

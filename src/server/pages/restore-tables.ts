@@ -1,4 +1,4 @@
-/** Lists the tables of a recovery point for the restore form, and marks those that the live database lacks. */
+/** Lists the tables of a recovery point for the restore form, and marks the tables that the live database lacks. */
 import { setTimeout as delay } from 'node:timers/promises'
 import { html } from 'ghtml'
 import type { DatabaseContent } from '../../core/records.ts'
@@ -6,7 +6,7 @@ import { queryColumn, withClient } from '../../postgres/client.ts'
 import { openPoint } from '../../status/list-points.ts'
 import type { WebContext } from '../api.ts'
 import { badge } from './components.ts'
-import { inputField } from './forms.ts'
+import { checkbox, inputField } from './forms.ts'
 
 /** The tables that the restore form offers. */
 export interface TableChoices {
@@ -34,7 +34,7 @@ export async function readTableChoices({ services, config }: WebContext, point: 
   return buildTableChoices(opened?.manifest.content ?? { tables: {} }, liveTables)
 }
 
-/** Lists the tables of an inventory, including partitioned tables, whose rows are those of their partitions. */
+/** Lists the tables of an inventory, including partitioned tables with the total rows of their partitions. */
 export function buildTableChoices(
   { tables, partitionParents = {} }: Pick<DatabaseContent, 'tables' | 'partitionParents'>,
   liveTables: readonly string[] | undefined,
@@ -68,7 +68,8 @@ export function renderTablePicker({ tables, isCompared }: TableChoices, isPointI
       : 'The live database did not answer, so missing tables are not marked. ',
     isPointInTime ? 'This list is from the latest backup.' : 'If a table is not listed, choose an older recovery point.',
   ]
-  const skipRelated = html`<label class="choice"><input type="checkbox" name="relatedTables" value="false"> Do not restore the tables that refer to these. This is faster, but rows that were lost by cascade are not found.</label>`
+  const skipLabel = 'Do not restore the tables that refer to these. This is faster, but rows that were lost by cascade are not found.'
+  const skipRelated = checkbox('relatedTables', skipLabel, 'false')
   return html`<label hidden>Filter ${tables.length.toLocaleString('en')} tables<input id="table-filter" type="search" autocomplete="off"></label>
 <fieldset class="table-list"><legend class="visually-hidden">Tables to restore</legend>!${rows}</fieldset><p class="quiet hint">${hints}</p>
 <details><summary>More options</summary><div class="scope-fields">!${typed}!${isPointInTime ? '' : skipRelated}</div></details><script src="/table-filter.js" defer></script>`

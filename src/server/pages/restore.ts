@@ -4,7 +4,7 @@ import { html } from 'ghtml'
 import { getConfigEntry } from '../../config/lookup.ts'
 import { isPostgres } from '../../config/schema.ts'
 import { errors, messageOf } from '../../core/errors.ts'
-import { formatBytes, formatDuration, formatLocalTime, getLocalTimeZone, plural } from '../../core/format.ts'
+import { formatBytes, formatLocalTime, formatTimeSpan, getLocalTimeZone, plural } from '../../core/format.ts'
 import type { RecoveryWindows } from '../../core/pitr-plan.ts'
 import type { PointSummary } from '../../core/records.ts'
 import { choosePoint, findVerifiedAlternative, newestFirst, type PointSelection } from '../../core/select-point.ts'
@@ -12,6 +12,7 @@ import { chooseForRestore } from '../../core/shrink.ts'
 import { listRecoveryPoints } from '../../status/list-points.ts'
 import type { WebContext } from '../api.ts'
 import { hasRole, roleToStart } from '../roles.ts'
+import { sourcePagePath } from '../urls.ts'
 import { commandSnippet, emptyState, figureList, linkButton, notice, pageHeading, panel, renderTable, renderTime } from './components.ts'
 import { credentialsField, type FormContext, inputField, startForm } from './forms.ts'
 import { renderPage, sendHtml } from './layout.ts'
@@ -72,7 +73,7 @@ const listContinuousWindows = ({ windows }: RestorePageData) => (windows?.window
 export function restorePage(data: RestorePageData, context: FormContext): string {
   const { source, points, windowProblem } = data
   const now = Date.parse(context.once)
-  const path = `/sources/${source}`
+  const path = sourcePagePath(source)
   const hasWindows = listContinuousWindows(data).length > 0
   const isPointInTime = hasWindows && data.isPointInTime === true
   const otherMode = isPointInTime
@@ -91,7 +92,7 @@ const MAX_POINTS_LISTED = 15
 function renderPointChoice(data: RestorePageData, now: number): string {
   const { source, points, selected } = data
   const point = points.find(({ id }) => id === selected?.id)
-  const link = (id: string, text: string) => html`<a href="/sources/${source}/restore?point=${encodeURIComponent(id)}">!${text}</a>`
+  const link = (id: string, text: string) => html`<a href="${sourcePagePath(source)}/restore?point=${encodeURIComponent(id)}">!${text}</a>`
   const rows = points
     .slice(0, MAX_POINTS_LISTED)
     .map((other) => [
@@ -102,12 +103,11 @@ function renderPointChoice(data: RestorePageData, now: number): string {
     ])
   const others = html`<details!${point ? '' : ' open'}><summary>Choose another recovery point</summary>
 !${renderTable('Recovery points', ['Taken', 'Kind', 'Verification', 'Size'], rows)}
-!${points.length > rows.length ? html`<p><a href="/sources/${source}">All ${points.length} recovery points</a></p>` : ''}</details>`
+!${points.length > rows.length ? html`<p><a href="${sourcePagePath(source)}">All ${points.length} recovery points</a></p>` : ''}</details>`
   if (!point || !selected)
     return panel('Recovery point', [html`<p>There are only safety backups, which hold data that a restore replaced.</p>`, others])
-  const age = formatDuration((now - Date.parse(point.createdAt)) / 1000)
   const figures = figureList([
-    ['Taken', html`!${renderTime(point.createdAt)} <span class="quiet">${age} ago</span>`],
+    ['Taken', html`!${renderTime(point.createdAt)} <span class="quiet">${formatTimeSpan(point.createdAt, now)} ago</span>`],
     ['Kind', renderKind(point)],
     ['Verification', verificationBadge(point)],
     ['Size', formatBytes(point.sizeBytes)],

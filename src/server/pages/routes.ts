@@ -1,10 +1,10 @@
 /** Registers the routes of the web UI: its pages and its form handlers. */
 import type { FastifyInstance } from 'fastify'
-import { roleToStart, roleToUpdate, type UpdateName } from '../roles.ts'
+import { requireRoleToConfirm, roleToStart, roleToUpdate, type UpdateName } from '../roles.ts'
 import { WORKFLOWS, type WorkflowType } from '../../contract/inputs.ts'
 import { UPDATES } from '../../contract/updates-and-signals.ts'
 import { errors, messageOf } from '../../core/errors.ts'
-import { updateRun } from '../../temporal/runs/control.ts'
+import { cancelRun, confirmRun, updateRun } from '../../temporal/runs/control.ts'
 import { buildUpdateInput, type WebContext } from '../api.ts'
 import { startRunAs } from '../start-run.ts'
 import { addEventsRoute } from '../live-updates.ts'
@@ -14,7 +14,7 @@ import { addInstancesPage } from './instances.ts'
 import { addOverviewPage } from './overview.ts'
 import { addRepositoriesPage } from './repositories.ts'
 import { addRestorePage, applyRestoreScope } from './restore.ts'
-import { addRunPageRoutes } from './run-routes.ts'
+import { addRunPage } from './run.ts'
 import { addRunsPage } from './runs.ts'
 import { addSourcePage } from './source.ts'
 import { toKebabCase, runPagePath } from '../urls.ts'
@@ -26,7 +26,7 @@ export function addPageRoutes(server: FastifyInstance, context: WebContext): voi
   addRestorePage(server, context)
   addGroupPages(server, context)
   addRunsPage(server, context)
-  addRunPageRoutes(server, context)
+  addRunPage(server, context)
   addInstancesPage(server, context)
   addRepositoriesPage(server, context)
   addAuditPage(server, context)
@@ -40,7 +40,7 @@ export function addPageRoutes(server: FastifyInstance, context: WebContext): voi
 type FormFields = Record<string, string | string[]>
 type FormRequest = { Body: FormFields; Params: { run: string } }
 
-/** Registers the form handlers. Each handler starts or updates a run, and then redirects to the page of that run. */
+/** Registers the form handlers. Each handler starts or changes a run, and then redirects to the page of that run. */
 export function addFormRoutes(server: FastifyInstance, { client, config }: Pick<WebContext, 'client' | 'config'>): void {
   for (const type of Object.keys(WORKFLOWS) as WorkflowType[])
     server.post<FormRequest>(`/start/${toKebabCase(type)}`, { config: { role: roleToStart(type) } }, async ({ body, person }, reply) => {
@@ -56,6 +56,18 @@ export function addFormRoutes(server: FastifyInstance, { client, config }: Pick<
       await updateRun(await client(), request.params.run, update, input)
       return reply.redirect(runPagePath(request.params.run), 303)
     })
+
+  const options = { config: { role: 'operator' } } as const
+  server.post<FormRequest>('/runs/:run/confirm', options, async ({ params: { run }, body, person }, reply) => {
+    const confirmation = { actor: person.name, preview: Number(body?.['preview']) }
+    await confirmRun(await client(), run, confirmation, (type) => requireRoleToConfirm(person, type))
+    return reply.redirect(runPagePath(run), 303)
+  })
+
+  server.post<FormRequest>('/runs/:run/cancel', options, async ({ params: { run } }, reply) => {
+    await cancelRun(await client(), run)
+    return reply.redirect(runPagePath(run), 303)
+  })
 }
 
 /**

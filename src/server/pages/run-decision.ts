@@ -7,7 +7,7 @@ import type { RunDescription } from '../../temporal/runs/describe.ts'
 import { listDecisionFacts } from '../../temporal/runs/format-decision.ts'
 import { hasRole, roleToStart, type UpdateName } from '../roles.ts'
 import { runPagePath } from '../urls.ts'
-import { notice } from './components.ts'
+import { notice, paragraphs } from './components.ts'
 import { type FormContext, inputField, type UpdateButton, updateForm } from './forms.ts'
 
 /** Renders the pending decision of a run, or an empty string if there is none. */
@@ -22,8 +22,7 @@ export function renderDecision({ workflowId, type, view }: RunDescription, conte
 
 function renderRequest(decision: PendingDecision): string {
   const { action, details = [], notes = [], fingerprint } = decision.preview
-  const paragraphs = (lines: string[]) => lines.map((line) => html`<p>${line}</p>`)
-  const row = (label: string, value: string | string[]) => html`<dt>${label}</dt><dd>!${value}</dd>`
+  const row = (label: string, value: string) => html`<dt>${label}</dt><dd>!${value}</dd>`
   const rows = [
     ...listDecisionFacts(decision).map(([label, lines]) => row(label, paragraphs(lines))),
     details.length > 0 ? row(decision.kind === 'approval' ? 'Plan' : 'Changes', paragraphs(details)) : '',

@@ -1,7 +1,7 @@
 /** Renders the progress of a run: a bar for each running activity, and the steps on a time axis. */
 import { html } from 'ghtml'
 import type { StepStatus, StepView } from '../../contract/updates-and-signals.ts'
-import { formatDuration, formatLocalTime } from '../../core/format.ts'
+import { capitalize, formatDuration, formatLocalTime } from '../../core/format.ts'
 import { formatAmount, type RunDescription } from '../../temporal/runs/describe.ts'
 import { badge, panel, progressBar, type Tone } from './components.ts'
 
@@ -29,7 +29,7 @@ const STEP_TITLES = new Map(
 function getStepTitle(name: string): string {
   // Only the first word is an identifier. The rest may name a site or an application.
   const words = name.replace(/^[a-z]+(?:[A-Z][a-z]+)+/, (word) => word.replace(/[A-Z]/g, (letter) => ` ${letter.toLowerCase()}`))
-  return STEP_TITLES.get(name) ?? `${words.charAt(0).toUpperCase()}${words.slice(1)}`
+  return STEP_TITLES.get(name) ?? capitalize(words)
 }
 
 const STEP_BADGES: Record<StepStatus, readonly [Tone, label: string]> = {

@@ -1,20 +1,44 @@
-/** Renders the page of a run: who started it, pending decisions, progress, the result or failure, and operator actions. */
+/** The page of a run: who started it, pending decisions, progress, the result or failure, and operator actions. */
+import type { FastifyInstance } from 'fastify'
 import { html } from 'ghtml'
 import { WORKFLOWS, type WorkflowType } from '../../contract/inputs.ts'
 import type { RunView } from '../../contract/updates-and-signals.ts'
-import { formatDuration, formatLocalTime } from '../../core/format.ts'
+import { formatLocalTime, formatTimeSpan } from '../../core/format.ts'
 import { quoteShellArg } from '../../core/shell.ts'
 import { needsAbort } from '../../temporal/runs/control.ts'
-import type { RunDescription } from '../../temporal/runs/describe.ts'
+import { describeRunNow, type RunDescription } from '../../temporal/runs/describe.ts'
 import { formatWorkflowResult, runName } from '../../temporal/runs/format.ts'
+import type { WebContext } from '../api.ts'
 import { hasRole } from '../roles.ts'
 import { runApiPath, runPagePath, temporalUiUrl } from '../urls.ts'
-import { badge, commandSnippet, figureList, notice, OUTCOME_BADGES, pageHeading, panel, renderNextStep, type Tone } from './components.ts'
-import { type FormContext, inputField, startForm, updateForm } from './forms.ts'
-import { renderPage } from './layout.ts'
+import {
+  badge,
+  bulletList,
+  commandSnippet,
+  figureList,
+  notice,
+  OUTCOME_BADGES,
+  pageHeading,
+  panel,
+  paragraphs,
+  renderNextStep,
+  type Tone,
+} from './components.ts'
+import { credentialsField, type FormContext, startForm, updateForm } from './forms.ts'
+import { renderPage, sendHtml } from './layout.ts'
 import { renderRestoreResult } from './restore-result.ts'
 import { renderDecision } from './run-decision.ts'
 import { renderProgress, renderSteps } from './run-steps.ts'
+
+/** Registers the route of a run's page. */
+export function addRunPage(server: FastifyInstance, { state, config, client }: WebContext): void {
+  server.get<{ Params: { run: string } }>('/runs/:run', async ({ params, person }, reply) => {
+    const run = await describeRunNow(await client(), params.run)
+    // Invalidate the cached overview, so that the next page reflects the result of this run.
+    if (run.endedAt !== undefined) state.expire(Date.parse(run.endedAt))
+    return sendHtml(reply, runPage(run, { person, once: new Date().toISOString() }, config.temporal))
+  })
+}
 
 /** Renders the complete page of a run. `temporal.ui` is the address of the Temporal UI, if it has one. */
 export function runPage(run: RunDescription, context: FormContext, temporal?: { ui?: string | undefined; namespace: string }): string {
@@ -84,12 +108,11 @@ function renderOrigin({ origin = {}, startedAt, endedAt }: RunDescription, now: 
     schedule && html`the schedule ${schedule}`,
     parent && html`<a href="${runPagePath(parent)}">another run</a>`,
   ]
-  const seconds = ((endedAt === undefined ? now : Date.parse(endedAt)) - Date.parse(startedAt)) / 1000
   return figureList([
     ['Started by', starter.filter(Boolean).join(', through ') || 'unknown'],
     ['Reason', reason === undefined ? html`<span class="quiet">${schedule ? 'it was due' : 'none given'}</span>` : html`${reason}`],
     ['Started', formatLocalTime(startedAt, 'seconds')],
-    [endedAt === undefined ? 'Running for' : 'Duration', formatDuration(seconds)],
+    [endedAt === undefined ? 'Running for' : 'Duration', formatTimeSpan(startedAt, endedAt ?? now)],
   ])
 }
 
@@ -109,10 +132,10 @@ function renderAbort({ workflowId, type, view, origin }: RunDescription, context
 function renderFailure(run: RunDescription, context: FormContext): string {
   if (!run.failure) return ''
   const { code, message, next } = run.failure
-  const cause = message.split('\n').map((line) => html`<p>${line}</p>`)
+  const cause = paragraphs(message.split('\n'))
   if (code in ENDINGS)
-    return notice('neutral', undefined, [...cause, code === 'CONFIRM_EXPIRED' ? renderRestartForm(run, context, 'Ask again') : ''])
-  return notice('bad', 'Cause', [...cause, renderNextStep(next), html`<p class="quiet">${code}</p>`]) + renderCredentialsForm(run, context)
+    return notice('neutral', undefined, [cause, code === 'CONFIRM_EXPIRED' ? renderRestartForm(run, context, 'Ask again') : ''])
+  return notice('bad', 'Cause', [cause, renderNextStep(next), html`<p class="quiet">${code}</p>`]) + renderCredentialsForm(run, context)
 }
 
 /** Offers to repeat a failed write to the live system with a privileged login, if the login may have been the cause. */
@@ -121,22 +144,18 @@ function renderCredentialsForm(run: RunDescription, context: FormContext): strin
   if (type !== 'copyBack' && input['target'] !== 'in-place') return ''
   if (input['credentials'] === undefined && !failure?.next.includes('restore.connection')) return ''
   const source = String(input['source'])
-  const field = inputField('credentials', 'Secret reference', {
-    required: true,
-    hint: `Like \${file:${source}}. Never the password itself.`,
-  })
-  const form = renderRestartForm(run, context, 'Try again with this login', field)
+  const form = renderRestartForm(run, context, 'Try again with this login', credentialsField(source, { required: true }))
   const howTo = html`<p>On the worker, write the login to the file <code>credentials/${source}</code> next to <code>holdfast.yaml</code>. For PostgreSQL, that is
 <code>user=postgres password=…</code>. No restart is needed. Delete the file afterwards.</p>`
   return form && panel('Use a privileged login for one run', [howTo, form])
 }
 
 /** Renders a form that starts a run again with the same input. A destructive request asks for a confirmation again. */
-function renderRestartForm({ type, input = {} }: RunDescription, context: FormContext, button: string, credentialsField = ''): string {
+function renderRestartForm({ type, input = {} }: RunDescription, context: FormContext, button: string, loginField = ''): string {
   const { requestedBy: _, confirm: __, confirmWithinSeconds: ___, ...kept } = input
-  if (credentialsField) delete kept['credentials']
+  if (loginField) delete kept['credentials']
   const fields = Object.entries(kept).map(([key, value]) => [key, typeof value === 'string' ? value : JSON.stringify(value)])
-  return startForm(context, type as WorkflowType, button, Object.fromEntries(fields), credentialsField)
+  return startForm(context, type as WorkflowType, button, Object.fromEntries(fields), loginField)
 }
 
 const renderTemporalLinks = (ui: string, namespace: string, run: string): string =>
@@ -151,7 +170,7 @@ function renderResultLine(line: string): string {
 function renderActionLog(log: RunView['log']): string {
   const entries = log.map(
     ({ at, actor, action, reason, refused }) =>
-      html`<li>${formatLocalTime(at)}: ${actor}, ${action}: ${reason}${refused === undefined ? '' : ` (refused: ${refused})`}</li>`,
+      `${formatLocalTime(at)}: ${actor}, ${action}: ${reason}${refused === undefined ? '' : ` (refused: ${refused})`}`,
   )
-  return panel('Operator actions', html`<ul>!${entries}</ul>`)
+  return panel('Operator actions', bulletList(entries))
 }

@@ -5,8 +5,9 @@ import { html } from 'ghtml'
 import { z } from 'zod'
 import type { Config } from '../../config/schema.ts'
 import { SEARCH_ATTRIBUTES } from '../../contract/search-attributes.ts'
-import { formatDuration } from '../../core/format.ts'
-import { FREQUENT_TYPES, toRunListing, typesQuery, VISIBLE_TYPES } from '../../status/read-temporal.ts'
+import { formatTimeSpan } from '../../core/format.ts'
+import type { Overview } from '../../status/health.ts'
+import { FREQUENT_TYPES, listRuns, typesQuery, VISIBLE_TYPES } from '../../status/read-temporal.ts'
 import type { RunListing } from '../../temporal/runs/describe.ts'
 import { runName } from '../../temporal/runs/format.ts'
 import type { WebContext } from '../api.ts'
@@ -15,9 +16,10 @@ import { runPagePath } from '../urls.ts'
 import { badge, emptyState, OUTCOME_BADGES, pageHeading, panel, renderTable, renderTime } from './components.ts'
 import { selectField } from './forms.ts'
 import { renderPage, sendHtml } from './layout.ts'
-import { filterForm, pageNumber, pager, parseQuery, withQuery } from './lists.ts'
+import { filterForm, nameSchema, pageNumber, pager, parseQuery, withQuery } from './lists.ts'
 
 const PAGE_SIZE = 25
+const MAX_RUNS_IN_PANEL = 8
 type Outcome = RunListing['outcome']
 const statusIn = (...statuses: string[]) => statuses.map((status) => `ExecutionStatus = '${status}'`).join(' OR ')
 const FAILED = statusIn('Failed', 'TimedOut')
@@ -39,10 +41,7 @@ const OUTCOME_QUERIES: Record<Outcome | 'problem', string> = {
 const filterSchema = z.object({
   outcome: z.enum(Object.keys(OUTCOME_QUERIES) as (keyof typeof OUTCOME_QUERIES)[]).optional(),
   type: z.enum(VISIBLE_TYPES).optional(),
-  source: z
-    .string()
-    .regex(/^[\w-]+$/)
-    .optional(),
+  source: nameSchema.optional(),
 })
 type RunFilter = z.infer<typeof filterSchema>
 
@@ -65,19 +64,14 @@ export function addRunsPage(server: FastifyInstance, { client, config, state }: 
 }
 
 /** Returns up to `limit` runs in Temporal's order: unfinished runs first. Frequent housekeeping runs appear only if `type` selects them. */
-async function findRuns({ workflow }: Client, { outcome, type, source }: RunFilter, limit: number): Promise<RunListing[]> {
+function findRuns(client: Client, { outcome, type, source }: RunFilter, limit: number): Promise<RunListing[]> {
   const conditions = [
     typesQuery(type ? [type] : VISIBLE_TYPES.filter((name) => !FREQUENT_TYPES.includes(name))),
     source && `(${SEARCH_ATTRIBUTES.source.name} = '${source}' OR ${SEARCH_ATTRIBUTES.group.name} = '${source}')`,
     outcome && `(${OUTCOME_QUERIES[outcome]})`,
   ]
-  const wanted = outcome === 'problem' ? ['failed', 'degraded'] : outcome && [outcome]
-  const runs: RunListing[] = []
-  for await (const info of workflow.list({ query: conditions.filter(Boolean).join(' AND '), pageSize: Math.min(limit, 1000) })) {
-    const run = toRunListing(info)
-    if ((!wanted || wanted.includes(run.outcome)) && runs.push(run) === limit) break
-  }
-  return runs
+  const outcomes = outcome === 'problem' ? ['failed', 'degraded'] : outcome && [outcome]
+  return listRuns(client, conditions.filter(Boolean).join(' AND '), limit, outcomes)
 }
 
 function renderFilter(filter: RunFilter, { sources, sets, failoverGroups }: Config): string {
@@ -85,24 +79,27 @@ function renderFilter(filter: RunFilter, { sources, sets, failoverGroups }: Conf
     selectField(name, label, [['', 'All'], ...options], filter[name])
   const outcomes = Object.entries(OUTCOME_BADGES).map(([outcome, [, label]]) => [outcome, label] as const)
   const types = VISIBLE_TYPES.map((type) => [type, runName({ type })] as const).sort(([, a], [, b]) => a.localeCompare(b))
-  const subjects = Object.keys({ ...sources, ...sets, ...failoverGroups }).sort()
+  const names = Object.keys({ ...sources, ...sets, ...failoverGroups }).sort()
+  const subjects = names.map((name) => [name, name] as const)
   const fields = [
     select('outcome', 'Outcome', [['problem', 'Failed or incomplete'], ...outcomes]),
     select('type', 'Type', types),
-    select(
-      'source',
-      'Source or group',
-      subjects.map((name) => [name, name]),
-    ),
+    select('source', 'Source or group', subjects),
   ]
   return filterForm('/runs', fields, Object.keys(filter).length > 0)
 }
 
-/** Renders some runs, with a link to all runs that match `filter`. `now` is in epoch milliseconds. */
+/** Renders the first few of `runs`, with a link to all runs that match `filter`. `now` is in epoch milliseconds. */
 export function runsPanel(title: string, runs: readonly RunListing[], now: number, filter: RunFilter = {}): string {
   if (runs.length === 0) return panel(title, emptyState('No recent runs'))
   const showAll = html`<a href="${withQuery('/runs', filter)}">Show all</a>`
-  return html`<div class="runs">!${panel(title, runTable(title, runs, now), showAll)}</div>`
+  return html`<div class="runs">!${panel(title, runTable(title, runs.slice(0, MAX_RUNS_IN_PANEL), now), showAll)}</div>`
+}
+
+/** Renders the latest runs of a source or failover group. */
+export function latestRunsPanel({ runs, at }: Overview, name: string): string {
+  const own = runs.filter(({ subject }) => subject === name)
+  return runsPanel('Latest runs', own, Date.parse(at), { source: name })
 }
 
 function runTable(label: string, runs: readonly RunListing[], now: number): string {
@@ -110,7 +107,7 @@ function runTable(label: string, runs: readonly RunListing[], now: number): stri
     html`<a href="${runPagePath(workflowId)}">${runName({ type, subject })}</a>`,
     badge(...OUTCOME_BADGES[outcome]),
     renderTime(startedAt),
-    formatDuration(((endedAt === undefined ? now : Date.parse(endedAt)) - Date.parse(startedAt)) / 1000),
+    formatTimeSpan(startedAt, endedAt ?? now),
   ])
   return renderTable(label, ['Run', 'Outcome', 'Started', 'Duration'], rows)
 }

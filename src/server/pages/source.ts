@@ -15,7 +15,6 @@ import { listRecoveryPoints, type LocatedPoint, readOmissions } from '../../stat
 import { findSourcesWithoutRemoteCopy, formatRepositoryLocation } from '../../status/storage-locations.ts'
 import type { WebContext } from '../api.ts'
 import { getEventsUrl } from '../live-updates.ts'
-import { sourcePagePath } from '../urls.ts'
 import { dayCalendar, toLocalDay } from './calendar.ts'
 import { commandSnippet, emptyState, figureList, getHealthTone, healthBadge, linkButton, notice, pageHeading, panel } from './components.ts'
 import { findNewSources, newSourceBadge } from './first-steps.ts'
@@ -25,9 +24,7 @@ import { renderPage, sendHtml } from './layout.ts'
 import { parseQuery, withQuery } from './lists.ts'
 import { retentionPanel, schedulesPanel } from './policies.ts'
 import { pointPlots, type PointQuery, pointQuerySchema, pointsPanel, pointsUrl } from './recovery-points.ts'
-import { runsPanel } from './runs.ts'
-
-const MAX_RUNS_SHOWN = 8
+import { latestRunsPanel } from './runs.ts'
 
 interface SourcePageData {
   overview: Overview
@@ -90,14 +87,13 @@ function sourcePage(data: SourcePageData, context: FormContext): string {
     actions: renderActions(source, context),
   })
   const unreadable = problem && panel('Recovery points', emptyState('The recovery points cannot be read', html`${problem}`))
-  const runs = overview.runs.filter(({ subject }) => subject === name).slice(0, MAX_RUNS_SHOWN)
   const main = html`!${heading}!${reasons.length === 0 ? '' : notice(tone, undefined, renderReasons(reasons, context))}
 !${localBackupAdvisory(data.hasNoRemoteCopy ? [name] : [])}
 !${panel(undefined, [figureList(listSourceFigures(source, now)), renderLocations(source, config)])}
 !${unreadable ?? pointsPanel(source, points, data.query, context)}!${omissionsPanel(data.omissions)}
 !${pointPlots(points)}!${points.length === 0 ? '' : calendarPanel(source, points, now)}
 <div class="columns">!${data.schedules}!${settings && retentionPanel(settings)}</div>
-!${runsPanel('Latest runs', runs, now, { source: name })}`
+!${latestRunsPanel(overview, name)}`
   const events = getEventsUrl(overview)
   return renderPage({ section: 'sources', title: name, at: overview.at, person: context.person, events, hasPlots: true }, main)
 }

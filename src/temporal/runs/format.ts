@@ -15,9 +15,9 @@ import type {
   VerificationResult,
   WorkflowResults,
 } from '../../contract/results.ts'
-import { formatBytes, plural, formatDuration } from '../../core/format.ts'
+import { capitalize, formatBytes, formatDuration, plural } from '../../core/format.ts'
 import { omissionLines } from '../../core/omissions.ts'
-import { doubleQuote, formatCopyBackCommand } from '../../core/shell.ts'
+import { formatConnectCommand, formatCopyBackCommand } from '../../core/shell.ts'
 
 /** Lines of output. Undefined entries are skipped. */
 export type Lines = (string | undefined)[]
@@ -85,7 +85,7 @@ function formatRestoreReport(result: RestoreReport): Lines {
   return [
     `restored ${id} ${repository ? `from ${repository} ` : ''}${isInPlace ? 'in place' : 'to a new instance'}`,
     ...formatWarnings(warnings),
-    connection && `connect${formatHostSuffix(host)}: ${connect ?? `psql ${doubleQuote(connection)}`}`,
+    connection && `connect${formatHostSuffix(host)}: ${formatConnectCommand({ connect, connection })}`,
     ...formatRestoredTables(result),
     safetyBackup && `safety backup ${safetyBackup}`,
     ...notes,
@@ -163,7 +163,7 @@ export function formatRecoveryReport(recovered: RecoveryReport): Lines {
   const { source, base, repository, stoppedAt, seconds, connection, notes = [], warnings, instance, host } = recovered
   return [
     `recovered from ${base} ${repository ? `in ${repository} ` : ''}to ${formatStopPosition(stoppedAt)} in ${seconds.toFixed(1)} s`,
-    `connect${formatHostSuffix(host)}: psql ${doubleQuote(connection)}`,
+    `connect${formatHostSuffix(host)}: ${formatConnectCommand({ connection })}`,
     ...formatRestoredTables(recovered),
     ...notes,
     ...formatWarnings(warnings),
@@ -216,7 +216,7 @@ const DISPLAY_NAMES: Record<string, string> = {
 /** Returns the display name of a run, such as `Verification of orders`. `subject` is its source, set or failover group. */
 export function runName({ type, subject }: { type: string; subject?: string | undefined }): string {
   const words = type.replace(/[A-Z]/g, (letter) => ` ${letter.toLowerCase()}`)
-  const name = DISPLAY_NAMES[type] ?? `${words.charAt(0).toUpperCase()}${words.slice(1)}`
+  const name = DISPLAY_NAMES[type] ?? capitalize(words)
   if (subject === undefined) return name
   return name.endsWith(' set') ? `${name} ${subject}` : `${name} of ${subject}`
 }
