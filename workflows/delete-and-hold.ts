@@ -6,8 +6,8 @@ import { workflowFailure } from './lib/failure.ts'
 import { withLocks } from './lib/with-locks.ts'
 
 /**
- * Deletes one recovery point. Without `confirm`, waits for a confirmation first. The outcome is degraded if an object lock prevents the deletion, or if a hold or a dependent backup is found
- * only after the initial check.
+ * Deletes one recovery point. Without `confirm`, waits for a confirmation first. The outcome is degraded if an object lock prevents the
+ * deletion, or if a hold or a dependent backup is found only after the initial check.
  *
  * @throws CONFIRM_MISMATCH if `confirm` is not the ID of the recovery point.
  * @throws POINT_PROTECTED if the initial check finds that the recovery point is on hold, is needed by another backup, or is the last

@@ -7,7 +7,7 @@ import { defineWorkflow } from './lib/define-workflow.ts'
 import { tolerate } from './lib/failure.ts'
 import type { Run } from './lib/run-state.ts'
 
-/** The activities that deliver messages and pings. Their timeouts keep a check under a minute. The next run retries undelivered messages. */
+/** The activities that deliver messages and pings. Their timeouts keep a check under a minute. The next run retries failed messages. */
 const { sendMessage, ping } = controlWith({
   startToCloseTimeout: '15s',
   scheduleToCloseTimeout: '40s',

@@ -3,8 +3,8 @@ import { workflowInfo } from '@temporalio/workflow'
 import type { ParsedInput } from '../src/contract/inputs.ts'
 import type { RecoveryReport } from '../src/contract/results.ts'
 import { cleanupWorker, findRepositoryWorker } from './lib/activity-options.ts'
+import { getStartedBy } from './lib/audit.ts'
 import { defineWorkflow } from './lib/define-workflow.ts'
-import { getRunStarter } from './lib/instance-host.ts'
 import { withReplicaFallback } from './lib/retry-on-replica.ts'
 import { requireReadable, withLocksAndRetrieval } from './lib/await-retrieval.ts'
 import type { Run } from './lib/run-state.ts'
@@ -40,14 +40,11 @@ async function recover(run: Run, input: ParsedInput<'pointInTimeRecovery'>): Pro
     // Uses a new instance name per repository, so that a stale attempt cannot delete the new instance.
     const instance = `pitr-${runId.slice(-12)}${attempts++ || ''}`
     run.onRollback('discardInstance', () => cleanupWorker(host).discardInstance({ source, instance }))
-    return run.step(
-      'recoverToPoint',
-      () => worker.recoverToPoint({ ...input, base, repository, instance, owner: getRunStarter() }, summary),
-      {
-        detail: summary,
-        describe: ({ stoppedAt: { time, lsn, sequence } }) => `stopped at ${sequence === undefined ? (time ?? lsn) : `event ${sequence}`}`,
-      },
-    )
+    const request = { ...input, base, repository, instance, owner: getStartedBy() }
+    return run.step('recoverToPoint', () => worker.recoverToPoint(request, summary), {
+      detail: summary,
+      describe: ({ stoppedAt: { time, lsn, sequence } }) => `stopped at ${sequence === undefined ? (time ?? lsn) : `event ${sequence}`}`,
+    })
   })
   run.warn(...(result.warnings ?? []))
   return { ...result, repository, warnings: run.warnings }

@@ -32,8 +32,9 @@ interface RestoreJob extends ResolvedSource {
 /**
  * Checks a backup (recovery point) and restores it, either to a new instance or in place, over the live data.
  *
- * Without `confirm`, a restore in place first shows a preview and waits for a confirmation. It then stops the applications that use the data, backs up the live data, and prepares the restored data. Its last major step,
- * the commit step, replaces the live data. A failure before that step is rolled back.
+ * Without `confirm`, a restore in place first shows a preview and waits for a confirmation. It then stops the applications that use the
+ * data, backs up the live data, and prepares the restored data. Its last major step, the commit step, replaces the live data. A failure
+ * before that step is rolled back.
  *
  * @throws CONFIRM_MISMATCH if, for a restore in place, `confirm` is not the identifier (fingerprint) of the system to be overwritten.
  * @throws INTEGRITY if no repository has an intact copy of the recovery point.

@@ -5,10 +5,9 @@ import type { VerificationResult } from '../src/contract/results.ts'
 import { isRestoreDepth, type VerificationDepth } from '../src/core/verification-depths.ts'
 import { doubleQuote } from '../src/core/shell.ts'
 import { control, findRepositoryWorker } from './lib/activity-options.ts'
-import { describeMissingRecord } from './lib/audit.ts'
+import { describeMissingRecord, getStartedBy } from './lib/audit.ts'
 import { defineWorkflow } from './lib/define-workflow.ts'
 import { rootFailure, workflowFailure } from './lib/failure.ts'
-import { getRunStarter } from './lib/instance-host.ts'
 import { withReplicaFallback } from './lib/retry-on-replica.ts'
 import { requireReadable, withLocksAndRetrieval } from './lib/await-retrieval.ts'
 import { type Run, unlessEmpty } from './lib/run-state.ts'
@@ -45,12 +44,10 @@ async function verifyPoint(run: Run, input: ParsedInput<'verifyRestore'>): Promi
   const { id } = selected
   const { worker } = await findRepositoryWorker(source, 'verify')
 
+  const owner = keep ? getStartedBy() : undefined
   const verifyIn = async (repository: string | undefined) => {
     const verifyAt = (depth: VerificationDepth) =>
-      worker.verifyPoint(
-        { source, id, repository, depth, keep, workflowId, runId, owner: keep ? getRunStarter() : undefined },
-        `${id} ${depth}`,
-      )
+      worker.verifyPoint({ source, id, repository, depth, keep, workflowId, runId, owner }, `${id} ${depth}`)
     try {
       return await verifyAt(depth)
     } catch (error) {

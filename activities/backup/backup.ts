@@ -11,7 +11,7 @@ import type { PointKind } from '../../src/core/ids.ts'
 import type { Manifest } from '../../src/core/records.ts'
 import { newestFirst } from '../../src/core/select-point.ts'
 import { checkRepositoryQuota, computeRepositoryUsage, type PlannedBackup } from '../../src/core/quota.ts'
-import { parseDateRange, parseWeeklyWindow, getWindowState } from '../../src/core/time-windows.ts'
+import { getWindowState, parseWindows } from '../../src/core/time-windows.ts'
 import type { BackupDueResult } from '../../src/drivers/capabilities.ts'
 import type { SnapshotHandle } from '../../src/drivers/job.ts'
 import { loadDriver } from '../../src/drivers/registry.ts'
@@ -94,10 +94,9 @@ export function createBackupActivities(services: Services) {
     async checkBackupWindow({ source, at }: { source: string; at: string }): Promise<{ opensAt?: string; closesAt?: string }> {
       const { windows } = getSourceConfig(config, source)
       if (!windows) return {}
-      const { open, closed, timezone, cancelOnClose } = windows
-      const state = getWindowState({ open: open.map(parseWeeklyWindow), closed: closed.map(parseDateRange), timezone }, new Date(at))
+      const state = getWindowState(parseWindows(windows), new Date(at))
       const until = state.until?.toISOString()
-      if (state.open) return cancelOnClose ? { closesAt: until } : {}
+      if (state.open) return windows.cancelOnClose ? { closesAt: until } : {}
       if (until !== undefined) return { opensAt: until }
       throw errors.windowClosed(`Cannot back up ${source}: none of its backup windows opens within the next eight days`, {
         object: source,

@@ -173,7 +173,7 @@ export type SetActivities = ReturnType<typeof createSetActivities>
 const getSetConfig = (config: Config, set: string) => getConfigEntry('set', config.sets, set)
 
 /** Returns the members of a set in restore order. */
-export function listSetMembers(config: Config, set: string): { name: string; required: boolean; after: string[] }[] {
+function listSetMembers(config: Config, set: string): { name: string; required: boolean; after: string[] }[] {
   const { sources, order } = getSetConfig(config, set)
   const members = sources.map((entry) => (typeof entry === 'string' ? { name: entry, required: true, after: [] as string[] } : entry))
   if (order === 'dependency') return sortByDependencies(members)

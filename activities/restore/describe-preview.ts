@@ -1,8 +1,8 @@
 /** Describes what a restore in place or a copy-back would change, for the person who confirms it. Performs no I/O. */
 import type { ItemsAtRisk, Preview } from '../../src/contract/decisions.ts'
 import type { CopyBackInput } from '../../src/contract/inputs.ts'
-import { formatTimeSpan } from '../../src/core/format.ts'
-import { omissionLines, printable } from '../../src/core/omissions.ts'
+import { formatTimeSpan, printable } from '../../src/core/format.ts'
+import { omissionLines } from '../../src/core/omissions.ts'
 import type { Manifest } from '../../src/core/records.ts'
 import type { LiveTarget, RestoreDiff } from '../../src/drivers/driver.ts'
 import type { DriverRestoreOptions } from '../../src/drivers/job.ts'

@@ -24,8 +24,7 @@ import { withProgress } from '../runtime/heartbeat-context.ts'
 import { createStorageClassActivities, getTransitions } from './move-storage-class.ts'
 import { getSourceConfig, type RepositoryDriver, resolveRepositoryName, type Services } from '../runtime/services.ts'
 import type { Preview } from '../../src/contract/decisions.ts'
-import { formatBytes, formatTimeSpan, plural } from '../../src/core/format.ts'
-import { printable } from '../../src/core/omissions.ts'
+import { formatBytes, formatTimeSpan, plural, printable } from '../../src/core/format.ts'
 import { pointHeldError, pointNeededError } from '../../src/repository/catalog/delete.ts'
 
 type HoldRequest = Pick<Hold, 'source' | 'id' | 'held' | 'actor' | 'reason' | 'at'> & { repository?: string; acceptShrink?: boolean }

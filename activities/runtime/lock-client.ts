@@ -1,7 +1,8 @@
 /** Activities that give workflows access to resource locks through the Temporal client. */
-import { type Client, WorkflowNotFoundError } from '@temporalio/client'
+import type { Client } from '@temporalio/client'
 import { acquireSignal, lockQuery, type LockRequest, type LockView } from '../../src/contract/updates-and-signals.ts'
 import { CONTROL_QUEUE } from '../../src/contract/queues-and-roles.ts'
+import { isRunOpen } from '../../src/temporal/runs/control.ts'
 
 /**
  * Timeout of the query that asks which run holds a lock. After a timeout, the requesting run waits for the lock without showing the holder.
@@ -32,14 +33,7 @@ export function createLockActivities({ client }: { client: Client }) {
         .catch((): Partial<LockView> => ({}))
       return holder && holder.workflowId !== request.workflowId ? { behind: `${holder.description} (${holder.workflowId})` } : {}
     },
-    async isRunOpen({ workflowId, runId }: { workflowId: string; runId: string }): Promise<boolean> {
-      try {
-        return (await client.workflow.getHandle(workflowId, runId).describe()).status.name === 'RUNNING'
-      } catch (error) {
-        if (error instanceof WorkflowNotFoundError) return false
-        throw error
-      }
-    },
+    isRunOpen: ({ workflowId, runId }: { workflowId: string; runId: string }) => isRunOpen(client, workflowId, runId),
   }
 }
 /** The activities that request a lock and check its holder. */

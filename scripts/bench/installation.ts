@@ -8,7 +8,7 @@ import { freePort } from '../toolbox/ports.ts'
 import { initRepositories } from '../toolbox/repositories.ts'
 import type { Bench } from './bench.ts'
 
-/** What the installations of one benchmark run share. */
+/** The resources that the installations of one benchmark run share. */
 export interface InstalledPackage {
   /** The path of the `holdfast` command. */
   holdfast: string

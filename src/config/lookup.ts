@@ -56,7 +56,7 @@ export function selectRepositories(
 }
 
 /** Returns the names of the source's `holdfast wal push` archives: the current archive first, then the archives that it used earlier. */
-export function listSourceArchives(source: SourceConfig): string[] {
+function listSourceArchives(source: SourceConfig): string[] {
   const wal = 'wal' in source ? source.wal : undefined
   return wal && 'archive' in wal ? [wal.archive, ...wal.previousArchives] : []
 }

@@ -2,7 +2,7 @@
  * Selects the privileged login of a restore in place or a copy-back: a file that the run names, else the source's `restore.connection`,
  * else the source's own login.
  *
- * Anybody who may start a restore can name the file. It must therefore be in `access.credentialsDir` and be named after the source, it
+ * Any user who may start a restore can name the file. It must therefore be in `access.credentialsDir` and be named after the source. It
  * cannot change the server or the database, and no error quotes its contents.
  */
 import { basename, dirname, join, resolve } from 'node:path'
@@ -94,7 +94,7 @@ export function mergePostgresLogin(source: ConnectionParams, login: string, orig
   })
 }
 
-/** Returns all login settings of the driver. Those that the secret does not set are undefined, so that two logins are never mixed. */
+/** Returns all login settings of the driver. Settings that the secret lacks are undefined, so that two logins are never mixed. */
 async function readLoginSettings({ driver }: SourceConfig, reference: string, origin: string): Promise<Record<string, string | undefined>> {
   const schema = DRIVERS[driver].config
   const keys = LOGIN_KEYS.filter((key) => 'shape' in schema && key in schema.shape)

@@ -220,4 +220,4 @@ function hasCommonKind({ kinds: some }: Fields, { kinds: others }: Fields): bool
 const isPostQuantum = (recipient: string): boolean => /^age1(tag)?pq1/.test(recipient)
 
 /** True if the list has both post-quantum and classic recipients. age refuses to encrypt for such a list. */
-export const hasMixedRecipientTypes = (recipients: readonly string[]): boolean => new Set(recipients.map(isPostQuantum)).size > 1
+const hasMixedRecipientTypes = (recipients: readonly string[]): boolean => new Set(recipients.map(isPostQuantum)).size > 1

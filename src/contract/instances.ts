@@ -2,7 +2,7 @@
 import { z } from 'zod'
 import { isoTime } from '../core/records.ts'
 
-export const listedInstanceSchema = z.object({
+const listedInstanceSchema = z.object({
   source: z.string(),
   instance: z.string(),
   host: z.string().optional().describe('absent if the instance is on a worker of the shared data queue'),

@@ -92,3 +92,16 @@ export const globToRegExp = (pattern: string): RegExp =>
 /** Abbreviates a long age recipient (public key) for use in messages. A post-quantum recipient has about 2,000 characters. */
 export const abbreviateRecipient = (recipient: string): string =>
   recipient.length > 100 ? `${recipient.slice(0, 16)}…${recipient.slice(-8)}` : recipient
+
+const MAX_TEXT_LENGTH = 300
+
+/**
+ * Escapes control characters and shortens long text. Text from a source or a user must not forge an output line or control a
+ * terminal.
+ */
+export function printable(text: string): string {
+  const escaped = text.replace(/\p{Cc}/gu, (character) => `\\x${character.charCodeAt(0).toString(16).padStart(2, '0')}`)
+  if (escaped.length <= MAX_TEXT_LENGTH) return escaped
+  // Keep the end too, because it contains the file name of a path or the cause of an error.
+  return `${escaped.slice(0, MAX_TEXT_LENGTH / 2)}…${escaped.slice(-MAX_TEXT_LENGTH / 2)}`.toWellFormed()
+}

@@ -1,4 +1,5 @@
 /** Records and formats omissions: data of a source that a backup does not contain, with the reason. */
+import { printable } from './format.ts'
 import type { Omission } from './records.ts'
 
 /**
@@ -7,7 +8,6 @@ import type { Omission } from './records.ts'
  */
 const MAX_REASONS = 20
 const MAX_NAMES = 20
-const MAX_TEXT_LENGTH = 300
 
 /** The reason why items were left out of a backup, and how to include them. */
 export type OmissionReason = Pick<Omission, 'cause' | 'reason' | 'next'>
@@ -43,17 +43,6 @@ export function createOmissions(): OmissionCollector {
 }
 
 const toGroupKey = ({ cause, reason }: OmissionReason): string => `${cause} ${reason}`
-
-/**
- * Escapes control characters and shortens long text. Item names come from the source, and must not forge an output line or control a
- * terminal.
- */
-export function printable(text: string): string {
-  const escaped = text.replace(/\p{Cc}/gu, (character) => `\\x${character.charCodeAt(0).toString(16).padStart(2, '0')}`)
-  if (escaped.length <= MAX_TEXT_LENGTH) return escaped
-  // Keep the end too, because it contains the file name of a path or the cause of an error.
-  return `${escaped.slice(0, MAX_TEXT_LENGTH / 2)}…${escaped.slice(-MAX_TEXT_LENGTH / 2)}`.toWellFormed()
-}
 
 /**
  * Returns the omission reason for items that the configuration excludes from a backup. `setting` is the name of the setting in

@@ -27,10 +27,6 @@ export function findNewestPoint(points: readonly PointSummary[]): PointSummary |
   return sorted.find(({ kind }) => kind !== 'pre_restore') ?? sorted[0]
 }
 
-/** Returns the kind of a recovery point for a listing. A safety backup is spelled out, because it holds the data that a restore replaced. */
-export const describePointKind = (kind: PointSummary['kind']): string =>
-  kind === 'pre_restore' ? 'safety backup of replaced data' : kind.replaceAll('_', ' ')
-
 /** A selected recovery point. */
 export interface PointSelection {
   id: string

@@ -60,6 +60,11 @@ export function parseDateRange(text: string): { first: string; last: string } {
 
 const isDate = (text: string) => new Date(`${text}T00:00:00Z`).toJSON()?.startsWith(text) === true
 
+/** Parses the `windows` setting of a source. */
+export function parseWindows({ open, closed, timezone }: { open: string[]; closed: string[]; timezone: string }): WindowSchedule {
+  return { open: open.map(parseWeeklyWindow), closed: closed.map(parseDateRange), timezone }
+}
+
 /** Returns whether a time is inside an open window, and when the next window opens or the current window closes. */
 export function getWindowState(windows: WindowSchedule, at: Date): WindowState {
   const clock = createLocalClock(windows.timezone)

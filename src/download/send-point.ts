@@ -67,7 +67,7 @@ async function requireReadableObject({ source, id }: Manifest, artifact: Artifac
   })
 }
 
-/** Tries the key on one artifact of the recovery point and of each parent, because they may be encrypted for different keys. */
+/** Tests the key on one artifact of the recovery point and of each parent, because they may be encrypted for different keys. */
 async function requireKeys({ source, id, artifacts }: Manifest, options: ArtifactSourceOptions): Promise<void> {
   const samples = new Map(artifacts.map((artifact) => [parsePointKey(artifact.key)?.id, artifact]))
   try {

@@ -28,13 +28,13 @@ export async function authenticate(client: Client, { require_auth: allowed, chan
     checkMethod(method)
     isAuthenticated = true
   }
-  // These listeners run before those of node-postgres, which send the password.
+  // These listeners run before the listeners of node-postgres, which send the password.
   connection.on('authenticationCleartextPassword', onPasswordRequest('password'))
   connection.on('authenticationMD5Password', onPasswordRequest('md5'))
   connection.on('authenticationSASL', ({ mechanisms }: { mechanisms: string[] }) =>
     checkMethod('scram-sha-256', Boolean(client.ssl) && mechanisms.includes('SCRAM-SHA-256-PLUS')),
   )
-  // Only this last message proves that the server knows the password. node-postgres verifies it, but does not require it.
+  // Only this last message shows that the server knows the password. node-postgres verifies it, but does not require it.
   connection.on('authenticationSASLFinal', () => {
     isAuthenticated = true
   })

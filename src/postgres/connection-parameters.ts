@@ -164,7 +164,7 @@ function findSystemCertificates(): string {
 
 /**
  * Removes the worker's variables that would give a libpq program another server, or other settings, than Holdfast's own sessions have. For
- * example, PGHOSTADDR overrides any host, and PGSERVICE overrides all other variables. Spread it into the environment of every such program.
+ * example, PGHOSTADDR overrides any host, and PGSERVICE overrides all other variables. Add it to the environment of every such program.
  */
 export const UNSET_LIBPQ_VARIABLES = Object.fromEntries(
   ['PGSERVICE', 'PGHOST', 'PGHOSTADDR', 'PGOPTIONS', 'PGTARGETSESSIONATTRS', 'PGDATESTYLE', 'PGTZ'].map((name) => [name, undefined]),

@@ -3,7 +3,7 @@
 /** The likely cause of a failed connection, as advice for the operator. */
 export interface ConnectionAdvice {
   next: string
-  /** True if a retry cannot succeed until somebody changes a setting. */
+  /** True if a retry cannot succeed until a setting is changed. */
   isPermanent?: boolean
 }
 

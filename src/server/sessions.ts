@@ -58,7 +58,7 @@ export async function createSignInLink(
 /** Returns the owner of a sign-in link without using it up, or undefined if the link is unknown, used or expired. */
 export const readSignInLink = (access: Access, code: string) => readUser(recordPath(access, 'link', code))
 
-/** Uses up a sign-in link and returns its owner. Of several concurrent calls, only the one that removes the file succeeds. */
+/** Uses up a sign-in link and returns its owner. If calls are concurrent, only the call that removes the file succeeds. */
 export async function redeemSignInLink(access: Access, code: string): Promise<SessionUser | undefined> {
   const path = recordPath(access, 'link', code)
   const user = await readUser(path)

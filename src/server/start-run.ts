@@ -1,4 +1,4 @@
-/** Starts runs on behalf of an authenticated user. The API, the forms of the web UI and the MCP tools all start runs through this module. */
+/** Starts runs on behalf of an authenticated user. The API, the web UI and the MCP tools all start runs through this module. */
 import type { Client, WorkflowHandle } from '@temporalio/client'
 import { getConfigEntry } from '../config/lookup.ts'
 import type { Config } from '../config/schema.ts'

@@ -2,7 +2,7 @@
 import type { Client, ScheduleDescription, ScheduleSummary } from '@temporalio/client'
 import type { Config } from '../config/schema.ts'
 import { findLastDueTime } from '../core/schedule-calendar.ts'
-import { parseDateRange, parseWeeklyWindow, getWindowState } from '../core/time-windows.ts'
+import { getWindowState, parseWindows } from '../core/time-windows.ts'
 import { type DesiredSchedule, ignoreMissingSchedule, planSchedules, SCHEDULE_PREFIX } from '../temporal/schedules.ts'
 
 export interface ScheduleStatus {
@@ -83,8 +83,7 @@ function wasMissed({ info }: ScheduleDescription, due: number | undefined): bool
 function waitsForWindow({ sources }: Config, { workflowType, input }: DesiredSchedule, due: number | undefined): boolean {
   const windows = sources[input['source'] ?? '']?.windows
   if (!windows || due === undefined || !['backup', 'backupWhenDue'].includes(workflowType)) return false
-  const { open, closed, timezone } = windows
-  return !getWindowState({ open: open.map(parseWeeklyWindow), closed: closed.map(parseDateRange), timezone }, new Date(due)).open
+  return !getWindowState(parseWindows(windows), new Date(due)).open
 }
 
 /** Returns a function that computes the last due time of a schedule. Results are cached, because most sources share a few calendars. */

@@ -88,7 +88,7 @@ export async function compareRows({ restored, live }: TableRestoreSessions, { ta
 /** Returns the role whose privileges are used to write the rows. */
 export const getTargetOwner = (plan: TableRestorePlan): string => (plan.way === 'merge' ? plan.existing : plan.table).bareOwner
 
-/** Throws SOURCE_UNFIT, if the session's role cannot act as the table's owner. */
+/** Throws SOURCE_UNFIT if the session's role cannot act as the table's owner. */
 export async function requireOwnerPrivileges(live: Client, plan: TableRestorePlan): Promise<void> {
   const { role, owner, isMember } = await queryRow<{ role: string; owner: string; isMember: boolean | null }>(
     live,

@@ -1,4 +1,4 @@
-/** Copies tables from a restored instance into the live database, and reports what is still lost afterwards. */
+/** Copies tables from a restored instance into the live database, and reports the rows and objects that are still missing. */
 import pg from 'pg'
 import { errors, hasErrorCode, messageOf } from '../core/errors.ts'
 import { formatRestoreLoginHint } from '../core/shell.ts'

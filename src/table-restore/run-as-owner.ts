@@ -16,8 +16,8 @@ interface RunAsOwnerOptions {
   /** If true, bypasses row-level security by running the statements as a temporary role with BYPASSRLS. */
   bypassPolicies?: boolean
   /**
-   * Set for definitions from the restored instance. They get the user's search path only if it is trustworthy. They cannot always do without
-   * it, because NULLIF, for example, has no syntax for the schema of its operator.
+   * Set for definitions from the restored instance. They run with the user's search path only if it is trustworthy. Some definitions need
+   * that path: NULLIF, for example, has no syntax for the schema of its operator.
    */
   isDefinition?: boolean
 }

@@ -15,7 +15,7 @@ export interface TableRestoreDatabases {
   /** Connection string of the restored instance. `live()` resolves to the connection string of the live database. */
   restored: string
   live(): Promise<string>
-  /** The tables whose rows were restored, if the restore was limited to some tables. All other tables are empty in the restored instance. */
+  /** The tables whose rows were restored, if the restore was limited to some tables. All others are empty in the restored instance. */
   restoredTables?: readonly string[] | undefined
   /** Used in the name `<table>_recovered_<suffix>` if the restored rows are copied into a new table. */
   suffix: string

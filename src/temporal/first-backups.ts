@@ -1,12 +1,13 @@
 /** Takes and verifies the first backup of each source that has no recovery point. */
-import { type Client, WorkflowNotFoundError } from '@temporalio/client'
-import type { Config, SourceConfig } from '../config/schema.ts'
+import type { Client } from '@temporalio/client'
+import type { Config } from '../config/schema.ts'
 import type { WorkflowInput } from '../contract/inputs.ts'
 import { CONTROL_QUEUE } from '../contract/queues-and-roles.ts'
 import type { BackupResult } from '../contract/results.ts'
 import { formatBytes } from '../core/format.ts'
-import { getWindowState, parseDateRange, parseWeeklyWindow } from '../core/time-windows.ts'
+import { getWindowState, parseWindows } from '../core/time-windows.ts'
 import { createSemaphore } from '../repository/stream/semaphore.ts'
+import { isRunOpen } from './runs/control.ts'
 import { toFailure } from './runs/convert-failure.ts'
 
 const CONCURRENCY = 2
@@ -51,9 +52,10 @@ async function backUpIfNew(source: string, { client, getConfig, hasRecoveryPoint
   if (!settings || signal.aborted) return
   const workflowId = `backup/${source}/first`
   // Check the run before the repository. In the opposite order, a run that finishes between the checks would be repeated.
-  if (!(await isRunning(client, workflowId))) {
+  if (!(await isRunOpen(client, workflowId))) {
     if (await hasRecoveryPoint(source)) return
-    if (!isWindowOpen(settings)) return report(`${source}: its backup window is closed, so its schedule will take the first backup`)
+    if (settings.windows && !getWindowState(parseWindows(settings.windows), new Date()).open)
+      return report(`${source}: its backup window is closed, so its schedule will take the first backup`)
     const input: WorkflowInput<'backup'> = { source, description: 'first backup', verify: 'full' }
     await client.workflow.start('backup', { taskQueue: CONTROL_QUEUE, workflowId, args: [input] })
   }
@@ -61,19 +63,4 @@ async function backUpIfNew(source: string, { client, getConfig, hasRecoveryPoint
   const { verification, sizeBytes, warnings }: BackupResult = await client.workflow.getHandle(workflowId).result()
   const outcome = verification?.ok ? 'verified' : 'stored, but NOT verified'
   report([`${source}: the first backup is ${outcome} (${formatBytes(sizeBytes)})`, ...warnings].join('\n  warning: '))
-}
-
-async function isRunning(client: Client, workflowId: string): Promise<boolean> {
-  try {
-    return (await client.workflow.getHandle(workflowId).describe()).status.name === 'RUNNING'
-  } catch (error) {
-    if (error instanceof WorkflowNotFoundError) return false
-    throw error
-  }
-}
-
-function isWindowOpen({ windows }: SourceConfig): boolean {
-  if (!windows) return true
-  const { open, closed, timezone } = windows
-  return getWindowState({ open: open.map(parseWeeklyWindow), closed: closed.map(parseDateRange), timezone }, new Date()).open
 }

@@ -76,7 +76,7 @@ interface ConfirmableRequest {
  * or materially more would be lost, the run asks again.
  *
  * @returns The preview that the person confirmed.
- * @throws CONFIRM_EXPIRED if nobody confirms in time.
+ * @throws CONFIRM_EXPIRED if no confirmation arrives in time.
  */
 export async function awaitConfirmation(run: Run, request: ConfirmableRequest, compute: () => Promise<Preview>): Promise<Preview> {
   const { requestedBy, reason, confirmWithinSeconds } = request

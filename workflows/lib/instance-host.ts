@@ -1,5 +1,5 @@
 /** Finds the host of a restored instance. An instance stays on its host even if the primary moves. */
-import { isCancellation, workflowInfo } from '@temporalio/workflow'
+import { isCancellation } from '@temporalio/workflow'
 import type { ParsedInput } from '../../src/contract/inputs.ts'
 import { control, dataWorker, siteWorker } from './activity-options.ts'
 import { rootFailure, workflowFailure } from './failure.ts'
@@ -27,9 +27,6 @@ export async function findInstanceHost({ source, instance, host: named }: Parsed
     next: 'it may have expired. To see the instances: holdfast instance list',
   })
 }
-
-/** Returns the name of the person who started this run, if the client recorded it. */
-export const getRunStarter = (): string | undefined => workflowInfo().memo?.['startedBy'] as string | undefined
 
 async function probeHost(host: string | undefined, source: string, instance: string): Promise<{ found: boolean; problem?: string }> {
   const worker = host

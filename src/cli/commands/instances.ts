@@ -1,16 +1,43 @@
-/** Implements the subcommands of `instance` that list, keep and discard restored instances. */
-import type { OptionValues } from 'commander'
+/** Implements `instance`, which lists, keeps and discards restored instances, and copies tables back from them. */
+import { Option, type OptionValues } from 'commander'
 import { getConfigEntry } from '../../config/lookup.ts'
 import type { ListedInstance } from '../../contract/instances.ts'
 import { EXIT } from '../../core/errors.ts'
-import { describeExpiry, formatHostSuffix, formatWarnings } from '../../temporal/runs/format.ts'
-import { byOption, type CommandContext, REASON_OPTION, withTemporalClient } from '../context.ts'
+import { formatDuration } from '../../core/format.ts'
+import { formatHostSuffix, formatWarnings } from '../../temporal/runs/format.ts'
+import { byOption, collectRepeated, type CommandContext, REASON_OPTION, withTemporalClient } from '../context.ts'
 import type { CliCommand } from '../global-options-and-errors.ts'
 
+/** The `--credentials` option, for commands that write to the live system. */
+export const CREDENTIALS_OPTION = [
+  '--credentials <reference>',
+  "login for this run: a file in the credentials folder, like '${file:orders}'",
+] as const
 const HOST_OPTION = ['--host <name>', 'search only this host'] as const
 
-/** Registers `list`, `keep` and `discard` under the command `instance`. */
-export function addInstanceLifecycleCommands(instances: CliCommand): void {
+/** Registers `instance copy-back`, `instance list`, `instance keep` and `instance discard`. */
+export function addInstanceCommands(program: CliCommand): void {
+  const instances = program.command('instance').description('list, keep and discard restored instances, or copy tables from one')
+  instances
+    .command('copy-back <source> <instance>')
+    .description('copy dropped tables or missing rows from a restored instance')
+    .requiredOption('--table <name>', 'copy this table into the live database; repeatable', collectRepeated)
+    .option('--into <name>', 'copy all rows into this new table, and leave the live table unchanged')
+    .option('--with-dependents', 'also recreate the views, keys and other objects dropped with the tables')
+    .addOption(
+      new Option('--only-dependents', 'recreate only those objects, for tables that exist again').conflicts(['withDependents', 'into']),
+    )
+    .option('--no-triggers', 'skip triggers and foreign key checks; needs a superuser')
+    .option(...CREDENTIALS_OPTION)
+    .option('--yes', 'do not show a preview and ask')
+    .option(...REASON_OPTION)
+    .addOption(byOption())
+    .startsWorkflow('copyBack', undefined, ({ table, withDependents, onlyDependents, yes, ...input }) => ({
+      ...input,
+      tables: table,
+      review: !yes,
+      dependents: onlyDependents ? 'only' : withDependents && 'with',
+    }))
   instances.command('list [source]').description('list the restored instances of all hosts, and when they expire').handle(printInstances)
   instances
     .command('keep <source> <instance>')
@@ -45,4 +72,12 @@ function formatInstance(listed: ListedInstance): string[] {
     `  restored from ${recoveryPoint}${recoveredTo ? ` to ${recoveredTo}` : ''}${owner ? ` by ${owner}` : ''}`,
     ...(state === 'stopped' ? [] : [`  ${connect}`]),
   ]
+}
+
+/** Says when a restored instance expires, or why it does not. `now` is in epoch milliseconds. */
+function describeExpiry({ expiresAt, keptBecause, destination }: ListedInstance, now: number): string {
+  if (expiresAt === undefined) return `kept, because ${keptBecause}`
+  const seconds = (Date.parse(expiresAt) - now) / 1000
+  const expiry = seconds > 0 ? `expires in ${formatDuration(seconds)}` : 'expired, and is removed once it is idle'
+  return destination === undefined ? expiry : `this entry ${expiry}; ${destination} is never deleted`
 }

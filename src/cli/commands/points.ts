@@ -7,7 +7,6 @@ import { errors, EXIT } from '../../core/errors.ts'
 import { POINT_KINDS } from '../../core/ids.ts'
 import { omissionLines } from '../../core/omissions.ts'
 import type { Hold, Manifest, PointSummary, VerificationRecord } from '../../core/records.ts'
-import { describePointKind } from '../../core/select-point.ts'
 import { findShrinkHold, findUnacceptedShrink, shrinkWarning } from '../../core/shrink.ts'
 import { listRecoveryPoints, type LocatedPoint, openPoint, type PointListing } from '../../status/list-points.ts'
 import { computeSourceStats } from '../../status/growth-stats.ts'
@@ -159,7 +158,7 @@ function formatPointTable(points: LocatedPoint[]): string[] {
   const rows = points.map((point) => [
     point.source,
     point.id,
-    point.kind === 'pre_restore' ? describePointKind(point.kind) : point.kind,
+    point.kind === 'pre_restore' ? 'safety backup of replaced data' : point.kind,
     formatBytes(point.storedBytes),
     verification(point),
     point.held ? 'held' : '',

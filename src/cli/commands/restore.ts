@@ -10,7 +10,7 @@ import type { CliCommand } from '../global-options-and-errors.ts'
 import { byOption, collectRepeated, type CommandContext, DETACH_OPTION, REASON_OPTION, withInterruptSignal } from '../context.ts'
 import { runWorkflow } from '../follow.ts'
 import { restoreOffline } from '../offline/restore.ts'
-import { addInstanceLifecycleCommands } from './instances.ts'
+import { addInstanceCommands, CREDENTIALS_OPTION } from './instances.ts'
 
 interface RestoreCommandOptions {
   source?: string
@@ -88,10 +88,6 @@ export function addRestoreCommands(program: CliCommand): void {
   addProjectionCommands(program)
 }
 
-const CREDENTIALS_OPTION = [
-  '--credentials <reference>',
-  "login for this run: a file in the credentials folder, like '${file:orders}'",
-] as const
 const MODES = ['empty', 'replace', 'upsert']
 const TARGET_FLAGS = ['--time', '--lsn', '--xid', '--restore-point', '--sequence', '--end-of-log']
 const DRIVER_FLAGS = ['--part', '--mode', '--to', '--to-sequence']
@@ -208,31 +204,6 @@ async function runOfflineRestore({ output }: CommandContext, options: RestoreCom
     ...result.next.map((line) => `  ${line}`),
   ])
   return result.warnings.length > 0 ? EXIT.degraded : EXIT.ok
-}
-
-function addInstanceCommands(program: CliCommand): void {
-  const instances = program.command('instance').description('list, keep and discard restored instances, or copy tables from one')
-  instances
-    .command('copy-back <source> <instance>')
-    .description('copy dropped tables or missing rows from a restored instance')
-    .requiredOption('--table <name>', 'copy this table into the live database; repeatable', collectRepeated)
-    .option('--into <name>', 'copy all rows into this new table, and leave the live table unchanged')
-    .option('--with-dependents', 'also recreate the views, keys and other objects dropped with the tables')
-    .addOption(
-      new Option('--only-dependents', 'recreate only those objects, for tables that exist again').conflicts(['withDependents', 'into']),
-    )
-    .option('--no-triggers', 'skip triggers and foreign key checks; needs a superuser')
-    .option(...CREDENTIALS_OPTION)
-    .option('--yes', 'do not show a preview and ask')
-    .option(...REASON_OPTION)
-    .addOption(byOption())
-    .startsWorkflow('copyBack', undefined, ({ table, withDependents, onlyDependents, yes, ...input }) => ({
-      ...input,
-      tables: table,
-      review: !yes,
-      dependents: onlyDependents ? 'only' : withDependents && 'with',
-    }))
-  addInstanceLifecycleCommands(instances)
 }
 
 function addProjectionCommands(program: CliCommand): void {

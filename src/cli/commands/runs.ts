@@ -2,7 +2,7 @@
 import type { OptionValues } from 'commander'
 import { type RunView, UPDATES, viewQuery } from '../../contract/updates-and-signals.ts'
 import { errors, EXIT } from '../../core/errors.ts'
-import { printable } from '../../core/omissions.ts'
+import { printable } from '../../core/format.ts'
 import { cancelRun, confirmRun, updateRun } from '../../temporal/runs/control.ts'
 import { describeRunNow, formatProgress, type RunOrigin } from '../../temporal/runs/describe.ts'
 import { formatConfirmCommand, formatDecision } from '../../temporal/runs/format-decision.ts'

@@ -48,7 +48,7 @@ export function addServerCommands(program: CliCommand): void {
     .command('mcp')
     .description('serve an AI agent with MCP, on stdin and stdout')
     .addOption(byOption('person whom the agent acts for'))
-    .option('--page <url>', 'address of holdfast serve, where a person confirms requests')
+    .option('--page <url>', 'address of the web UI, where a person confirms requests')
     .handle(async (context, { requestedBy: name, page: pageUrl }) => {
       const { serveStdin } = await import('../../server/mcp/server.ts')
       await withServices(context, (services, config) => serveStdin({ services, config, name, pageUrl }))

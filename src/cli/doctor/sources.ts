@@ -262,7 +262,7 @@ async function checkLibpqSupport({ object, connection }: ServerTarget, binDir: s
   const params = resolveParameters(parseConnection(connection))
   const used = ['require_auth', 'sslcertmode'].filter((keyword) => keyword in params).join(' and ')
   if (!used) return
-  // libpq 16 introduced both parameters. It rejects the invalid value before it tries to connect.
+  // libpq 16 introduced both parameters. It rejects the invalid value before it connects.
   const env = { PGREQUIREAUTH: 'invalid', PGHOST: '/nonexistent', PGHOSTADDR: '' }
   const { stderr } = await run({ program: join(binDir, 'pg_dump'), args: ['--no-password'], env }, { accept: [1] })
   const ok = stderr.includes('require_auth')

@@ -11,7 +11,7 @@ import type { LiveTarget, RestoreDiff } from '../driver.ts'
  * Builds the CONFIRM_MISMATCH error for a restore in place whose confirmation is missing or wrong. The error suggests a minimal command
  * line with the correct `--confirm` value. The restore workflow replaces it with the command that shows a preview.
  */
-export function confirmMismatch(
+function confirmMismatch(
   { source, id, createdAt }: Manifest,
   confirm: string,
   { fingerprint, name, condition }: LiveTarget,

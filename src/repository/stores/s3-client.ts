@@ -37,7 +37,7 @@ export interface S3Options {
   checksums?: boolean
   /**
    * The method that prevents overwriting an existing object. `native` sends `If-None-Match`, `emulated` checks the object before and after
-   * the write, and `auto` (the default) does both until the server has proved that it enforces the header.
+   * the write, and `auto` (the default) does both until a test shows that the server enforces the header.
    */
   conditionalWrites?: 'auto' | 'native' | 'emulated'
   /** Number of concurrent part uploads; 4 by default. The pool has 12 more sockets for small requests. */

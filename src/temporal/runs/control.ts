@@ -195,3 +195,13 @@ export async function cancelRun(client: Client, run: string): Promise<void> {
 
 /** True for the workflow types that are stopped with the update `abort` instead of a cancellation. */
 export const needsAbort = (type: string): boolean => Object.hasOwn(SINGLETON_ID_PREFIXES, type)
+
+/** Returns true if a workflow is running. Without `runId`, checks the latest run with this workflow ID. */
+export async function isRunOpen(client: Client, workflowId: string, runId?: string): Promise<boolean> {
+  try {
+    return (await client.workflow.getHandle(workflowId, runId).describe()).status.name === 'RUNNING'
+  } catch (error) {
+    if (error instanceof WorkflowNotFoundError) return false
+    throw error
+  }
+}

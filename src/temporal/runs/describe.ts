@@ -23,7 +23,7 @@ export interface RunListing {
   outcome: 'running' | 'waiting' | 'success' | 'degraded' | 'failed' | 'cancelled' | 'skipped'
 }
 
-/** Who or what started a run, and why. */
+/** The user, schedule or parent run that started a run, and the reason. */
 export interface RunOrigin {
   /** The user, or else the identity of the Temporal client. Absent for most runs that a schedule or a parent run started. */
   startedBy?: string

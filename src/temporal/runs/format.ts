@@ -1,7 +1,6 @@
 /** Formats the names and results of runs as text for the terminal, the web UI and notifications. */
 import type { FailbackReport, FailoverReport, LostWrites, StandbyReport } from '../../contract/failover.ts'
 import type { WorkflowType } from '../../contract/inputs.ts'
-import type { ListedInstance } from '../../contract/instances.ts'
 import type {
   BackupResult,
   CopyBackResult,
@@ -146,14 +145,6 @@ export const formatDiscardHint = ({ source, instance }: { source: string; instan
 
 const formatKeepHint = ({ source, instance, expiresAt, destination }: RestoreReport | RecoveryReport): string | undefined =>
   expiresAt && !destination ? `it expires at ${expiresAt}; to keep it: holdfast instance keep ${source} ${instance}` : undefined
-
-/** Says when a restored instance expires, or why it does not. `now` is in epoch milliseconds. */
-export function describeExpiry({ expiresAt, keptBecause, destination }: ListedInstance, now: number): string {
-  if (expiresAt === undefined) return `kept, because ${keptBecause}`
-  const seconds = (Date.parse(expiresAt) - now) / 1000
-  const expiry = seconds > 0 ? `expires in ${formatDuration(seconds)}` : 'expired, and is removed once it is idle'
-  return destination === undefined ? expiry : `this entry ${expiry}; ${destination} is never deleted`
-}
 
 /** Returns ` on <host>`, or an empty string. Restored instances listen only on a Unix socket, so the user needs the host name. */
 export const formatHostSuffix = (host: string | undefined) => (host === undefined ? '' : ` on ${host}`)
