@@ -4,7 +4,6 @@ import { appendFile, readFile, rm, writeFile } from 'node:fs/promises'
 import { join } from 'node:path'
 import { fileURLToPath } from 'node:url'
 import { afterAll, beforeAll, expect, test } from 'vitest'
-import { readNodeFlags } from '../../scripts/node-flags.mjs'
 import { findProgram } from '../../scripts/toolbox/find.ts'
 import { type Cluster, createCluster, OS_USER, createPostgresDir, createAccessibleTempDir } from '../../scripts/toolbox/postgres.ts'
 import { backupGrants, fenceGrants, replicationGrants, verifyGrants } from '../../src/cli/doctor/grants.ts'
@@ -63,7 +62,7 @@ test('the wrapper script runs with an empty environment, and reads its environme
   const text = block('sh', 'cat >/usr/local/bin/holdfast')
     .replaceAll('/usr/local/bin', dir)
     .replaceAll('/etc/holdfast', dir)
-    .replaceAll('/opt/holdfast', root)
+    .replaceAll('/opt/holdfast/bin', join(root, 'scripts'))
   await run({ program: 'sh', args: ['-ec', text] })
   const command = (...args: string[]) =>
     run({ program: 'env', args: ['-i', 'PATH=/usr/bin:/bin', join(dir, 'holdfast'), ...args], cwd: '/' }, { accept: [0, 2] })
@@ -71,7 +70,8 @@ test('the wrapper script runs with an empty environment, and reads its environme
   expect((await command('point', 'list')).stderr).toContain(join(dir, 'holdfast.yaml'))
   await writeFile(join(dir, 'environment'), 'HOLDFAST_CONFIG=/nowhere.yaml\n')
   expect((await command('point', 'list')).stderr).toContain('/nowhere.yaml')
-  expect(text).toContain(` ${readNodeFlags(join(root, 'workers/holdfast.ts')).join(' ')} ${root}/workers/holdfast.ts "$@"`)
+  // The launcher sets the V8 flags.
+  expect(text).toContain(`exec ${root}/scripts/holdfast "$@"`)
 })
 
 test('PostgreSQL starts with the documented settings, and they pass the archive checks', async () => {
