@@ -6,8 +6,13 @@ import { buildProgram, type Program } from '../src/cli/global-options-and-errors
 // Loaded lazily, because the worker's libraries and the Temporal client take longer to load than most commands take to run.
 const wiring: CliWiring = {
   openServices: async (config) => (await import('./services.ts')).openServices(config),
-  serve: async (options) => (await import('./worker-command.ts')).serve(options),
-  up: async (options) => (await import('./up.ts')).up(options),
+  serve: async (options) => (await import('./worker-command.ts')).serve(options).finally(exitSoon),
+  up: async (options) => (await import('./up.ts')).up(options).finally(exitSoon),
+}
+
+/** Ends a server process that has shut down, even if an abandoned activity or a request to an unreachable host is still open. */
+function exitSoon(): void {
+  setTimeout(() => process.exit(), 3_000).unref()
 }
 
 /** Runs a command and returns its exit code. */

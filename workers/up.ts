@@ -8,7 +8,7 @@ import { errors } from '../src/core/errors.ts'
 import { plural } from '../src/core/format.ts'
 import { lockStateDir } from '../src/process/state-lock.ts'
 import { ensureBackupPrograms } from '../src/programs/required-programs.ts'
-import { type RunningWebServer, startWebServer } from '../src/server/listen.ts'
+import { checkListenAddress, type RunningWebServer, startWebServer } from '../src/server/listen.ts'
 import { listRecoveryPoints } from '../src/status/list-points.ts'
 import { describeLostState } from '../src/status/lost-state.ts'
 import { listRequiredQueues } from '../src/status/task-queues.ts'
@@ -59,17 +59,21 @@ async function runUntilStopped(options: UpOptions, signal: AbortSignal, cleanups
   const config = await loadConfig(configFile)
   const lock = await lockStateDir(stateDir)
   cleanups.push(lock.release)
+  await checkListenAddress(options.page)
   await ensureBackupPrograms({ signal })
   const temporal = await startEmbeddedServer({ ...config.temporal, stateDir, uiPort, signal })
   cleanups.push(temporal.stop)
   const { client, stateFile, uiUrl } = temporal
   if (options.hasSchedules) await reconcileSchedules(client, config, { dryRun: false })
+  signal.throwIfAborted()
   installRuntime()
   const worker = await startWorker(config, listAllRoles(config))
   cleanups.push(worker.stop)
+  signal.throwIfAborted()
   const page = await startWebServer({ ...options.page, ...openPageContext(config, uiUrl) })
   cleanups.push(page.stop)
   await lock.announce(page.url)
+  signal.throwIfAborted()
   await options.onReady({ config, pageUrl: page.url, stateFile, uiUrl })
 
   const installation = { config, temporal, worker, page }

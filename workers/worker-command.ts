@@ -11,13 +11,14 @@ export async function serve({ configFile, roles, onReady }: WorkerCommandOptions
   const config = await loadConfig(configFile)
   installRuntime()
   const worker = await startWorker(config, parseRoles(roles))
-  for (const signal of ['SIGINT', 'SIGTERM'] as const) {
-    process.on(signal, () => {
-      log.info({ signal }, 'stopping')
-      void worker.stop()
-    })
+  const signalled = new Promise<string>((resolve) => {
+    for (const signal of ['SIGINT', 'SIGTERM'] as const) process.on(signal, resolve)
+  })
+  try {
+    log.info({ roles, address: config.temporal.address }, 'serving')
+    await onReady({ address: config.temporal.address, roles })
+    log.info({ signal: await Promise.race([signalled, worker.ended]) }, 'stopping')
+  } finally {
+    await worker.stop()
   }
-  log.info({ roles, address: config.temporal.address }, 'serving')
-  await onReady({ address: config.temporal.address, roles })
-  await worker.ended
 }

@@ -109,27 +109,34 @@ export async function startWorker(config: Config, roles: WorkerRoles): Promise<R
   const pollQueues = async (queues: TaskQueue[]) => {
     const shared = { ...WORKER_SETTINGS, connection, namespace: config.temporal.namespace }
     const create = async (queue: TaskQueue) => Worker.create({ ...shared, ...(await buildQueueOptions(queue, generations, tracing)) })
-    for (const worker of await Promise.all(queues.filter(({ name }) => !workers.has(name)).map(create)))
-      workers.set(worker.options.taskQueue, { worker, running: worker.run().finally(stop) })
+    const creating = queues.filter(({ name }) => !workers.has(name)).map(create)
+    // Run the created workers even if another one failed, because the SDK can release only a worker that has run.
+    for (const result of await Promise.allSettled(creating))
+      if (result.status === 'fulfilled')
+        workers.set(result.value.options.taskQueue, { worker: result.value, running: result.value.run().finally(stop) })
+    await Promise.all(creating)
+  }
+  const closeWhenStopped = async () => {
+    const running = [...workers.values()].map(({ running }) => running)
+    await Promise.allSettled(running)
+    await generations.close()
+    // Closing fails if a failed worker was not released, but that must not hide the cause.
+    await connection.close().catch(() => {})
+    await tracing?.close()
+    await Promise.all(running)
   }
   await pollQueues(listQueues(roles)).catch(async (error: unknown) => {
-    // An open connection would keep the process alive. Closing fails if a worker was created, but that must not hide the cause.
-    await connection.close().catch(() => {})
+    stop()
+    await closeWhenStopped().catch(() => {})
     throw error
   })
   const stopExpiry = startInstanceExpiry(() => ({
     services: generations.current.services,
     hosts: [...workers.keys()].filter((queue) => queue !== CONTROL_QUEUE).map(hostOfQueue),
   }))
-  const ended = stopping.promise
-    .then(() => Promise.all([...workers.values()].map(({ running }) => running)))
-    .then(() => undefined)
-    .finally(async () => {
-      await stopExpiry()
-      await generations.close()
-      await connection.close()
-      await tracing?.close()
-    })
+  const ended = stopping.promise.then(stopExpiry).then(closeWhenStopped)
+  // The worker may fail before the caller awaits `ended`.
+  ended.catch(() => {})
   return {
     ended,
     async reload(next, nextRoles) {

@@ -1,7 +1,7 @@
 /** Starts, reloads and stops the web server for `holdfast serve` and `holdfast up`. */
 import { once } from 'node:events'
 import { readFile } from 'node:fs/promises'
-import { createServer, type IncomingMessage, type ServerResponse } from 'node:http'
+import { createServer, type IncomingMessage, type Server, type ServerResponse } from 'node:http'
 import { createServer as createTlsServer } from 'node:https'
 import { type AddressInfo, isIP } from 'node:net'
 import { hostname } from 'node:os'
@@ -58,19 +58,19 @@ export async function startWebServer({ host = LOOPBACK, port, tls, ...settings }
   server.keepAliveTimeout = KEEP_ALIVE_MS
   let handler = await createRequestHandler(settings, host, tls !== undefined)
   server.on('request', (request, response) => handler.handle(request, response))
-  try {
-    await once(server.listen({ host, port }), 'listening')
-  } catch (error) {
+  const stop = async () => {
+    server.close().closeAllConnections()
     await handler.close()
-    const { code } = error as NodeJS.ErrnoException
-    const details = { object: String(port), cause: error }
-    if (code !== 'EADDRINUSE')
-      throw errors.inputInvalid(`Cannot listen on ${host}:${port}: ${code}`, { ...details, next: 'correct --host or --port' })
-    const next = `stop the program that listens there, or choose another port: --port ${port + 1}`
-    throw errors.busy(`Cannot listen on ${host}:${port}: the port is in use`, { ...details, next })
   }
-  const url = formatUrl(server.address() as AddressInfo, tls ? 'https' : 'http')
-  await recordPageUrl(settings.config.access, url)
+  let url: string
+  try {
+    await listen(server, host, port)
+    url = formatUrl(server.address() as AddressInfo, tls ? 'https' : 'http')
+    await recordPageUrl(settings.config.access, url)
+  } catch (error) {
+    await stop()
+    throw error
+  }
   return {
     url,
     canAct: handler.canAct,
@@ -80,11 +80,25 @@ export async function startWebServer({ host = LOOPBACK, port, tls, ...settings }
       // Closing only releases connections, so a failure does not affect the new handler.
       previous.close().catch(() => {})
     },
-    async stop() {
-      server.close().closeAllConnections()
-      await handler.close()
-    },
+    stop,
   }
+}
+
+/** Throws the error of {@link startWebServer} if the address is unavailable, so that a caller can fail before it starts other servers. */
+export async function checkListenAddress({ host = LOOPBACK, port }: Pick<WebServerOptions, 'host' | 'port'>): Promise<void> {
+  const server = createServer()
+  await listen(server, host, port)
+  server.close().closeAllConnections()
+}
+
+async function listen(server: Server, host: string, port: number): Promise<void> {
+  await once(server.listen({ host, port }), 'listening').catch((cause: NodeJS.ErrnoException) => {
+    const details = { object: String(port), cause }
+    if (cause.code !== 'EADDRINUSE')
+      throw errors.inputInvalid(`Cannot listen on ${host}:${port}: ${cause.code}`, { ...details, next: 'correct --host or --port' })
+    const next = `stop the program that listens there, or choose another port: --port ${port + 1}`
+    throw errors.busy(`Cannot listen on ${host}:${port}: the port is in use`, { ...details, next })
+  })
 }
 
 /** A wildcard address cannot be opened in a browser. With TLS, the host name replaces it, because the certificate must match. */
@@ -138,8 +152,8 @@ export async function servePage(options: WebServerOptions, onReady: (served: Run
   })
   const served = await startWebServer(options)
   await onReady(served)
-  await stopped
-  await served.stop()
+    .then(() => stopped)
+    .finally(served.stop)
 }
 
 const isCompleteOverview = ({ temporal, unreachable }: Overview): boolean => temporal === undefined && Object.keys(unreachable).length === 0

@@ -1,9 +1,13 @@
 /** Connects clients and workers to the Temporal server that runs Holdfast, using Temporal's environment profile. */
 import { existsSync } from 'node:fs'
-import { Client, Connection, isGrpcServiceError } from '@temporalio/client'
+import { Client, Connection, type ConnectionOptions, defaultGrpcRetryOptions, isGrpcServiceError, makeGrpcRetryInterceptor } from '@temporalio/client'
 import { NamespaceNotFoundError } from '@temporalio/common'
 import { type ClientConnectConfig, loadClientConnectConfig } from '@temporalio/envconfig'
 import { errors, type HoldfastError, messageOf } from '../core/errors.ts'
+
+/** gRPC status codes. */
+const CANCELLED = 1
+const NOT_FOUND = 5
 
 export interface TemporalEndpoint {
   address: string
@@ -19,10 +23,43 @@ export interface TemporalEndpoint {
 export async function connectClient({ address, namespace }: TemporalEndpoint): Promise<Client> {
   const settings = connectionSettings(address)
   try {
-    const connection = await Connection.connect({ ...settings, connectTimeout: '10s' })
-    return new Client({ connection, namespace })
+    return new Client({ connection: await openConnection(settings), namespace })
   } catch (cause) {
     throw temporalUnreachableError(address, cause)
+  }
+}
+
+/** Opens a connection that is safe to close at any time. A call that waits for a retry then fails with the gRPC status CANCELLED. */
+export const openConnection = (options: ConnectionOptions): Promise<Connection> =>
+  Connection.connect({ ...options, connectTimeout: '10s', interceptors: [retryUntilClosed] })
+
+type Interceptor = ReturnType<typeof makeGrpcRetryInterceptor>
+type GrpcCall = ReturnType<Parameters<Interceptor>[1]>
+
+/** The SDK 1.24 retries from a timer. If the connection was closed meanwhile, gRPC throws in that timer, which would crash the process. */
+const retryUntilClosed: Interceptor = (options, nextCall) =>
+  makeGrpcRetryInterceptor(defaultGrpcRetryOptions())(options, (attempt) => {
+    try {
+      return nextCall(attempt)
+    } catch (error) {
+      return createCancelledCall(messageOf(error))
+    }
+  })
+
+function createCancelledCall(details: string): GrpcCall {
+  const ignore = () => {}
+  return {
+    start(metadata, listener) {
+      listener?.onReceiveMessage?.(null)
+      listener?.onReceiveStatus?.({ code: CANCELLED, details, metadata })
+    },
+    getPeer: () => 'unknown',
+    getAuthContext: () => null,
+    cancelWithStatus: ignore,
+    sendMessage: ignore,
+    sendMessageWithContext: ignore,
+    startRead: ignore,
+    halfClose: ignore,
   }
 }
 
@@ -51,9 +88,6 @@ export function temporalUnreachableError(address: string, cause: unknown): Holdf
     cause,
   })
 }
-
-/** The gRPC status code NOT_FOUND. */
-const NOT_FOUND = 5
 
 /** Converts Temporal's "namespace not found" error to CONFIG_INVALID. Returns undefined for any other error. */
 export function missingNamespace(error: unknown): HoldfastError | undefined {

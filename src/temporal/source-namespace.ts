@@ -2,10 +2,11 @@
  * Provides API sessions and protobuf types for a Temporal namespace that is backed up or restored. The sessions ignore the TEMPORAL_*
  * environment settings, which belong to the server that runs Holdfast.
  */
-import { Connection, isGrpcServiceError, type ConnectionOptions } from '@temporalio/client'
+import { type Connection, isGrpcServiceError, type ConnectionOptions } from '@temporalio/client'
 import proto, { type temporal } from '@temporalio/proto'
 import { errors, HoldfastError, messageOf } from '../core/errors.ts'
 import type { ClusterConfig } from '../drivers/temporal/config.ts'
+import { openConnection } from './connection.ts'
 
 /** A namespace and its connection options. `options` resolves secret references. */
 export interface NamespaceEndpoint {
@@ -60,7 +61,7 @@ export async function withNamespaceSession<T>(
   work: (session: NamespaceSession) => Promise<T>,
 ): Promise<T> {
   if (signal?.aborted) throw cancelledError(endpoint, signal.reason)
-  const connection = await Connection.connect({ ...(await endpoint.options()), connectTimeout: '10s' }).catch((cause: unknown) => {
+  const connection = await openConnection(await endpoint.options()).catch((cause: unknown) => {
     throw toSourceError(endpoint, cause)
   })
   const call = async <R>(use: (connection: Connection) => Promise<R>): Promise<R> => {
