@@ -1,11 +1,12 @@
 /** Implements `holdfast up`: an embedded Temporal server, a worker with all roles, the web UI and the schedules, in one process tree. */
 import { once } from 'node:events'
 import type { UpOptions } from '../src/cli/context.ts'
-import { loadConfig } from '../src/config/load.ts'
+import { loadConfigOrLastValid, loadConfigVersion, saveLastValid } from '../src/config/last-valid.ts'
 import type { Config } from '../src/config/schema.ts'
 import { watchConfigFile } from '../src/config/watch.ts'
-import { errors } from '../src/core/errors.ts'
+import { errors, messageOf } from '../src/core/errors.ts'
 import { plural } from '../src/core/format.ts'
+import { redact } from '../src/observability/redaction.ts'
 import { lockStateDir } from '../src/process/state-lock.ts'
 import { ensureBackupPrograms } from '../src/programs/required-programs.ts'
 import { checkListenAddress, type RunningWebServer, startWebServer } from '../src/server/listen.ts'
@@ -14,6 +15,7 @@ import { describeLostState } from '../src/status/lost-state.ts'
 import { listRequiredQueues } from '../src/status/task-queues.ts'
 import { type EmbeddedServer, startEmbeddedServer } from '../src/temporal/embedded-server.ts'
 import { createFirstBackupQueue } from '../src/temporal/first-backups.ts'
+import { readNotices, writeNotice } from '../src/temporal/notices.ts'
 import { toFailure } from '../src/temporal/runs/convert-failure.ts'
 import { planSchedules, reconcileSchedules } from '../src/temporal/schedules.ts'
 import { openServices } from './services.ts'
@@ -56,7 +58,7 @@ async function runUntilStopped(options: UpOptions, signal: AbortSignal, cleanups
   const stopped = once(signal, 'abort')
   // Watch before loading, so that a change during start-up is not missed.
   const changes = await watchConfigFile(configFile, signal)
-  const config = await loadConfig(configFile)
+  const { config, text, rejection } = await loadConfigOrLastValid(configFile, stateDir)
   const lock = await lockStateDir(stateDir)
   cleanups.push(lock.release)
   await checkListenAddress(options.page)
@@ -74,15 +76,18 @@ async function runUntilStopped(options: UpOptions, signal: AbortSignal, cleanups
   cleanups.push(page.stop)
   await lock.announce(page.url)
   signal.throwIfAborted()
+  const installation = { config, temporal, worker, page }
+  await (rejection ? recordRejection(installation, options, rejection) : recordAppliedConfig(installation, options, text))
   await options.onReady({ config, pageUrl: page.url, stateFile, uiUrl })
 
-  const installation = { config, temporal, worker, page }
   const getConfig = () => installation.config
   const hasRecoveryPoint = async (source: string) => (await countRecoveryPoints(getConfig(), source)) > 0
   const queueFirstBackups = createFirstBackupQueue({ client, getConfig, hasRecoveryPoint, report, signal })
   const backUpNewSources = () => options.hasSchedules && queueFirstBackups()
   // Not awaited, because an unreachable repository must not delay a reload.
-  void Promise.resolve(temporal.isStateNew && reportLostState(installation, report)).then(backUpNewSources)
+  void checkForLostState(installation, report)
+    .catch((error: unknown) => signal.aborted || report(describeFailure("Cannot check whether Temporal's state was lost", error)))
+    .then(backUpNewSources)
   const applying = (async () => {
     for await (const _ of changes) if (await reload(installation, options)) backUpNewSources()
   })()
@@ -91,17 +96,19 @@ async function runUntilStopped(options: UpOptions, signal: AbortSignal, cleanups
 }
 
 /** Applies the configuration file to the running parts, and reports the outcome. Returns false if the old configuration stays. */
-async function reload(installation: Installation, { configFile, hasSchedules, report }: UpOptions): Promise<boolean> {
+async function reload(installation: Installation, options: UpOptions): Promise<boolean> {
+  const { configFile, hasSchedules, report } = options
   const { temporal, worker, page } = installation
   try {
-    const config = await loadConfig(configFile)
+    const { config, text } = await loadConfigVersion(configFile)
     requireSameServer(installation.config, config)
     // The web server goes first, because it can refuse a configuration.
     await page.reload(openPageContext(config, temporal.uiUrl))
     await worker.reload(config, listAllRoles(config))
     installation.config = config
+    await recordAppliedConfig(installation, options, text)
   } catch (error) {
-    report(describeFailure('The previous configuration stays in use', error))
+    await recordRejection(installation, options, error)
     return false
   }
   const { config } = installation
@@ -114,6 +121,21 @@ async function reload(installation: Installation, { configFile, hasSchedules, re
   }
   return true
 }
+
+/** Keeps the text of the configuration for the next start, and clears an earlier rejection from the status. Never throws. */
+async function recordAppliedConfig({ temporal }: Installation, { configFile, stateDir, report }: UpOptions, text: string): Promise<void> {
+  await saveLastValid(configFile, stateDir, text).catch((error: unknown) => report(`Cannot keep a copy of ${configFile}: ${messageOf(error)}`))
+  await setConfigNotice(temporal, '', report)
+}
+
+/** Tells the user why the configuration file is not in use, in the log and in the status. Never throws. */
+async function recordRejection({ temporal }: Installation, { report }: UpOptions, error: unknown): Promise<void> {
+  report(describeFailure('The previous configuration stays in use', error))
+  await setConfigNotice(temporal, redact(toFailure(error).message), report)
+}
+
+const setConfigNotice = ({ client }: EmbeddedServer, text: string, report: UpOptions['report']): Promise<void> =>
+  writeNotice(client, 'configRejected', text).catch((error: unknown) => report(describeFailure('Cannot update the status', error)))
 
 function requireSameServer({ temporal: before }: Config, { temporal: after }: Config): void {
   if (before.address === after.address && before.namespace === after.namespace) return
@@ -144,9 +166,14 @@ async function countRecoveryPoints(config: Config, source: string): Promise<numb
   }
 }
 
-/** Tells the user what is missing if Temporal starts empty although backups may exist. */
-async function reportLostState({ config, temporal }: Installation, report: UpOptions['report']): Promise<void> {
+/**
+ * Tells the user what is missing if Temporal started empty although backups may exist. The result is stored in Temporal, so each new state
+ * is checked once, even if its first start was interrupted.
+ */
+async function checkForLostState({ config, temporal }: Installation, report: UpOptions['report']): Promise<void> {
+  if ((await readNotices(temporal.client)).stateLost !== undefined) return
   const services = openServices(config)
   const notice = await describeLostState(services, config, temporal.stateFile).finally(() => services.close())
   if (notice) report(notice)
+  await writeNotice(temporal.client, 'stateLost', notice ?? '')
 }

@@ -46,7 +46,7 @@ export interface UpOptions {
   /** If false, schedules are not changed and no first backups are taken. */
   hasSchedules: boolean
   onReady(info: { config: Config; pageUrl: string; stateFile: string; uiUrl?: string }): Promise<void>
-  /** Receives messages for the user after `onReady`, such as the outcome of a reload. */
+  /** Receives messages for the user, such as the outcome of a reload. */
   report(message: string): void
 }
 

@@ -15,14 +15,21 @@ import { isVerbatimKey, mapFileReferences } from './secrets.ts'
  *
  * @throws CONFIG_INVALID if the file is unreadable or invalid. The message and `details.problems` list all problems with line and key.
  */
-export async function loadConfig(path: string): Promise<Config> {
-  const text = await readFile(path, 'utf8').catch((cause: NodeJS.ErrnoException) => {
+export const loadConfig = async (path: string): Promise<Config> => loadConfigText(await readConfigFile(path), path)
+
+/** Returns the text of a configuration file, or throws CONFIG_INVALID. */
+export function readConfigFile(path: string): Promise<string> {
+  return readFile(path, 'utf8').catch((cause: NodeJS.ErrnoException) => {
     throw errors.configInvalid(`Cannot read the configuration ${path}: ${cause.code === 'ENOENT' ? 'there is no such file' : cause.code}`, {
       object: path,
       next: 'give its path with --config, or write a new one: holdfast init',
       cause,
     })
   })
+}
+
+/** Like {@link loadConfig}, with `text` as the contents of the file at `path`. */
+export async function loadConfigText(text: string, path: string): Promise<Config> {
   const { config, locate } = parseAndValidate(text, path)
   const folder = dirname(resolve(path))
   // Check only the relative paths that the user wrote in the file, not default values.

@@ -62,6 +62,8 @@ export const REASONS = {
   schedulePaused: { health: 'degraded', kind: 'schedule', topic: 'schedule' },
   scheduleBlocked: { health: 'degraded', kind: 'schedule', topic: 'schedule' },
   scheduleMissed: { health: 'degraded', kind: 'schedule', topic: 'schedule' },
+  stateLost: { health: 'degraded', kind: 'schedule', topic: 'state' },
+  configRejected: { health: 'degraded', kind: 'schedule', topic: 'reload' },
   runFailed: { health: 'degraded', kind: 'run', topic: 'run' },
   groupNotReady: { health: 'degraded', kind: 'notReady', topic: 'ready' },
   groupNotChecked: { health: 'unknown', kind: 'unverified', topic: 'checked' },
@@ -174,6 +176,7 @@ function* findReasons(observed: Observations, now: number): Generator<ScopedReas
       for (const reason of find(facts, observedAt)) yield { ...reason, subject: facts.source, isAboutSource: true, affects: [facts.source] }
   yield* repositoryReasons(observed)
   yield* temporalReasons(observed, all)
+  yield* noticeReasons(observed)
   yield* scheduleReasons(observed)
   if (observed.temporal === undefined && !observed.isRepositoryOnly) yield* groupReasons(observed)
   if (all.length + observed.groups.length === 0)
@@ -299,6 +302,17 @@ function* temporalReasons(observed: Observations, all: readonly string[]): Gener
     const affects = all.filter((source) => source === subject)
     const text = `${runName(failed)} ${failed.outcome === 'failed' ? 'failed' : 'is incomplete'}`
     yield { code: 'runFailed', subject: getRunSeriesKey(failed), text, command: showRun(run), run, affects }
+  }
+}
+
+function* noticeReasons({ notices: { stateLost, configRejected } = {} }: Observations): Generator<ScopedReason> {
+  if (stateLost) {
+    const text = "Temporal's state was lost, including any pauses of backups and their retention"
+    yield { code: 'stateLost', text, detail: stateLost, command: 'holdfast apply', affects: [] }
+  }
+  if (configRejected) {
+    const text = 'The configuration file cannot be applied, so its previous version is in use'
+    yield { code: 'configRejected', text, detail: configRejected, command: 'holdfast doctor', affects: [] }
   }
 }
 

@@ -14,7 +14,8 @@ export async function describeLostState(provider: CatalogProvider, config: Confi
   return (
     `${stateFile} was missing, so Temporal started empty. ${finding}\n` +
     '  Kept: recovery points, verifications, holds and the audit log.\n' +
-    '  Lost: the list of runs, runs in progress, open approvals, and pauses of schedules. Repeat any restore that was running.'
+    '  Lost: the list of runs, runs in progress, open approvals, and pauses of schedules. Repeat any restore that was running.\n' +
+    '  To acknowledge this notice: holdfast apply'
   )
 }
 

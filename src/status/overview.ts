@@ -9,6 +9,7 @@ import type { ReplicaStatus } from './replica-health.ts'
 import type { QueueStatus } from './task-queues.ts'
 import type { ScheduleStatus } from './schedule-health.ts'
 import { computeObjectiveStatus, computeSourceStatus, countWalGaps, type ObjectiveInput, type SourceStatus } from './recovery-objectives.ts'
+import type { Notices } from '../temporal/notices.ts'
 import type { RunListing } from '../temporal/runs/describe.ts'
 import { findUnresolvedBackupFailure } from './failed-runs.ts'
 
@@ -77,6 +78,8 @@ export interface Observations {
   queues: QueueStatus[]
   /** The result of the last check that the keys can decrypt the backups of all sources. Absent if Temporal retains no such run. */
   keys?: KeyCheckStatus
+  /** The problems that `holdfast up` has recorded. Absent if Temporal was not read. */
+  notices?: Notices
   certificates: CertificateExpiry[]
   /** The repository records that are damaged or have an invalid signature. */
   problems: { key: string; code?: string; message: string }[]

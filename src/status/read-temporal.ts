@@ -10,6 +10,7 @@ import { buildGroupOverview, describeWaitingRun, isCompletedReadinessCheck, isEn
 import { findLastKeyCheck } from './key-check.ts'
 import type { Observations } from './overview.ts'
 import { createKeyedCache } from './cache.ts'
+import { readNotices } from '../temporal/notices.ts'
 import type { RunListing } from '../temporal/runs/describe.ts'
 import { inspectQueues } from './task-queues.ts'
 import { inspectSchedules } from './schedule-health.ts'
@@ -47,7 +48,7 @@ const MAX_FAILURES = 50
 type Readiness = WorkflowResult<'evaluateReadiness'>
 
 interface TemporalState
-  extends Pick<Observations, 'runs' | 'failures' | 'groups' | 'waiting' | 'schedules' | 'queues' | 'keys' | 'temporal'> {
+  extends Pick<Observations, 'runs' | 'failures' | 'groups' | 'waiting' | 'schedules' | 'queues' | 'keys' | 'notices' | 'temporal'> {
   /** The time of the next backup, by source. */
   next: Map<string, string>
 }
@@ -84,16 +85,17 @@ export function createTemporalInspector(connect: () => Promise<Client>, config: 
     const ended = await listRuns(client, `${FAILED_RUNS_QUERY} AND StartTime > '${new Date(now - WEEK_MS).toISOString()}'`, MAX_FAILURES)
     const failures = ended.filter(({ outcome }) => outcome !== 'cancelled' && outcome !== 'skipped')
     const summaries = await Array.fromAsync(client.schedule.list())
-    const [schedules, queues, keys] = await Promise.all([
+    const [schedules, queues, keys, notices] = await Promise.all([
       inspectSchedules(client, config, summaries, now),
       inspectQueues(client, config, now),
       findLastKeyCheck(client),
+      readNotices(client),
     ])
     const [groups, waiting] = await Promise.all([
       Promise.all(Object.keys(config.failoverGroups).map((group) => inspectGroup(client, group, runs))),
       Promise.all(runs.filter(({ outcome }) => outcome === 'waiting').map((run) => inspectWaitingRun(client, run))),
     ])
-    return { runs, failures, next: nextBackups(summaries), schedules, queues, keys, groups, waiting }
+    return { runs, failures, next: nextBackups(summaries), schedules, queues, keys, notices, groups, waiting }
   }
 
   return async (now) => {

@@ -40,8 +40,6 @@ export interface EmbeddedServerOptions extends TemporalEndpoint {
 export interface EmbeddedServer {
   client: Client
   stateFile: string
-  /** True if the state file did not exist before this start. */
-  isStateNew: boolean
   uiUrl?: string
   /** Resolves with an error to report when the server has exited. */
   exited: Promise<HoldfastError>
@@ -66,7 +64,7 @@ export async function startEmbeddedServer(options: EmbeddedServerOptions): Promi
   await stopMarked(stateFile)
   await requireFreePort(port, 'if it is a Temporal server, use holdfast worker; otherwise change temporal.address in holdfast.yaml')
   if (uiPort) await requireFreePort(uiPort, 'choose another port with --ui-port')
-  const isStateNew = await prepareStateFile(stateFile)
+  await prepareStateFile(stateFile)
   const args = [
     ...['server', 'start-dev', '--ip', LOOPBACK, '--port', String(port), '--namespace', namespace, '--log-level', 'error'],
     ...['--db-filename', stateFile, '--sqlite-pragma', 'journal_mode=WAL'],
@@ -80,7 +78,7 @@ export async function startEmbeddedServer(options: EmbeddedServerOptions): Promi
     const client = await connectWhenReady(options, exited)
     await rm(incompleteMarker(stateFile), { force: true })
     const uiUrl = uiPort ? `http://${LOOPBACK}:${uiPort}` : undefined
-    return { client, stateFile, isStateNew, uiUrl, exited, stop: () => client.connection.close().finally(() => daemon.stop()) }
+    return { client, stateFile, uiUrl, exited, stop: () => client.connection.close().finally(() => daemon.stop()) }
   } catch (error) {
     await daemon.stop()
     throw error
@@ -105,15 +103,11 @@ async function requireFreePort(port: number, next: string): Promise<void> {
 /** Returns the path of a file that exists while Temporal creates its schema. Temporal cannot start on a partly created schema. */
 const incompleteMarker = (stateFile: string): string => `${stateFile}.incomplete`
 
-/** Checks an existing state file, or prepares the creation of a new one. Returns true if the file will be new. */
-async function prepareStateFile(file: string): Promise<boolean> {
-  if ((await pathExists(file)) && !(await pathExists(incompleteMarker(file)))) {
-    await checkStateFile(file)
-    return false
-  }
+/** Checks an existing state file, or prepares the creation of a new one. */
+async function prepareStateFile(file: string): Promise<void> {
+  if ((await pathExists(file)) && !(await pathExists(incompleteMarker(file)))) return checkStateFile(file)
   await writeFile(incompleteMarker(file), '')
   for (const suffix of ['', '-wal', '-shm']) await rm(`${file}${suffix}`, { force: true })
-  return true
 }
 
 const QUICK_CHECK = `

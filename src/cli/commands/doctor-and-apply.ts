@@ -3,6 +3,7 @@ import type { OptionValues } from 'commander'
 import { loadConfig } from '../../config/load.ts'
 import { listDefaultRetentionRules } from '../../config/merge-retention-settings.ts'
 import { EXIT } from '../../core/errors.ts'
+import { readNotices, writeNotice } from '../../temporal/notices.ts'
 import { listUpcomingClockChanges, reconcileSchedules } from '../../temporal/schedules.ts'
 import { registerSearchAttributes } from '../../temporal/search-attributes.ts'
 import type { CliCommand } from '../global-options-and-errors.ts'
@@ -45,6 +46,8 @@ function applyConfig(context: CommandContext, { dryRun, schedules }: OptionValue
   return withTemporalClient(context, async (client, config) => {
     const searchAttributes = await registerSearchAttributes(client, { dryRun })
     const changes = schedules ? await reconcileSchedules(client, config, { dryRun }) : { create: [], update: [], delete: [], unchanged: [] }
+    const hasAcknowledgedStateLoss = schedules && !dryRun && Boolean((await readNotices(client)).stateLost)
+    if (hasAcknowledgedStateLoss) await writeNotice(client, 'stateLost', '')
     const byDefault = listDefaultRetentionRules(config)
     const clockChanges = schedules ? listUpcomingClockChanges(config, Date.now()) : []
     context.output.result({ searchAttributes, ...changes, byDefault, clockChanges }, [
@@ -52,6 +55,7 @@ function applyConfig(context: CommandContext, { dryRun, schedules }: OptionValue
       ...(['create', 'update', 'delete', 'unchanged'] as const).flatMap((kind) => changes[kind].map((id) => `${kind.padEnd(9)} ${id}`)),
       ...clockChanges.map(({ schedule, description }) => `clocks    ${schedule}: ${description}`),
       ...Object.entries(byDefault).map(([name, rules]) => `default   retention of ${name}: ${rules.join(', ')}`),
+      hasAcknowledgedStateLoss ? "cleared   the notice that Temporal's state was lost" : undefined,
       schedules ? undefined : 'No schedule was changed. To create them: holdfast apply',
     ])
   })

@@ -1,0 +1,26 @@
+/**
+ * Stores the problems that only `holdfast up` can observe in the metadata of the Temporal namespace. The status reads them from there in any
+ * process, so they reach the command line, the web UI, the metrics and the notifications.
+ */
+import type { Client } from '@temporalio/client'
+
+/** The text of each notice. An empty text means that there is no problem, and undefined that it was never checked. */
+export interface Notices {
+  /** Describes a loss of Temporal's state, until `holdfast apply` acknowledges it. */
+  stateLost?: string
+  /** Explains why the configuration file is not in use. */
+  configRejected?: string
+}
+
+const KEY_PREFIX = 'holdfast.'
+
+/** Returns the notices of the client's namespace. */
+export async function readNotices({ workflowService, options: { namespace } }: Client): Promise<Notices> {
+  const data = (await workflowService.describeNamespace({ namespace })).namespaceInfo?.data
+  return { stateLost: data?.[`${KEY_PREFIX}stateLost`], configRejected: data?.[`${KEY_PREFIX}configRejected`] }
+}
+
+/** Sets one notice. Temporal keeps the other keys of the metadata. */
+export async function writeNotice({ workflowService, options: { namespace } }: Client, name: keyof Notices, text: string): Promise<void> {
+  await workflowService.updateNamespace({ namespace, updateInfo: { data: { [`${KEY_PREFIX}${name}`]: text } } })
+}
