@@ -1,7 +1,7 @@
 # Holdfast with its page and schedules, and a sample database. docs/containers.md explains how to back up your own database instead.
 #
-#   docker compose up                                the page is at https://localhost:8600, and the log has a sign-in link
-#   docker compose exec server holdfast sign-in      prints a new link
+#   docker compose up                                the page is at https://localhost:8600
+#   docker compose exec server holdfast sign-in      prints a link that signs you in
 #   docker compose down --volumes                    removes everything, including the backups
 name: holdfast
 
@@ -31,6 +31,7 @@ services:
         [ -f tokens.json ] || holdfast token create --name unused --role viewer >/dev/null 2>&1
         [ -f keys/page.crt ] || openssl req -x509 -quiet -noenc -newkey ec -pkeyopt ec_paramgen_curve:P-256 -days 825 \
           -subj /CN=localhost -addext subjectAltName=DNS:localhost,IP:127.0.0.1 -keyout keys/page.key -out keys/page.crt
+        echo 'To sign in: docker compose exec server holdfast sign-in'
         exec holdfast up --host 0.0.0.0 --tls-cert keys/page.crt --tls-key keys/page.key
     ports:
       - 127.0.0.1:8600:8600

@@ -87,7 +87,9 @@ describe.skipIf(process.getuid?.() !== 0 || !['podman', 'docker-compose'].every(
     }
     await up()
     await expect.poll(() => compose('logs', 'server'), WAIT).toContain('shop: the first backup is verified')
-    const link = /https:\/\/localhost:8600\/sign-in\S+/.exec(await compose('logs', 'server'))?.[0] ?? 'no sign-in link'
+    expect(await compose('logs', 'server')).not.toContain('sign-in/link')
+    const { url: link } = await holdfast('sign-in')
+    expect(link).toContain('https://localhost:8600/sign-in/link')
     expect(await onHost('curl', '--fail', '--silent', '--insecure', link)).toContain('Sign in')
     expect(await holdfast('apply', '--dry-run')).toMatchObject({
       create: [],

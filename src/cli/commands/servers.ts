@@ -81,10 +81,10 @@ function runUp({ wiring, options, output }: CommandContext, values: OptionValues
       const { address, namespace } = config.temporal
       const sources = Object.keys(config.sources).length
       const schedules = values['schedules'] ? planSchedules(config).length : 0
-      // A service prints no link, because more people can read the journal than the configuration.
-      const link = notifyReady
-        ? undefined
-        : await createSignInLink(config.access, { name: getCurrentUser(), pageUrl: await findPageUrl(config) })
+      // More people can read a journal or a container's log than the configuration.
+      const link = process.stdout.isTTY
+        ? await createSignInLink(config.access, { name: getCurrentUser(), pageUrl: await findPageUrl(config) })
+        : undefined
       output.result({ ...info, signInUrl: link?.url, address, sources, schedules }, [
         `Holdfast ${VERSION} is up with ${plural(sources, 'source')} and ${plural(schedules, 'schedule')}. It reloads ${options.config} when you save it.`,
         `Page:      ${info.pageUrl}`,
