@@ -143,7 +143,7 @@ export const ERRORS = {
   RECEIVER_UNREACHABLE: entry(true, EXIT.unreachable, 'check the address of the channel: holdfast notify --test'),
   MESSAGE_REFUSED: entry(false, EXIT.refused, 'correct the channel in holdfast.yaml, then: holdfast notify --test'),
   TEMPORAL_UNREACHABLE: entry(true, EXIT.unreachable, 'check that Temporal is running and that temporal.address is correct'),
-  UNEXPECTED: entry(true, EXIT.failed, "this looks like a bug: check the run in the Temporal UI and the worker's log, then report it"),
+  UNEXPECTED: entry(true, EXIT.failed, 'this looks like a bug: read the log of holdfast up or of the worker, then report it'),
 } as const satisfies Record<string, ErrorEntry>
 
 /** A public error code, such as `NOT_FOUND`. */
