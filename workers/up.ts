@@ -124,7 +124,9 @@ async function reload(installation: Installation, options: UpOptions): Promise<b
 
 /** Keeps the text of the configuration for the next start, and clears an earlier rejection from the status. Never throws. */
 async function recordAppliedConfig({ temporal }: Installation, { configFile, stateDir, report }: UpOptions, text: string): Promise<void> {
-  await saveLastValid(configFile, stateDir, text).catch((error: unknown) => report(`Cannot keep a copy of ${configFile}: ${messageOf(error)}`))
+  await saveLastValid(configFile, stateDir, text).catch((error: unknown) =>
+    report(`Cannot keep a copy of ${configFile}: ${messageOf(error)}`),
+  )
   await setConfigNotice(temporal, '', report)
 }
 

@@ -307,7 +307,7 @@ function* temporalReasons(observed: Observations, all: readonly string[]): Gener
 
 function* noticeReasons({ notices: { stateLost, configRejected } = {} }: Observations): Generator<ScopedReason> {
   if (stateLost) {
-    const text = "Temporal's state was lost, including any pauses of backups and their retention"
+    const text = 'Temporal lost its state, including any pauses of backups and their retention'
     yield { code: 'stateLost', text, detail: stateLost, command: 'holdfast apply', affects: [] }
   }
   if (configRejected) {

@@ -1,6 +1,13 @@
 /** Connects clients and workers to the Temporal server that runs Holdfast, using Temporal's environment profile. */
 import { existsSync } from 'node:fs'
-import { Client, Connection, type ConnectionOptions, defaultGrpcRetryOptions, isGrpcServiceError, makeGrpcRetryInterceptor } from '@temporalio/client'
+import {
+  Client,
+  Connection,
+  type ConnectionOptions,
+  defaultGrpcRetryOptions,
+  isGrpcServiceError,
+  makeGrpcRetryInterceptor,
+} from '@temporalio/client'
 import { NamespaceNotFoundError } from '@temporalio/common'
 import { type ClientConnectConfig, loadClientConnectConfig } from '@temporalio/envconfig'
 import { errors, type HoldfastError, messageOf } from '../core/errors.ts'
