@@ -1,5 +1,5 @@
 /** Tests `holdfast service` under a real systemd, as a user without root who installed the package into their own prefix. */
-import { mkdir, readFile, rm, writeFile } from 'node:fs/promises'
+import { glob, mkdir, readFile, rm, writeFile } from 'node:fs/promises'
 import { join } from 'node:path'
 import { afterAll, beforeAll, describe, expect, it } from 'vitest'
 import { installHoldfast } from '../../scripts/package/install.ts'
@@ -26,6 +26,8 @@ async function shell(user: string, script: string): Promise<string> {
 const asAna = (script: string) => shell('ana', `cd '${FOLDER}' && ${script}`)
 const showUnit = (property: string, unit = 'holdfast') => shell('root', `systemctl show ${unit} --value --property ${property}`)
 const listPoints = async (): Promise<PointSummary[]> => JSON.parse(await asAna('holdfast --json point list orders')).points
+/** Much cheaper to poll than `listPoints`, which starts Node. */
+const listManifests = () => Array.fromAsync(glob('repository/**/orders/*/manifest.json', { cwd: join(machine.root, FOLDER) }))
 
 describe.skipIf(process.getuid?.() !== 0 || !lookUpProgram('systemd-nspawn'))('holdfast service', { timeout: 600_000 }, () => {
   beforeAll(async () => {
@@ -57,10 +59,11 @@ describe.skipIf(process.getuid?.() !== 0 || !lookUpProgram('systemd-nspawn'))('h
   it('reports a service that fails to start, with its log', async () => {
     const script = `cd '${FOLDER}' && ORDERS_PASSWORD='${PASSWORD}' holdfast service install --port 5432`
     const { exitCode, stderr } = await machine.shell('ana', script)
+    // Uninstall first, so that a failed assertion does not leave a restarting service to the next tests.
+    expect(await asAna('holdfast service uninstall')).toContain('Removed the service holdfast')
     expect(exitCode, stderr).not.toBe(0)
     expect(stderr).toMatch(/failed to start[\s\S]*Cannot listen on 127.0.0.1:5432/)
     expect(await shell('root', 'stat --format "%U %a" /etc/holdfast/environment')).toBe('root 600')
-    expect(await asAna('holdfast service uninstall')).toContain('Removed the service holdfast')
   })
 
   it('takes over from a holdfast up in a terminal, and runs as the owner of the configuration under sudo', async () => {
@@ -80,18 +83,26 @@ describe.skipIf(process.getuid?.() !== 0 || !lookUpProgram('systemd-nspawn'))('h
 
   it('restarts after SIGKILL, and keeps a restored instance running and reachable', async () => {
     const socketDir = /\/[^\s"'=]+\/socket/.exec(await asAna('holdfast --json restore orders'))?.[0]
+    const restarts = Number(await showUnit('NRestarts'))
     await shell('root', `kill -9 ${await showUnit('MainPID')}`)
-    await expect.poll(async () => [await showUnit('NRestarts'), await showUnit('ActiveState')], WAIT).toEqual(['1', 'active'])
+    await expect
+      .poll(async () => [Number(await showUnit('NRestarts')), await showUnit('ActiveState')], WAIT)
+      .toEqual([restarts + 1, 'active'])
     expect(await asAna(`psql --host ${socketDir} --username postgres orders -Atc 'select id from t'`)).toBe('1')
   })
 
-  it('starts after a reboot, and takes a scheduled backup', async () => {
+  it('starts after a reboot, even with an invalid configuration file, and takes a scheduled backup', async () => {
     const file = join(machine.root, FOLDER, 'holdfast.yaml')
-    await writeFile(file, (await readFile(file, 'utf8')).replace('daily 03:30', 'every 1m'))
+    const valid = (await readFile(file, 'utf8')).replace('daily 03:30', 'every 1m')
+    await writeFile(file, valid)
     await expect.poll(() => shell('root', 'journalctl --unit holdfast'), WAIT).toContain('Reloaded')
+    await writeFile(file, 'sources: [')
     await machine.reboot()
     const bootedAt = new Date().toISOString()
     expect(await showUnit('ActiveState')).toBe('active')
+    const before = await listManifests()
+    await expect.poll(listManifests, WAIT).toSatisfy((keys: string[]) => keys.some((key) => !before.includes(key)))
+    await writeFile(file, valid)
     const listNewKinds = async () => (await listPoints()).filter(({ createdAt }) => createdAt > bootedAt).map(({ kind }) => kind)
     await expect.poll(listNewKinds, WAIT).toContain('scheduled')
   })

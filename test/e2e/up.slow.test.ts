@@ -1,16 +1,18 @@
 /** Tests `holdfast up` through one installation's life: first start, reloads, a kill, and the loss of Temporal's state. */
 import { spawn } from 'node:child_process'
 import { once } from 'node:events'
-import { mkdtemp, open, readFile, rename, rm, writeFile } from 'node:fs/promises'
+import { mkdtemp, open, readFile, rename, rm, stat, writeFile } from 'node:fs/promises'
+import { createServer } from 'node:net'
 import { tmpdir } from 'node:os'
 import { join } from 'node:path'
-import { afterAll, beforeAll, describe, expect, it } from 'vitest'
+import { afterAll, beforeAll, describe, expect, it, onTestFinished } from 'vitest'
 import { parse, stringify } from 'yaml'
 import { freePort } from '../../scripts/toolbox/ports.ts'
 import { listMarkedPids } from '../../src/process/find-processes.ts'
 import { isPortOpen, until } from '../../src/process/wait.ts'
+import type { Overview } from '../../src/status/health.ts'
 import { connectClient } from '../../src/temporal/connection.ts'
-import { answer, refusal } from '../support/cli.ts'
+import { answer, inTerminal, refusal } from '../support/cli.ts'
 
 const ENTRY = join(import.meta.dirname, '../../workers/holdfast.ts')
 const WAIT = { timeout: 120_000, interval: 200 }
@@ -44,7 +46,9 @@ const upArgs = () => ['up', '--config', file, '--port', String(ports.page)]
 const pageUrl = () => `http://127.0.0.1:${ports.page}`
 const listSchedules = async () => (await answer<{ unchanged: string[] }>(['apply', '--dry-run', '--config', file])).unchanged
 
-async function startUp(...args: string[]) {
+const listTemporalPids = () => listMarkedPids(join(dir, 'state/temporal.db'))
+
+function spawnUp(...args: string[]) {
   const child = spawn(process.execPath, [ENTRY, ...upArgs(), ...args], { env: { ...process.env, HOLDFAST_LOG_LEVEL: '' } })
   const closed = once(child, 'close')
   let output = ''
@@ -53,13 +57,19 @@ async function startUp(...args: string[]) {
       output += chunk
     })
   const waitFor = (text: string) => expect.poll(() => output, WAIT).toContain(text)
-  await until(() => output.includes('Ctrl-C') || child.exitCode !== null, { timeoutMs: 180_000, label: 'holdfast up to be ready' })
-  expect(child.exitCode, output).toBeNull()
   const stop = (signal: NodeJS.Signals) => {
     child.kill(signal)
     return closed.then(([code]) => code)
   }
-  return { pid: child.pid, output: () => output, waitFor, stop, closed }
+  return { pid: child.pid, output: () => output, waitFor, stop, closed, getExitCode: () => child.exitCode }
+}
+
+async function startUp(...args: string[]) {
+  const started = spawnUp(...args)
+  const { output, getExitCode } = started
+  await until(() => output().includes('Ctrl-C') || getExitCode() !== null, { timeoutMs: 180_000, label: 'holdfast up to be ready' })
+  expect(getExitCode(), output()).toBeNull()
+  return started
 }
 
 beforeAll(async () => {
@@ -67,7 +77,8 @@ beforeAll(async () => {
   file = join(dir, 'holdfast.yaml')
   ports = { temporal: await freePort(), page: await freePort(), ui: await freePort() }
   await answer(['init', '--no-connection', '--config', file])
-  base = { ...parse(await readFile(file, 'utf8')), temporal: { address: `127.0.0.1:${ports.temporal}` } }
+  const withRelativePaths = (await readFile(file, 'utf8')).replaceAll(`${dir}/`, '')
+  base = { ...parse(withRelativePaths), temporal: { address: `127.0.0.1:${ports.temporal}` } }
   await save(createSource('first'))
 })
 afterAll(async () => {
@@ -77,10 +88,33 @@ afterAll(async () => {
 
 describe('holdfast up', { timeout: 400_000 }, () => {
   let cookie: string
-  const listPageSources = async () => {
-    const response = await fetch(`${pageUrl()}/api/v1/status`, { headers: { cookie } })
-    return ((await response.json()) as { sources: { source: string }[] }).sources.map(({ source }) => source)
-  }
+  const readPageStatus = async () => (await (await fetch(`${pageUrl()}/api/v1/status`, { headers: { cookie } })).json()) as Overview
+  const listPageSources = async () => (await readPageStatus()).sources.map(({ source }) => source)
+  const listPageReasons = async () => (await readPageStatus()).reasons.map(({ code }) => code)
+  const readPage = async () => (await fetch(pageUrl(), { headers: { cookie } })).text()
+
+  it('refuses a busy port before it starts Temporal', async () => {
+    const occupant = createServer().listen(ports.page, '127.0.0.1')
+    onTestFinished(() => void occupant.close())
+    expect(await refusal(upArgs())).toMatchObject({ code: 'BUSY', exitCode: 5, object: String(ports.page) })
+    await expect(stat(join(dir, 'state/temporal.log'))).rejects.toThrow('ENOENT')
+  })
+
+  it('exits with 0 and stops Temporal if it receives SIGTERM during start-up', async () => {
+    up = spawnUp()
+    await expect.poll(listTemporalPids, { ...WAIT, interval: 50 }).not.toEqual([])
+    expect(await up.stop('SIGTERM'), up.output()).toBe(0)
+    expect(await listTemporalPids()).toEqual([])
+  })
+
+  it('exits with the cause and stops Temporal if the worker or the web server fails to start', async () => {
+    const missing = join(dir, 'missing')
+    const cause = { message: expect.stringContaining(missing) }
+    const quiet = { HOLDFAST_LOG_LEVEL: 'error' }
+    expect(await refusal(upArgs(), { ...quiet, HOLDFAST_WORKFLOW_BUNDLE: missing })).toMatchObject({ ...cause, exitCode: 1 })
+    expect(await refusal([...upArgs(), '--tls-cert', missing, '--tls-key', missing], quiet)).toMatchObject({ ...cause, exitCode: 2 })
+    expect(await listTemporalPids()).toEqual([])
+  })
 
   it('prints five lines, applies the schedules and verifies a first backup', async () => {
     up = await startUp()
@@ -88,7 +122,7 @@ describe('holdfast up', { timeout: 400_000 }, () => {
     expect(up.output().trim().split('\n')).toEqual([
       expect.stringMatching(/^Holdfast \S+ is up with 1 source and 2 schedules\./),
       `Page:      ${pageUrl()}`,
-      expect.stringContaining(`Sign in:   ${pageUrl()}/sign-in/link?code=`),
+      'Sign in:   holdfast sign-in prints a link',
       expect.stringContaining('open to all users of this machine'),
       expect.stringContaining('holdfast service install'),
       'first: taking and verifying the first backup',
@@ -99,10 +133,11 @@ describe('holdfast up', { timeout: 400_000 }, () => {
     const { config } = await client.workflowService.describeNamespace({ namespace: 'default' }).finally(() => client.connection.close())
     expect(Number(config?.workflowExecutionRetentionTtl?.seconds)).toBe(14 * 86_400)
 
-    const body = new URLSearchParams({ code: /code=(\S+)/.exec(up.output())?.[1] ?? '' })
+    const body = new URL((await answer<{ url: string }>(['sign-in', '--config', file])).url).searchParams
     const signedIn = await fetch(`${pageUrl()}/sign-in/link`, { method: 'POST', body, redirect: 'manual' })
     cookie = signedIn.headers.getSetCookie()[0]?.split(';')[0] ?? ''
     expect(await listPageSources()).toEqual(['first'])
+    await expect.poll(listPageReasons, WAIT).toEqual([])
   })
 
   it('refuses a second instance, and names the first', async () => {
@@ -131,6 +166,7 @@ describe('holdfast up', { timeout: 400_000 }, () => {
   it('reports an invalid file or a changed Temporal address, and keeps the old configuration', async () => {
     await save(createSource('first', { repository: 'missing' }))
     await up.waitFor(`The previous configuration stays in use: ${file} has one problem`)
+    await expect.poll(readPage, WAIT).toContain(`${file} has one problem`)
     await save(createSource('first'), { temporal: { address: '127.0.0.1:1' } })
     await up.waitFor('cannot change while holdfast up runs')
     expect(await listPageSources()).toEqual(['first', 'remote', 'queued'])
@@ -139,9 +175,30 @@ describe('holdfast up', { timeout: 400_000 }, () => {
     expect((await fetch(`${pageUrl()}/sources/first/restore`, { headers: { cookie }, redirect: 'manual' })).status).toBe(200)
   })
 
-  it('leaves no Temporal server after SIGKILL, and continues with its state', async () => {
+  it('leaves no Temporal server after SIGKILL', async () => {
     await up.stop('SIGKILL')
     await expect.poll(() => isPortOpen('127.0.0.1', ports.temporal), WAIT).toBe(false)
+  })
+
+  it('starts with the last valid configuration if the file is invalid, and prints a sign-in link to a terminal', async () => {
+    await writeFile(file, 'sources: [')
+    expect((await stat(join(dir, 'state/last-valid.yaml'))).mode & 0o777).toBe(0o600)
+    expect(await refusal(['up', '--config', join(dir, 'other.yaml')])).toMatchObject({ code: 'CONFIG_INVALID' })
+    const terminal = inTerminal(upArgs())
+    try {
+      await expect.poll(terminal.text, WAIT).toContain(`Sign in:   ${pageUrl()}/sign-in/link?code=`)
+      expect(terminal.text()).toContain(`The previous configuration stays in use: ${file} has`)
+      // The source has its recovery points, so the relative path of the repository has not changed.
+      await expect.poll(listPageReasons, WAIT).toEqual(['configRejected'])
+      await save(createSource('first'))
+      await expect.poll(listPageReasons, WAIT).toEqual([])
+    } finally {
+      terminal.type('\x03')
+    }
+    expect(await terminal.ended, terminal.text()).toBe(0)
+  })
+
+  it('keeps its schedules across a restart, and stops all servers at SIGINT', async () => {
     up = await startUp('--no-schedules', '--ui-port', String(ports.ui))
     expect(await listSchedules()).toEqual(['holdfast/first/scheduled', 'holdfast/keys'])
     expect((await fetch(`http://127.0.0.1:${ports.ui}`)).status).toBe(200)
@@ -181,8 +238,16 @@ describe('holdfast up', { timeout: 400_000 }, () => {
     expect(count).toBe(1)
   })
 
+  it('reports the lost state in the status, also after a restart, until holdfast apply', async () => {
+    const readReasons = async (exitCode: number) => (await answer<Overview>(['status', '--config', file], exitCode)).reasons
+    await answer(['apply', '--dry-run', '--config', file])
+    expect(await readReasons(3)).toMatchObject([{ code: 'stateLost', detail: expect.stringContaining('pauses of schedules') }])
+    await answer(['apply', '--config', file])
+    expect(await readReasons(0)).toEqual([])
+  })
+
   it('exits with an error if Temporal dies', async () => {
-    const [temporalPid] = await listMarkedPids(join(dir, 'state/temporal.db'))
+    const [temporalPid] = await listTemporalPids()
     process.kill(Number(temporalPid), 'SIGKILL')
     expect(await up.closed).toEqual([8, null])
     expect(up.output()).toContain('The Temporal server exited')
