@@ -107,8 +107,8 @@ function sendHeartbeat(activity: Context): void {
 async function withHeartbeats<T>(activity: Context, body: () => Promise<T>): Promise<T> {
   if (progressByActivity.has(activity)) return body()
   reportProgress(activity, { phase: 'starting' })
-  loadCheckpoint(activity)
-  sendHeartbeat(activity)
+  // Each heartbeat is a database write in Temporal, and most activities end before the first interval.
+  if (loadCheckpoint(activity)) sendHeartbeat(activity)
   const timer = setInterval(() => sendHeartbeat(activity), HEARTBEAT_INTERVAL_MS)
   try {
     return await body()

@@ -4,7 +4,7 @@ import { delimiter, join } from 'node:path'
 import { errors } from '../core/errors.ts'
 import { findProgram } from '../process/command.ts'
 import { run } from '../process/run.ts'
-import { queryValue } from './client.ts'
+import { type Client, queryValue } from './client.ts'
 
 /** A configuration whose `binDir`, the directory of the PostgreSQL programs, is known. */
 export type WithPrograms<C> = C & { binDir: string }
@@ -119,15 +119,16 @@ export const parseMajorVersion = (version: string): number => Number.parseInt(ve
 export const parseMinorVersion = (version: string): number => Number(/^\d+\.(\d+)/.exec(version)?.[1] ?? 0)
 
 /** Returns the `server_version` setting, for example `15.18 (Debian …)`. */
-export const readServerVersion = (connection: string): Promise<string> => queryValue(connection, 'show server_version')
+export const readServerVersion = (server: Client | string): Promise<string> => queryValue(server, 'show server_version')
 
 /**
  * Returns `config` with a `binDir` whose pg_dump supports the server.
  *
+ * @param server - An open session, or a connection string.
  * @throws VERSION_UNFIT if no such version is installed.
  */
-export async function resolveDumpPrograms<C extends { binDir?: string }>(config: C, connection: string): Promise<WithPrograms<C>> {
-  return { ...config, binDir: config.binDir ?? (await findBinDir({ version: await readServerVersion(connection), newer: true })) }
+export async function resolveDumpPrograms<C extends { binDir?: string }>(config: C, server: Client | string): Promise<WithPrograms<C>> {
+  return { ...config, binDir: config.binDir ?? (await findBinDir({ version: await readServerVersion(server), newer: true })) }
 }
 
 /** Parses the output of pg_controldata in the C locale, and returns its values by label. */

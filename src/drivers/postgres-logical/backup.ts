@@ -58,7 +58,6 @@ const MAX_SNAPSHOT_ATTEMPTS = 20
  */
 export async function backUpDatabase(job: BackupJob<LogicalSourceConfig>, extend?: BackupExtension): Promise<BackupOutput> {
   const { connection, config, request } = job
-  const { binDir } = await resolveDumpPrograms(config, connection)
   const runName = buildRunName({ name: job.source, connection, config }, request.id)
   const attemptName = (attempt: number) => `holdfast ${runName} ${attempt}`
   const applicationName = attemptName(request.attempt)
@@ -74,7 +73,7 @@ export async function backUpDatabase(job: BackupJob<LogicalSourceConfig>, extend
       try {
         await rm(folder, { recursive: true, force: true })
         await mkdir(folder, { recursive: true, mode: 0o700 })
-        return await backUpSnapshot({ ...job, binDir, applicationName, folder }, extend)
+        return await backUpSnapshot({ ...job, applicationName, folder }, extend)
       } catch (error) {
         // A session that waits for a lock does not notice that its client has exited, so terminate it. Ignore a failure here, because the
         // original error is more useful.
@@ -98,17 +97,18 @@ export async function backUpDatabase(job: BackupJob<LogicalSourceConfig>, extend
  * would wait for pg_dump, and pg_dump stays paused until the session has finished its checks.
  */
 async function backUpSnapshot(
-  backup: BackupJob<LogicalSourceConfig> & Pick<DumpJob, 'binDir' | 'applicationName' | 'folder'>,
+  backup: BackupJob<LogicalSourceConfig> & Pick<DumpJob, 'applicationName' | 'folder'>,
   extend?: BackupExtension,
 ): Promise<BackupOutput> {
   const { connection, config, applicationName } = backup
   const failed = new AbortController()
   const signal = AbortSignal.any([backup.signal, failed.signal])
   const omissions = createOmissions()
-  const info = await withClient(connection, { applicationName }, async (client) => {
+  const { info, binDir } = await withClient(connection, { applicationName }, async (client) => {
+    const { binDir } = await resolveDumpPrograms(config, client)
     const found = await readDatabaseInfo(client)
     await recordUndumpedTables(omissions, client, config, found.replica)
-    return found
+    return { info: found, binDir }
   })
   recordMissingParts(omissions, config, info)
 
@@ -120,7 +120,7 @@ async function backUpSnapshot(
       else warnings.add(warning)
     }
     const reusable = findReusablePieces(backup.request.base, new Date())
-    const job: DumpJob = { ...backup, signal, info, snapshot, reusable, onWarning }
+    const job: DumpJob = { ...backup, signal, binDir, info, snapshot, reusable, onWarning }
     const dumps = startDumps(job)
     const lockAndStoreExtras = async () => {
       const locked = dumps.map((dump) => requireTablesUnchanged(reader, connection, dump))

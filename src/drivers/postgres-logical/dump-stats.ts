@@ -23,7 +23,7 @@ export const measureCommand = (mode: 'pass' | 'cut' | 'only' | 'folder' | 'rows'
 /** Waits until pg_dump has written its table of contents, and so holds all table locks. Returns the OIDs of the dumped tables. */
 export async function waitForToc(file: string, signal: AbortSignal): Promise<number[]> {
   const begun = `${file}.begun`
-  await until(() => pathExists(begun), { timeoutMs: TOC_TIMEOUT_MS, everyMs: 20, label: 'pg_dump to write its table of contents', signal })
+  await until(() => pathExists(begun), { timeoutMs: TOC_TIMEOUT_MS, everyMs: 5, label: 'pg_dump to write its table of contents', signal })
   return JSON.parse(await readFile(begun, 'utf8')) as number[]
 }
 

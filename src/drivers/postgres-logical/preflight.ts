@@ -18,10 +18,10 @@ import { type DatabaseInfo, readDatabaseInfo } from './database-info.ts'
  * @throws VERSION_UNFIT if pg_dump has an older major version than the server.
  */
 export async function preflightDatabase({ config, connection, signal, onProgress }: Job<LogicalSourceConfig>): Promise<PreflightResult> {
-  const { binDir } = await resolveDumpPrograms(config, connection)
   onProgress({ phase: 'preflight' })
-  const dump = await readProgramVersion(join(binDir, 'pg_dump'), signal)
   return withClient(connection, {}, async (client) => {
+    const { binDir } = await resolveDumpPrograms(config, client)
+    const dump = await readProgramVersion(join(binDir, 'pg_dump'), signal)
     await client.query('set lock_timeout = 10000')
     const info = await readDatabaseInfo(client)
     const major = parseMajorVersion(info.version)
