@@ -18,8 +18,8 @@ import { createAgeIdentity } from './source.ts'
 
 /** These commands are short, so they are measured more often than other benchmarks. */
 const SAMPLES_PER_ROUND = 3
-/** A third of the 2.1 s that the command took at first. */
-const TINY_BACKUP_GOAL_SECONDS = 0.7
+/** A third of the first result, which was 2.1 s, or 19 times the baseline of 0.11 s. */
+const TINY_BACKUP_GOAL_FACTOR = 6.3
 const REST_MS = 90_000
 
 export async function benchCost(bench: Bench): Promise<void> {
@@ -85,8 +85,7 @@ async function benchTinyBackup(bench: Bench, { connection, keys }: InstalledPack
     against: 'pg_dump and pg_dumpall through zstd and age into a file',
     limit: `CPU of the command line, the worker and Temporal; ${round(median(seconds['pruned'] ?? []), 2)} s if retention deletes a recovery point`,
   }
-  const row = buildComparisonRow(names, seconds['tiny'] ?? [], seconds['bare'] ?? [], { factor: 0, plusSeconds: TINY_BACKUP_GOAL_SECONDS })
-  bench.add({ ...row, goalText: `${TINY_BACKUP_GOAL_SECONDS} s` })
+  bench.add(buildComparisonRow(names, seconds['tiny'] ?? [], seconds['bare'] ?? [], { factor: TINY_BACKUP_GOAL_FACTOR }))
 }
 
 async function benchMemoryAtRest({ say, signal, add }: Bench, { pid, pageUrl }: Installation): Promise<void> {
