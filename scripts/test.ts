@@ -9,6 +9,7 @@ import { join } from 'node:path'
 import { HoldfastError, messageOf } from '../src/core/errors.ts'
 import { launch, terminate } from '../src/process/launch.ts'
 import { bundleWorkflows } from '../workers/workflow-bundle.ts'
+import { TARBALL_DIR_VARIABLE } from './package/install.ts'
 import { checkSources } from './testing/checks.ts'
 import { openTestFolder, type TestFolder } from './testing/folder.ts'
 import { runMarkerEnv, stopLeftovers } from './testing/leftovers.ts'
@@ -77,13 +78,14 @@ async function runTests(args: readonly string[]): Promise<TestCounts> {
   }
 }
 
-function buildTestEnvironment({ tests, workflows, compiled, templates }: TestFolder): Record<string, string> {
+function buildTestEnvironment({ tests, workflows, compiled, templates, tarballs }: TestFolder): Record<string, string> {
   // The compile cache matters because each CLI command in a test is a new Node process that spends half of its time compiling.
   return {
     TMPDIR: tests,
     HOLDFAST_WORKFLOW_BUNDLE: workflows,
     NODE_COMPILE_CACHE: compiled,
     [TEMPLATES_VARIABLE]: templates,
+    [TARBALL_DIR_VARIABLE]: tarballs,
     ...runMarkerEnv(tests),
   }
 }

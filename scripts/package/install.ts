@@ -1,4 +1,5 @@
 /** Packs and installs Holdfast with the commands of the README, for tests and benchmarks. */
+import { existsSync } from 'node:fs'
 import { mkdir } from 'node:fs/promises'
 import { join } from 'node:path'
 import { VERSION } from '../../src/core/version.ts'
@@ -7,12 +8,17 @@ import { run } from '../../src/process/run.ts'
 
 const ROOT = join(import.meta.dirname, '..', '..')
 
-/** Runs `npm pack`, and returns the path of the tarball, which is in `dir`. */
-export async function packHoldfast(dir: string, signal?: AbortSignal): Promise<string> {
-  await mkdir(dir, { recursive: true })
+/** Names a directory in which the files of one test run share a tarball. */
+export const TARBALL_DIR_VARIABLE = 'HOLDFAST_TARBALL_DIR'
+
+/** Runs `npm pack` unless `dir` has a tarball, and returns the path of the tarball. */
+async function packHoldfast(dir: string, signal?: AbortSignal): Promise<string> {
+  const tarball = join(dir, `holdfast-${VERSION}.tgz`)
   // Every build writes to the same directory of the checkout.
-  await withLock(`pack ${ROOT}`, () => run({ program: 'npm', args: ['pack', '--pack-destination', dir], cwd: ROOT }, { signal }))
-  return join(dir, `holdfast-${VERSION}.tgz`)
+  await withLock(`pack ${ROOT}`, async () => {
+    if (!existsSync(tarball)) await run({ program: 'npm', args: ['pack', '--pack-destination', dir], cwd: ROOT }, { signal })
+  })
+  return tarball
 }
 
 /**
@@ -22,7 +28,8 @@ export async function packHoldfast(dir: string, signal?: AbortSignal): Promise<s
  * @returns The path of the installed `holdfast` command.
  */
 export async function installHoldfast(dir: string, { user, signal }: { user?: string; signal?: AbortSignal } = {}): Promise<string> {
-  const tarball = await packHoldfast(dir, signal)
+  await mkdir(dir, { recursive: true })
+  const tarball = await packHoldfast(process.env[TARBALL_DIR_VARIABLE] ?? dir, signal)
   const args = ['install', '--global', '--prefix', dir, '--ignore-scripts', '--no-audit', '--no-fund', '--prefer-offline', tarball]
   // `npm run` passes the settings of the calling user, such as the cache directory, as environment variables.
   if (user) args.push('--cache', join(dir, 'npm-cache'), '--userconfig', join(dir, 'npmrc'))

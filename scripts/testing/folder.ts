@@ -16,6 +16,8 @@ export interface TestFolder {
   compiled: string
   /** Directory for PostgreSQL data directory templates, which tests copy instead of running initdb. */
   templates: string
+  /** Directory for the npm package, which is packed once for all test files. */
+  tarballs: string
   remove(): Promise<void>
 }
 
@@ -37,15 +39,15 @@ export async function openTestFolder(): Promise<TestFolder> {
   await removeAbandoned(parent)
   // Keep the path short, because it contains Unix sockets, whose paths are limited to 107 bytes.
   const base = join(parent, `hf-${process.pid}`)
-  const [tests, compiled, templates] = [join(base, 't'), join(base, 'compiled'), join(base, 'templates')]
+  const [tests, compiled, templates, tarballs] = [join(base, 't'), join(base, 'compiled'), join(base, 'templates'), join(base, 'tarballs')]
   await mkdir(base)
-  for (const folder of [tests, compiled, templates]) {
+  for (const folder of [tests, compiled, templates, tarballs]) {
     await mkdir(folder)
     // Same mode as /tmp, because servers that run as another user store their data here.
     await chmod(folder, 0o1777)
   }
   const remove = () => rm(base, { recursive: true, force: true, maxRetries: 5 })
-  return { tests, report: join(base, 'report.json'), workflows: join(base, 'workflows.js'), compiled, templates, remove }
+  return { tests, report: join(base, 'report.json'), workflows: join(base, 'workflows.js'), compiled, templates, tarballs, remove }
 }
 
 /** Returns true if `folder` is on tmpfs, has enough space and memory, and supports executable files and extended attributes. */

@@ -1,17 +1,24 @@
 /** Packs Holdfast, installs the tarball into an empty prefix without root, and uses the installed command. */
 import { readFile, rm, symlink, writeFile } from 'node:fs/promises'
+import { createServer } from 'node:http'
 import { delimiter, join } from 'node:path'
-import { afterAll, beforeAll, expect, it, onTestFinished } from 'vitest'
+import { text } from 'node:stream/consumers'
+import { afterAll, beforeAll, describe, expect, it, onTestFinished } from 'vitest'
+import { parseDocument } from 'yaml'
 import { installHoldfast } from '../../scripts/package/install.ts'
+import { createCleanup } from '../../scripts/quickstart/stack.ts'
 import { freePort } from '../../scripts/toolbox/ports.ts'
 import { type Cluster, createAccessibleTempDir, createCluster } from '../../scripts/toolbox/postgres.ts'
 import { VERSION } from '../../src/core/version.ts'
 import { type Command, requireProgram } from '../../src/process/command.ts'
 import { run, startDaemon } from '../../src/process/run.ts'
+import { until } from '../../src/process/wait.ts'
+import { openBrowser } from '../support/browser.ts'
+import { CLIENT_SECRET, startOidcProvider } from '../support/oidc-provider.ts'
+import { type MailServer, startMailServer } from '../support/receivers.ts'
 import { fillShop } from '../support/shop.ts'
 
 const USER = 'nobody'
-const WAIT = { timeout: 240_000, interval: 200 }
 
 let cluster: Cluster
 let dir: string
@@ -23,16 +30,6 @@ function asUser(program: string, args: string[], env: Record<string, string> = {
   const folders = (process.env['PATH'] ?? '').split(delimiter).filter((folder) => !folder.includes('node_modules'))
   const unset = { HOLDFAST_CACHE: '', HOLDFAST_WORKFLOW_BUNDLE: '', NODE_COMPILE_CACHE: '' }
   return { program, args, cwd: dir, user: USER, env: { ...unset, HOME: dir, TMPDIR: dir, PATH: folders.join(delimiter), ...env } }
-}
-
-/** Starts a long-running command until the end of the test, and waits until its output contains `text`. */
-async function start(args: string[], text: string, env?: Record<string, string>): Promise<void> {
-  const logFile = join(dir, `${args[0]}.log`)
-  const daemon = await startDaemon(asUser(holdfast, args, env), { logFile })
-  onTestFinished(() => daemon.stop({ graceMs: 60_000 }))
-  const readLog = () => readFile(logFile, 'utf8')
-  await Promise.race([expect.poll(readLog, WAIT).toContain(text), daemon.exited])
-  expect(await readLog()).toContain(text)
 }
 
 beforeAll(async () => {
@@ -76,26 +73,85 @@ it('compiles the workflows of a Temporal source for the replay check', async () 
   await run({ ...asUser(node, [join(installed, 'dist/replay-program.js')]), stdin })
 })
 
-it('takes a verified backup, serves the page and starts a traced worker, without webpack and swc', { timeout: 600_000 }, async () => {
-  for (const name of ['webpack', '@swc']) await rm(join(installed, 'node_modules', name), { recursive: true })
-  await run(asUser(holdfast, ['init', '--connection', `postgres://postgres@${cluster.address}:${cluster.port}/`]))
-  const config = join(dir, 'holdfast.yaml')
-  await writeFile(config, (await readFile(config, 'utf8')).replace('127.0.0.1:7233', `127.0.0.1:${await freePort()}`))
-  const port = await freePort()
-  await start(['up', '--port', String(port)], 'orders: the first backup is')
+describe('holdfast up, without webpack and swc', () => {
+  const cleanup = createCleanup()
+  const traces: string[] = []
+  let url: string
+  let mailServer: MailServer
 
-  // The second call uses the code cache that the first one wrote.
-  for (const args of [['--verify', 'full'], []]) {
-    const { stdout } = await run(asUser(holdfast, ['backup', 'orders', '--json', ...args]), { accept: [0, 3] })
-    expect(JSON.parse(stdout)).toMatchObject(args.length > 0 ? { verification: { depth: 'full', ok: true } } : { source: 'orders' })
+  /** Starts an OIDC provider and a mail server, and adds them to the configuration that `init` wrote. */
+  async function extendConfig(): Promise<void> {
+    const redirectUrl = `${url}/sign-in/oidc/callback`
+    const provider = await startOidcProvider(redirectUrl, { ana: { groups: ['dba'] } })
+    cleanup.add(async () => provider.stop())
+    mailServer = await startMailServer()
+    cleanup.add(() => mailServer.close())
+    const oidc = { issuer: provider.issuer, clientId: 'holdfast', clientSecret: CLIENT_SECRET, redirectUrl, groups: { dba: 'admin' } }
+    const mail = { type: 'email', server: mailServer.server, tls: false, from: 'holdfast@example.com', to: ['ops@example.com'] }
+    const file = join(dir, 'holdfast.yaml')
+    const config = parseDocument(await readFile(file, 'utf8'))
+    config.setIn(['temporal', 'address'], `127.0.0.1:${await freePort()}`)
+    config.setIn(['access', 'oidc'], oidc)
+    config.set('notifications', { channels: { mail }, allowPrivateAddresses: true })
+    await writeFile(file, config.toString())
   }
 
-  for (const path of ['/', '/sources/orders', '/api/docs/']) {
-    const page = new URL(path, `http://127.0.0.1:${port}`)
-    const assets = [...(await (await fetch(page)).text()).matchAll(/(?:src|href)="([^"]+\.(?:css|js|svg))"/g)]
-    expect(assets.length, path).toBeGreaterThan(1)
-    for (const [, asset = ''] of assets) expect((await fetch(new URL(asset, page))).status, asset).toBe(200)
-  }
+  beforeAll(async () => {
+    for (const name of ['webpack', '@swc']) await rm(join(installed, 'node_modules', name), { recursive: true })
+    const [port, collectorPort] = [await freePort(), await freePort()]
+    url = `http://127.0.0.1:${port}`
+    await run(asUser(holdfast, ['init', '--connection', `postgres://postgres@${cluster.address}:${cluster.port}/`]))
+    await extendConfig()
+    const collector = createServer(async (request, response) => {
+      traces.push(await text(request))
+      response.end()
+    }).listen(collectorPort, '127.0.0.1')
+    cleanup.add(async () => collector.close().closeAllConnections())
 
-  await start(['worker', '--roles', 'control'], 'serving', { OTEL_EXPORTER_OTLP_ENDPOINT: `http://127.0.0.1:${await freePort()}` })
+    const logFile = join(dir, 'up.log')
+    const env = { OTEL_EXPORTER_OTLP_ENDPOINT: `http://127.0.0.1:${collectorPort}` }
+    const daemon = await startDaemon(asUser(holdfast, ['up', '--port', String(port)], env), { logFile })
+    cleanup.add(() => daemon.stop({ graceMs: 60_000 }))
+    const readLog = () => readFile(logFile, 'utf8')
+    const hasFirstBackup = async () => /orders: (the first backup is|cannot)/.test(await readLog())
+    await Promise.race([until(hasFirstBackup, { timeoutMs: 480_000, everyMs: 200, label: 'the first backup' }), daemon.exited])
+    expect(await readLog()).toContain('orders: the first backup is verified')
+  }, 600_000)
+  afterAll(() => cleanup.end())
+
+  it('takes a verified backup, and exports its trace', async () => {
+    // The second call uses the code cache that the first one wrote.
+    for (const args of [['--verify', 'full'], []]) {
+      const { stdout } = await run(asUser(holdfast, ['backup', 'orders', '--json', ...args]), { accept: [0, 3] })
+      expect(JSON.parse(stdout)).toMatchObject(args.length > 0 ? { verification: { depth: 'full', ok: true } } : { source: 'orders' })
+    }
+    for (const span of ['RunWorkflow:backup', 'RunActivity:dump']) await expect.poll(() => traces.join()).toContain(span)
+  })
+
+  it('sends email', async () => {
+    await run(asUser(holdfast, ['notify', '--test']))
+    expect(mailServer.mails.join()).toContain('Holdfast test message')
+  })
+
+  it('serves the sign-in by OIDC, plots, a download and the API documentation', async () => {
+    const browser = await openBrowser()
+    onTestFinished(() => browser.close())
+    const page = await browser.newPage()
+    const failedRequests: string[] = []
+    await page.goto(`${url}/sign-in?next=/sources/orders`)
+    page.on('response', (response) => response.url().startsWith(url) && response.status() >= 400 && failedRequests.push(response.url()))
+    await page.getByRole('link', { name: 'Continue with single sign-on' }).click()
+    await page.getByLabel('Account').fill('ana')
+    await page.getByRole('button', { name: 'Log in' }).click()
+    await page.locator('canvas').first().waitFor()
+
+    await page.goto(`${url}${await page.locator('a[href$="/download"]').first().getAttribute('href')}`)
+    const [download] = await Promise.all([page.waitForEvent('download'), page.getByRole('button', { name: 'Download ZIP file' }).click()])
+    expect(await readFile(await download.path(), 'latin1')).toMatch(/^PK.*RESTORE\.txt/s)
+
+    await page.goto(`${url}/api/docs/`)
+    await page.locator('.opblock').first().waitFor()
+    await page.goto(url)
+    expect(failedRequests).toEqual([])
+  })
 })
