@@ -17,13 +17,20 @@ const ROOT = join(import.meta.dirname, '../..')
 const IMAGE = 'docker.io/library/holdfast'
 const WAIT = { timeout: 240_000, interval: 1_000 }
 
-describe.skipIf(process.getuid?.() !== 0 || !['podman', 'docker-compose'].every(lookUpProgram))('the image', () => {
+describe.skipIf(process.getuid?.() !== 0 || !['podman', 'mmdebstrap', 'docker-compose'].every(lookUpProgram))('the image', () => {
   let dir: string
   let podman: Podman
+
+  /** Removes everything but the base images from Podman's storage, which is in the cache directory and outlives a killed test run. */
+  async function removeImageAndContainers(): Promise<void> {
+    await podman?.run('image', 'rm', '--force', '--ignore', IMAGE)
+    await podman?.run('image', 'prune', '--force', '--external')
+  }
 
   beforeAll(async () => {
     dir = await mkdtemp(join(tmpdir(), 'image-'))
     podman = await openPodman(dir)
+    await removeImageAndContainers()
     const [node = '', , temporal = ''] = (await readFile(join(ROOT, 'Dockerfile'), 'utf8')).match(/docker\.io\/\S+/g) ?? []
     await ensureNodeStandIn(podman, node)
     // The real program is mounted over this file, because copying it into each layer would take long.
@@ -31,12 +38,12 @@ describe.skipIf(process.getuid?.() !== 0 || !['podman', 'docker-compose'].every(
       await mkdir(join(root, 'usr/local/bin'), { recursive: true })
       await writeFile(join(root, 'usr/local/bin/temporal'), '', { mode: 0o755 })
     })
-    await podman.run('build', '--pull-never', '--network=host', '--build-arg', 'POSTGRES_VERSIONS=17', '--tag', IMAGE, ROOT)
+    // Without --layers=false, Podman would archive the result of every step for a cache that is never used.
+    const options = ['--pull-never', '--layers=false', '--network=host', '--build-arg', 'POSTGRES_VERSIONS=17']
+    await podman.run('build', ...options, '--tag', IMAGE, ROOT)
   }, 1_800_000)
   afterAll(async () => {
-    await podman?.run('image', 'rm', '--force', IMAGE)
-    await podman?.run('image', 'prune', '--force')
-    await rm(dir, { recursive: true, force: true })
+    await removeImageAndContainers().finally(() => rm(dir, { recursive: true, force: true }))
   })
 
   it('runs without root, and has the programs that the example configurations need', async () => {
