@@ -1,13 +1,13 @@
 # The Holdfast image: the npm package, and the programs that its sources need. docs/containers.md explains how to use it.
 
-FROM docker.io/library/node:24-trixie-slim AS package
+FROM docker.io/library/node:24.24.0-trixie-slim AS package
 WORKDIR /source
 COPY package.json package-lock.json ./
 RUN npm ci --ignore-scripts --no-audit --no-fund
 COPY . .
 RUN npm pack --pack-destination /tmp
 
-FROM docker.io/library/node:24-trixie-slim
+FROM docker.io/library/node:24.24.0-trixie-slim
 
 # Debian has only PostgreSQL 17. The other versions come from the PostgreSQL project's repository.
 ARG POSTGRES_VERSIONS="14 15 16 17 18"
@@ -28,7 +28,7 @@ RUN groupadd --gid 999 postgres \
 
 COPY --from=docker.io/temporalio/temporal:1.9.1 /usr/local/bin/temporal /usr/local/bin/temporal
 
-# The package's own Node is removed, because the base image has one.
+# The package's own Node is removed, because the base image has the same version.
 RUN --mount=type=bind,from=package,source=/tmp,target=/mnt \
     npm install --global --ignore-scripts --no-audit --no-fund /mnt/holdfast-*.tgz \
  && rm -rf "$(npm root --global)"/holdfast/node_modules/node-linux-* /root/.npm

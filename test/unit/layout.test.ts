@@ -48,6 +48,13 @@ describe('the source tree', () => {
     expect(read('package-lock.json')).not.toContain('"resolved"')
   })
 
+  it('has the same version of Node in the package and in the image', () => {
+    const { optionalDependencies } = JSON.parse(read('package.json')) as { optionalDependencies: Record<string, string> }
+    const inImage = [...read('Dockerfile').matchAll(/^FROM \S+\/node:([\d.]+)/gm)].map(([, version]) => version)
+    expect(new Set(Object.values(optionalDependencies))).toEqual(new Set(inImage))
+    expect(new Set(inImage).size).toBe(1)
+  })
+
   it('starts npm scripts with exec, so that they receive signals', () => {
     const { scripts } = JSON.parse(read('package.json')) as { scripts: Record<string, string> }
     const started = Object.values(scripts).filter((script) => script.includes('bootstrap.mjs'))
