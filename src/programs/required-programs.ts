@@ -81,12 +81,12 @@ export async function aptInstall(packages: readonly string[], { progress, signal
   )
 }
 
-/** Extracts programs from Debian packages into the cache directory. apt verifies the downloads against the system's package lists. */
+/** Extracts programs from Debian packages into the cache directory. apt verifies the downloads against the signed package lists. */
 function unpackDebian(packages: string[], programs: string[], { progress, signal }: InstallOptions): Promise<void> {
   return withStagingDir(async (cwd) => {
-    const download = () => run({ program: 'apt-get', args: ['-q', 'download', ...packages], cwd }, { signal })
-    await withProgressMessages(progress, `downloading ${packages.join(', ')}`, download)
-    for (const file of await readdir(cwd)) await run({ program: 'dpkg-deb', args: ['-x', file, '.'], cwd }, { signal })
+    await withProgressMessages(progress, `downloading ${packages.join(', ')}`, () => downloadDebian(packages, cwd, signal))
+    for (const file of await readdir(cwd))
+      if (file.endsWith('.deb')) await run({ program: 'dpkg-deb', args: ['-x', file, '.'], cwd }, { signal })
     await mkdir(cacheBin(), { recursive: true })
     for (const name of programs) {
       const program = join(cwd, 'usr/bin', name)
@@ -94,5 +94,17 @@ function unpackDebian(packages: string[], programs: string[], { progress, signal
       await run({ program, args: ['--version'] }, { signal })
       await rename(program, join(cacheBin(), name))
     }
+  })
+}
+
+/** Downloads packages to `cwd`. The system's package lists may be missing or outdated, and only root can update them, so a retry uses new lists. */
+async function downloadDebian(packages: string[], cwd: string, signal: AbortSignal | undefined): Promise<void> {
+  const apt = (...args: string[]) => run({ program: 'apt-get', args: ['-q', ...args], cwd }, { signal })
+  await apt('download', ...packages).catch(async () => {
+    await mkdir(join(cwd, 'lists/partial'), { recursive: true })
+    const settings = [`Dir::State::Lists=${cwd}/lists`, `Dir::Cache=${cwd}`, 'Acquire::Languages=none'].flatMap((setting) => ['-o', setting])
+    // The update also fails if an unrelated repository or a hook fails. The download reports the errors that matter.
+    await apt(...settings, 'update').catch(() => undefined)
+    await apt(...settings, 'download', ...packages)
   })
 }

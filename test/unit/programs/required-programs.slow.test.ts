@@ -1,6 +1,6 @@
 /** Tests the installation of age and zstd by a user who is not root, from the system's Debian mirror. */
 import { execFile } from 'node:child_process'
-import { chmod, mkdir, mkdtemp, readdir, rm, symlink } from 'node:fs/promises'
+import { chmod, mkdir, mkdtemp, readdir, rm, symlink, writeFile } from 'node:fs/promises'
 import { tmpdir } from 'node:os'
 import { join } from 'node:path'
 import { promisify } from 'node:util'
@@ -24,15 +24,23 @@ beforeEach(async () => {
 })
 afterEach(() => rm(dir, { recursive: true }))
 
-async function installWith(programs: string[]) {
+async function installWith(programs: string[], variables = {}) {
   for (const program of programs) await symlink(requireProgram({ program }), join(dir, 'path', program))
-  const env = { ...process.env, PATH: join(dir, 'path'), HOLDFAST_CACHE: join(dir, 'cache') }
+  const env = { ...process.env, ...variables, PATH: join(dir, 'path'), HOLDFAST_CACHE: join(dir, 'cache') }
   return (await promisify(execFile)(process.execPath, ['--input-type=module', '-e', INSTALL_AND_RUN], { env, cwd: dir })).stdout
 }
 
 it('unpacks age and zstd without root, and later commands find them without a change to PATH', async () => {
   expect(await installWith(['setpriv', 'apt-get', 'dpkg-deb', 'tar'])).toMatch(/AGE-SECRET-KEY-1.*Zstandard/s)
   expect(await readdir(join(dir, 'cache'))).toEqual(['bin'])
+})
+
+it('downloads its own package lists if the system has none', async () => {
+  await writeFile(join(dir, 'apt.conf'), `Dir::State::Lists "${dir}/path";`)
+  // apt-key, which verifies the lists, is a shell script.
+  const aptKeyPrograms = ['apt-config', 'gpgv', 'cat', 'chmod', 'cp', 'cut', 'find', 'id', 'mktemp', 'readlink', 'rm', 'sed', 'sort', 'touch']
+  const output = await installWith(['setpriv', 'apt-get', 'dpkg-deb', 'tar', ...aptKeyPrograms], { APT_CONFIG: join(dir, 'apt.conf') })
+  expect(output).toMatch(/AGE-SECRET-KEY-1.*Zstandard/s)
 })
 
 it('names the packages to install if apt is missing', async () => {
