@@ -102,7 +102,10 @@ async function downloadDebian(packages: string[], cwd: string, signal: AbortSign
   const apt = (...args: string[]) => run({ program: 'apt-get', args: ['-q', ...args], cwd }, { signal })
   await apt('download', ...packages).catch(async () => {
     await mkdir(join(cwd, 'lists/partial'), { recursive: true })
-    const settings = [`Dir::State::Lists=${cwd}/lists`, `Dir::Cache=${cwd}`, 'Acquire::Languages=none'].flatMap((setting) => ['-o', setting])
+    const settings = [`Dir::State::Lists=${cwd}/lists`, `Dir::Cache=${cwd}`, 'Acquire::Languages=none'].flatMap((setting) => [
+      '-o',
+      setting,
+    ])
     // The update also fails if an unrelated repository or a hook fails. The download reports the errors that matter.
     await apt(...settings, 'update').catch(() => undefined)
     await apt(...settings, 'download', ...packages)

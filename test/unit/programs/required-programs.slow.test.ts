@@ -38,7 +38,22 @@ it('unpacks age and zstd without root, and later commands find them without a ch
 it('downloads its own package lists if the system has none', async () => {
   await writeFile(join(dir, 'apt.conf'), `Dir::State::Lists "${dir}/path";`)
   // apt-key, which verifies the lists, is a shell script.
-  const aptKeyPrograms = ['apt-config', 'gpgv', 'cat', 'chmod', 'cp', 'cut', 'find', 'id', 'mktemp', 'readlink', 'rm', 'sed', 'sort', 'touch']
+  const aptKeyPrograms = [
+    'apt-config',
+    'gpgv',
+    'cat',
+    'chmod',
+    'cp',
+    'cut',
+    'find',
+    'id',
+    'mktemp',
+    'readlink',
+    'rm',
+    'sed',
+    'sort',
+    'touch',
+  ]
   const output = await installWith(['setpriv', 'apt-get', 'dpkg-deb', 'tar', ...aptKeyPrograms], { APT_CONFIG: join(dir, 'apt.conf') })
   expect(output).toMatch(/AGE-SECRET-KEY-1.*Zstandard/s)
 })
