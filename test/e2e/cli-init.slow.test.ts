@@ -107,12 +107,14 @@ describe('holdfast init', () => {
     await answer(['init', '--connection', url('backup', PASSWORD), '--config', config])
     const doctor = (code: number) => answer<{ checks: DoctorCheck[] }>(['doctor', '--only', 'servers', '--config', config], code)
     await cluster.query('create database later')
+    await cluster.query('create database orders_pre_restore_20260115_120000')
     try {
       expect((await doctor(3)).checks.filter(({ ok }) => !ok)).toMatchObject([{ detail: 'no source backs up later' }])
       await writeFile(config, (await readFile(config, 'utf8')).replace(/^( +)driver: postgres-logical/m, '$1ignoreDatabases: [later]\n$&'))
       await doctor(0)
     } finally {
       await cluster.query('drop database later')
+      await cluster.query('drop database orders_pre_restore_20260115_120000')
     }
   })
 

@@ -79,8 +79,10 @@ interface SourceCoverage {
   covered: string[]
 }
 
+/** Leaves out the old databases that restores in place keep, because they need no source. */
 const DATABASES_QUERY = `select system_identifier::text as server, current_database()::text as own,
-  array(select datname::text from pg_database where datallowconn and not datistemplate and datconnlimit <> -2 order by 1) as databases
+  array(select datname::text from pg_database where datallowconn and not datistemplate and datconnlimit <> -2
+    and datname !~ '_pre_restore_[0-9_]+$' order by 1) as databases
   from pg_control_system()`
 
 /**
