@@ -2,7 +2,7 @@
 import type { ItemsAtRisk, Preview } from '../../src/contract/decisions.ts'
 import type { CopyBackInput } from '../../src/contract/inputs.ts'
 import { formatTimeSpan, printable } from '../../src/core/format.ts'
-import { omissionLines } from '../../src/core/omissions.ts'
+import { omittedNames } from '../../src/core/omissions.ts'
 import type { Manifest } from '../../src/core/records.ts'
 import type { LiveTarget, RestoreDiff } from '../../src/drivers/driver.ts'
 import type { DriverRestoreOptions } from '../../src/drivers/job.ts'
@@ -25,14 +25,11 @@ export function describeRestorePreview({ manifest, options, safetyBackup, target
   const choices = Object.entries(options).flatMap(([name, value]) => (value === undefined ? [] : `${name}: ${[value].flat().join(', ')}`))
   // The safety backup contains the source, which is not the destination if `into` is set.
   const isBackedUp = safetyBackup && options.into === undefined
-  const omitted = omissionLines(omissions.map(({ next: _, ...omission }) => omission))
+  const omitted = omissions.map((omission) => `Not in the backup, and so not restored: ${omittedNames(omission)} (${omission.reason}).`)
   const preview = {
     action: `Restore ${id}, taken ${age} ago, over ${target.name}${choices.length > 0 ? ` (${choices.join('; ')})` : ''}`,
     fingerprint: target.fingerprint,
-    notes: [
-      `Confirm only if ${target.condition}.`,
-      ...(omitted.length > 0 ? ['The backup left out the following, so the restore cannot bring it back:', ...omitted] : []),
-    ],
+    notes: [`Confirm only if ${target.condition}.`, ...omitted],
   }
   const protection = isBackedUp
     ? 'A safety backup of the live data is taken first. It does not contain writes that arrive after it.'

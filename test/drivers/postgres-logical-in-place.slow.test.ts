@@ -43,7 +43,11 @@ afterAll(async () => {
   if (repository) await rm(repository.dir, { recursive: true, force: true })
 })
 
-const KEPT = expect.stringMatching(/^the old database is kept with all writes since .* drop database "shop_pre_restore_[\d_]+"$/)
+const KEPT = [
+  expect.stringMatching(/^the old database is kept as shop_pre_restore_[\d_]+ with all writes since /),
+  expect.stringMatching(/^to inspect it: alter database "shop_pre_restore_[\d_]+" allow_connections true$/),
+  expect.stringMatching(/^to delete it: drop database "shop_pre_restore_[\d_]+"$/),
+]
 
 describe('the preflight check of a restore in place', () => {
   it('rejects a missing or wrong fingerprint and prints the correct command', async () => {
@@ -118,7 +122,7 @@ describe('restoring a database in place', () => {
     await cluster.query(`alter database "${keptAs}" allow_connections true`)
     expect(await count(keptAs)).toBe(10)
 
-    expect(await live.commit(manifest, confirm)).toEqual({ database: 'shop', keptAs, notes: [KEPT] })
+    expect(await live.commit(manifest, confirm)).toEqual({ database: 'shop', keptAs, notes: KEPT })
     await live.rollback(manifest)
     expect(await count()).toBe(FEW_ORDERS)
   })
@@ -157,7 +161,7 @@ describe('restoring a database in place', () => {
     await live.stage(point)
     const { keptAs = '', notes } = await live.commit(point, confirm)
     expect(notes).toEqual([
-      KEPT,
+      ...KEPT,
       expect.stringContaining('cdc'),
       expect.stringContaining('alter subscription follows enable'),
       expect.stringMatching(/newer .* not in the backup/),

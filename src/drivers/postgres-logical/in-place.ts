@@ -76,7 +76,12 @@ const identifyDatabase = async (connection: string): Promise<LiveTarget> => ({
 
 /** Throws unless the user has confirmed the replacement of this database. The error describes the effects of the replacement. */
 async function requireConfirmedReplacement(job: CheckJob): Promise<void> {
-  const effects = ['it loses all writes since the backup', ...(await withClient(job.connection, {}, describeReplicationEffects))]
+  const effects = [
+    'it loses all writes since the backup',
+    'its clients are disconnected once',
+    'the old database is kept under another name',
+  ]
+  effects.push(...(await withClient(job.connection, {}, describeReplicationEffects)))
   if (hasCron(job.manifest)) effects.push('pg_cron is not restored, so its jobs stop until you restore them')
   const target = await identifyDatabase(job.connection)
   await job.requireConfirmed({ ...target, condition: `${target.condition} (${effects.join('; ')})` })
@@ -202,7 +207,9 @@ async function commitStagingDatabase(job: ConfirmedJob<LogicalSourceConfig>, oid
   job.onProgress({ phase: 'clean up' })
   const warnings = (await listIncompleteObjects(job.connection)).filter((problem) => !previousProblems.includes(problem))
   const notes = [
-    `the old database is kept with all writes since the backup, and refuses connections. To inspect it: alter database ${quoteIdentifier(keptAs)} allow_connections true; to delete it: drop database ${quoteIdentifier(keptAs)}`,
+    `the old database is kept as ${keptAs} with all writes since the backup, and refuses connections`,
+    `to inspect it: alter database ${quoteIdentifier(keptAs)} allow_connections true`,
+    `to delete it: drop database ${quoteIdentifier(keptAs)}`,
     ...(await dropSlots(server, keptAs, live)),
     ...(await describeStoppedSubscriptions(server, keptAs, live)),
   ]
