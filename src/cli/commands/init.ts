@@ -1,4 +1,5 @@
 /** Implements the commands that initialize an installation: `init`, `repository init` and `repository attach`. */
+import { dirname } from 'node:path'
 import { InvalidArgumentError } from 'commander'
 import { loadConfig } from '../../config/load.ts'
 import { getConfigEntry } from '../../config/lookup.ts'
@@ -65,7 +66,7 @@ async function runInit(context: CommandContext, { keys, connection, restoreConne
       : undefined,
     `Wrote ${installation.config}`,
     `The repository is ${installation.repository}, with the ID ${installation.repositoryId}`,
-    `Wrote ${[installation.identityFile, installation.signingKeyFile, installation.passwordFile, installation.restorePasswordFile].filter(Boolean).join(', ')}, which only you can read`,
+    `Wrote the keys${installation.passwordFile || installation.restorePasswordFile ? ' and passwords' : ''} to ${dirname(installation.identityFile)}, where only you can read them`,
     ...installation.keepSafe,
     ...installation.next,
   ])

@@ -74,7 +74,7 @@ export async function createInstallation(files: InitPaths, server?: DiscoveredSe
     keepSafe: [
       'Keep copies of these on another machine, separate from the backups:',
       `  ${identityFile}: without it nobody can read the backups`,
-      `  the public key ${keyId}=${publicKey}: it verifies the signatures of your backups`,
+      `  ${config}: it names the repository, and has the public key that verifies the backups`,
       `Keep ${signingKeyFile} secret: with it, backups can be forged. If it is lost, make a new one`,
     ],
     next: nextSteps(config, server !== undefined),
