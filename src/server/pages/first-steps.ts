@@ -43,17 +43,19 @@ const STEPS = [
     command: 'holdfast backup --all --verify full',
   },
   { title: 'Keep Holdfast running', text: 'Starts it after every reboot, so that the schedules run.', command: 'holdfast service install' },
-  { title: 'Copy the keys to a safe place', text: 'Without the decryption key, nobody can restore the backups.' },
+  { title: 'Copy the keys to a safe place', text: 'A recovery needs keys/identity.txt and holdfast.yaml. Keep them on another machine.' },
 ]
 
 /**
  * Renders the steps from an empty installation to backups that survive a reboot. Returns an empty string once a source has a scheduled or
- * second recovery point. The page cannot tell whether the last two steps are done.
+ * second recovery point. The page cannot tell whether the keys were copied.
  */
 export function firstSteps({ sources, groups, health }: Overview, newSources: NewSources): string {
   const isYoung = sources.every(({ points, newest = '_manual' }) => points <= 1 && newest.endsWith('_manual'))
-  const current = sources.length + groups.length === 0 ? 0 : newSources.size > 0 ? 1 : 2
-  if (!isYoung || (current === 2 && (health !== 'recoverable' || sources.length === 0))) return ''
+  // Unlike INVOCATION_ID, this does not match a process in a terminal that systemd started.
+  const isService = process.env['SYSTEMD_EXEC_PID'] === String(process.pid)
+  const current = [sources.length + groups.length > 0, newSources.size === 0, isService, false].indexOf(false)
+  if (!isYoung || (current >= 2 && (health !== 'recoverable' || sources.length === 0))) return ''
   const isRunning = [...newSources.values()].some(Boolean)
   const items = STEPS.map(({ title, text, command }, index) => {
     if (index < current) return html`<li class="done"><b>${title}</b><p class="quiet">Done.</p></li>`

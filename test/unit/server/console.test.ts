@@ -1,5 +1,5 @@
 /** Tests the views of the web UI with sample installations, in which stand-ins replace Temporal and the repositories. */
-import { describe, expect, it, onTestFinished } from 'vitest'
+import { describe, expect, it, onTestFinished, vi } from 'vitest'
 import { SAMPLE_INSTALLATIONS, type SampleInstallation } from '../../../scripts/samples/installations.ts'
 import { serveInstallation } from '../../../scripts/samples/serve-installation.ts'
 import type { Role } from '../../../src/contract/queues-and-roles.ts'
@@ -45,6 +45,15 @@ describe('the start page', () => {
     expect(body).toContain(`${headline}</h1>`)
     expect(body).toContain('First steps')
     expect(body).not.toMatch(/class="[^"]*\b(bad|ill|well)"/)
+  })
+
+  it('stops asking for a service once systemd runs this process', async () => {
+    const points = ['blog', 'crm', 'shop'].flatMap((source) => starting.points.map((point) => ({ ...point, source })))
+    const get = await open({ ...unused, points })
+    expect(await get('/')).toContain('holdfast service install')
+    vi.stubEnv('SYSTEMD_EXEC_PID', String(process.pid))
+    onTestFinished(() => void vi.unstubAllEnvs())
+    expect(await get('/')).toMatch(/Keep Holdfast running<\/b><p class="quiet">Done/)
   })
 
   it.each([
