@@ -255,6 +255,10 @@ const SDK_LOG_LEVELS = { TRACE: 'trace', DEBUG: 'debug', INFO: 'info', WARN: 'wa
  */
 export function installRuntime(): void {
   const log = logger('temporal')
-  const sdkLogger = new DefaultLogger('INFO', ({ level, message, meta }) => log[SDK_LOG_LEVELS[level]]({ ...meta }, message))
+  const sdkLogger = new DefaultLogger('INFO', ({ level, message, meta }) => {
+    // The SDK warns about every worker that runs only activities.
+    const isExpected = message.startsWith('No workflows registered')
+    log[isExpected ? 'debug' : SDK_LOG_LEVELS[level]]({ ...meta }, message)
+  })
   Runtime.install({ logger: sdkLogger, shutdownSignals: [] })
 }

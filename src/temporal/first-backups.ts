@@ -57,7 +57,7 @@ async function backUpIfNew(source: string, { client, getConfig, hasRecoveryPoint
     if (settings.windows && !getWindowState(parseWindows(settings.windows), new Date()).open)
       return report(`${source}: its backup window is closed, so its schedule will take the first backup`)
     const input: WorkflowInput<'backup'> = { source, description: 'first backup', verify: 'full' }
-    await client.workflow.start('backup', { taskQueue: CONTROL_QUEUE, workflowId, args: [input] })
+    await client.workflow.start('backup', { taskQueue: CONTROL_QUEUE, workflowId, args: [input], memo: { startedBy: 'holdfast up' } })
   }
   report(`${source}: taking and verifying the first backup`)
   const { verification, sizeBytes, warnings }: BackupResult = await client.workflow.getHandle(workflowId).result()
