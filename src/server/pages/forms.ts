@@ -96,3 +96,7 @@ export const credentialsField = (source: string, { required = false } = {}): str
     required,
     hint: `${required ? 'Like' : 'Optional, like'} \${file:${source}}: the worker's file credentials/${source}, which has a privileged login for this run. Never the password itself.`,
   })
+
+/** Renders {@link credentialsField} collapsed, because most sources have their login for restores in the configuration. */
+export const optionalCredentials = (source: string): string =>
+  html`<details><summary>Use a privileged login</summary><div class="scope-fields">!${credentialsField(source)}</div></details>`

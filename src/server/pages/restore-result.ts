@@ -6,7 +6,7 @@ import { formatConnectCommand } from '../../core/shell.ts'
 import type { RunDescription } from '../../temporal/runs/describe.ts'
 import { describeCopiedObjects, formatStopPosition } from '../../temporal/runs/format.ts'
 import { badge, bulletList, figureList, notice, panel, paragraphs, renderTime } from './components.ts'
-import { credentialsField, type FormContext, inputField, selectField, startForm } from './forms.ts'
+import { type FormContext, inputField, optionalCredentials, selectField, startForm } from './forms.ts'
 import { renderConnectCommand, renderDestinationNote, renderInstanceActions } from './instances.ts'
 import { formatRowCount } from './restore-tables.ts'
 
@@ -67,7 +67,7 @@ function renderCopyBackOffer(report: InstanceReport, input: RunInput, context: F
     choices.push(renderOffer('dependents', 'with', title, renderDependents(report)))
   }
   const hidden = buildCopyBackInput(report, input)
-  const login = html`<details><summary>Use a privileged login</summary><div class="scope-fields">!${credentialsField(report.source)}</div></details>`
+  const login = optionalCredentials(report.source)
   const form = startForm(context, 'copyBack', 'Copy back to the live database', { ...hidden, review: 'true' }, choices.join('') + login)
   const names = tables.map(({ name }) => [name, name] as const)
   const newTableFields =

@@ -14,7 +14,7 @@ import type { WebContext } from '../api.ts'
 import { hasRole, roleToStart } from '../roles.ts'
 import { sourcePagePath } from '../urls.ts'
 import { commandSnippet, emptyState, figureList, linkButton, notice, pageHeading, panel, renderTable, renderTime } from './components.ts'
-import { credentialsField, type FormContext, inputField, startForm } from './forms.ts'
+import { type FormContext, inputField, optionalCredentials, startForm } from './forms.ts'
 import { renderPage, sendHtml } from './layout.ts'
 import { renderKind, verificationBadge } from './recovery-points.ts'
 import { readTableChoices, renderTablePicker, type TableChoices } from './restore-tables.ts'
@@ -183,7 +183,7 @@ function renderForm({ source, selected, isPointInTime, partsHint, tables }: Rest
           'In place',
           'Replaces the live data, after you have confirmed a preview. A safety backup is taken first.',
           false,
-          credentialsField(source),
+          optionalCredentials(source),
         ),
   ]
   const timeHint = `A time before the mistake, in ${getLocalTimeZone()}.`
