@@ -14,6 +14,7 @@ const runFields = { workflowId: text.describe('the ID of the run'), type: text, 
 const runListing = z.object({
   ...runFields,
   subject: text.optional().describe('the source or failover group'),
+  isInPlace: z.boolean().optional().describe('true for a restore that replaces the live data'),
   phase: text.optional(),
   outcome: text.describe('such as running, waiting, success, degraded, failed or cancelled'),
 })

@@ -138,6 +138,7 @@ function toRunListing({ workflowId, type, status, startTime, closeTime, typedSea
     type,
     phase,
     subject,
+    ...(typedSearchAttributes.get(SEARCH_ATTRIBUTES.kind) === 'restore in-place' && { isInPlace: true }),
     startedAt: startTime.toISOString(),
     endedAt: closeTime?.toISOString(),
     outcome: deriveOutcome(status.name, typedSearchAttributes.get(SEARCH_ATTRIBUTES.outcome), phase),

@@ -47,6 +47,7 @@ const reportSchema = z
   .object({
     id: text,
     requestedBy: text,
+    target: text,
     reason: text,
     message: text,
     actions: z.array(z.object({ actor: z.string(), action: z.string(), refused: text })).catch([]),
@@ -58,7 +59,7 @@ function renderRow({ writer, number, record, problem }: AuditEntry): string[] {
   // The content of an invalid record may be forged, so it is not shown.
   if (!record) return [html`<b>Untrusted record</b><small class="quiet">${problem}</small>`, '', '', '', badge('bad', 'Invalid') + position]
   const { at, workflow: type, subject } = record
-  const { id, requestedBy, reason, message, actions } = reportSchema.parse(record.report)
+  const { id, requestedBy, target, reason, message, actions } = reportSchema.parse(record.report)
   const details = [id, reason, message, problem && `Warning: ${problem}`].filter(Boolean).join(' · ')
   const time = new Date(at).toLocaleString('en-GB', { dateStyle: 'medium', timeStyle: 'medium' })
   const requester = requestedBy
@@ -69,7 +70,7 @@ function renderRow({ writer, number, record, problem }: AuditEntry): string[] {
   )
   return [
     // Not a link, because Temporal may have dropped the run, or a later run may have reused its ID.
-    html`<b>${runName({ type, subject })}</b><small class="quiet">${details}</small>`,
+    html`<b>${runName({ type, subject, isInPlace: target === 'in-place' })}</b><small class="quiet">${details}</small>`,
     outcomeBadge(record),
     html`<time datetime="${at}">${time}</time>`,
     html`!${requester}!${decisions}`,

@@ -111,9 +111,9 @@ function renderLocations(locations: OverviewPageData['locations']): string {
   return html`<p>Backups are stored in !${formatList(shown)}.</p>`
 }
 
-function renderWaitingRun({ run: { workflowId, type, subject }, text }: WaitingRun): string {
-  const body = [bulletList(text), linkButton('Review and decide', runPagePath(workflowId), 'primary')]
-  return notice('warn', `${runName({ type, subject })} is waiting for an operator`, body)
+function renderWaitingRun({ run, text }: WaitingRun): string {
+  const body = [bulletList(text), linkButton('Review and decide', runPagePath(run.workflowId), 'primary')]
+  return notice('warn', `${runName(run)} is waiting for an operator`, body)
 }
 
 function renderSources({ overview, filter, cards, rows }: OverviewPageData, newSources: NewSources, context: FormContext): string {

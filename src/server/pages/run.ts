@@ -46,7 +46,8 @@ export function runPage(run: RunDescription, context: FormContext, temporal?: { 
   const now = Date.now()
   const isRunning = endedAt === undefined
   const { phrase, status } = describeState(run)
-  const title = `${runName({ type, subject: (input?.['source'] ?? input?.['group'] ?? input?.['set'])?.toString() })} ${phrase}`
+  const subject = (input?.['source'] ?? input?.['group'] ?? input?.['set'])?.toString()
+  const title = `${runName({ type, subject, isInPlace: input?.['target'] === 'in-place' })} ${phrase}`
   const description = Object.hasOwn(WORKFLOWS, type) ? html`${WORKFLOWS[type as WorkflowType].description}` : undefined
   const decision = isRunning ? renderDecision(run, context) : ''
   const isWorking = isRunning && decision === ''
@@ -163,7 +164,7 @@ const renderTemporalLinks = (ui: string, namespace: string, run: string): string
 
 /** Renders one line of a run's result. A command in the line, as in `connect: psql …`, can be selected with one click. */
 function renderResultLine(line: string): string {
-  const [, before, code] = /^([^:"]+: )?((?:psql|pg_dump|redis-cli|nats|holdfast) .+)$/s.exec(line) ?? []
+  const [, before, code] = /^([^:"]+: )?((?:psql|pg_dump|redis-cli|nats|holdfast|alter database|drop database) .+)$/s.exec(line) ?? []
   return code === undefined ? html`<p>${line}</p>` : html`<p>${before ?? ''}!${commandSnippet(code)}</p>`
 }
 

@@ -103,8 +103,8 @@ export function latestRunsPanel({ runs, at }: Overview, name: string): string {
 }
 
 function runTable(label: string, runs: readonly RunListing[], now: number): string {
-  const rows = runs.map(({ workflowId, type, subject, startedAt, endedAt, outcome }) => [
-    html`<a href="${runPagePath(workflowId)}">${runName({ type, subject })}</a>`,
+  const rows = runs.map(({ workflowId, type, subject, isInPlace, startedAt, endedAt, outcome }) => [
+    html`<a href="${runPagePath(workflowId)}">${runName({ type, subject, isInPlace })}</a>`,
     badge(...OUTCOME_BADGES[outcome]),
     renderTime(startedAt),
     formatTimeSpan(startedAt, endedAt ?? now),

@@ -18,6 +18,8 @@ export interface RunListing {
   phase?: RunPhase
   /** The name of the source or failover group that the run works on. */
   subject?: string
+  /** True for a restore that replaces the live data. */
+  isInPlace?: boolean
   startedAt: string
   endedAt?: string
   outcome: 'running' | 'waiting' | 'success' | 'degraded' | 'failed' | 'cancelled' | 'skipped'

@@ -205,9 +205,9 @@ const DISPLAY_NAMES: Record<string, string> = {
 }
 
 /** Returns the display name of a run, such as `Verification of orders`. `subject` is its source, set or failover group. */
-export function runName({ type, subject }: { type: string; subject?: string | undefined }): string {
+export function runName({ type, subject, isInPlace }: { type: string; subject?: string | undefined; isInPlace?: boolean }): string {
   const words = type.replace(/[A-Z]/g, (letter) => ` ${letter.toLowerCase()}`)
-  const name = DISPLAY_NAMES[type] ?? capitalize(words)
+  const name = isInPlace ? 'In-place restore' : (DISPLAY_NAMES[type] ?? capitalize(words))
   if (subject === undefined) return name
   return name.endsWith(' set') ? `${name} ${subject}` : `${name} of ${subject}`
 }

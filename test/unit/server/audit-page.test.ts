@@ -13,7 +13,7 @@ let page: SamplePage
 beforeEach(async () => {
   store = createMemoryStore()
   for (let number = 1; number <= RECORDS; number++) {
-    const report = { source: 'orders', requestedBy: `<user-${number}>` }
+    const report = { source: 'orders', requestedBy: `<user-${number}>`, target: number === RECORDS ? 'in-place' : 'new-instance' }
     const run = { workflow: 'restore', workflowId: 'restore/orders', runId: `${number}`, outcome: 'success' }
     await catalogOn(store).appendAuditRecord('host', { ...run, at: new Date().toISOString(), report })
   }
@@ -34,6 +34,10 @@ it('pages newest first, and reads only the displayed records and their predecess
   expect(new Set(reads.mock.calls.map(([key]) => key)).size).toBe(first.length + 1)
   const all = [...first, ...listUsers(await get('/audit?page=2')), ...listUsers(await get('/audit?page=3'))]
   expect(all).toEqual(Array.from({ length: RECORDS }, (_, at) => RECORDS - at))
+})
+
+it('distinguishes a restore in place from a restore to a new instance', async () => {
+  expect((await get('/audit')).match(/In-place restore/g)).toHaveLength(1)
 })
 
 it('flags altered and missing records and an unreachable repository, and hides altered content', async () => {

@@ -18,7 +18,7 @@ const decision: PendingDecision = { kind: 'confirmation', requestedBy: 'bot', ex
 
 it('shows a waiting request without an error, and its form names the preview that it shows', () => {
   const page = render({ view: { ...view, decision } })
-  expect(page).toContain('Restore of orders is waiting for a confirmation')
+  expect(page).toContain('In-place restore of orders is waiting for a confirmation')
   expect(page).toContain('<input type="hidden" name="preview" value="3">')
   expect(page).not.toMatch(/class="[^"]*\b(bad|problem)"/)
 })
