@@ -12,10 +12,12 @@ import { parseDurationSeconds } from '../../src/core/format.ts'
 import { formatConnectCommand } from '../../src/core/shell.ts'
 import type { RestoredInstance } from '../../src/drivers/job.ts'
 import { INSTANCE_RECORD_FILE } from '../../src/drivers/kit/scratch-dir.ts'
-import { countRowChanges } from '../../src/postgres/instance-use.ts'
+import { checkUnchanged } from '../../src/postgres/instance-use.ts'
 import { processesIn } from '../../src/process/find-processes.ts'
 import { writeDurably } from '../../src/repository/stores/durable-files.ts'
 import { ifMissing } from '../../src/repository/stores/missing-files.ts'
+import { toSuperuserConnection } from '../../src/table-restore/sessions.ts'
+import type { AttemptContext } from '../runtime/heartbeat-context.ts'
 import { getSourceConfig, type Services } from '../runtime/services.ts'
 import { INSTANCE_NAME } from './instance-dirs.ts'
 
@@ -24,32 +26,42 @@ export interface InstanceRecord extends Omit<ListedInstance, 'state'> {
   dir: string
   /** The names of the processes that ran in `dir` after the restore. Empty if the instance has no server. */
   serverNames: string[]
-  /** For PostgreSQL: the connection string, and the server's count of changed rows after the restore. */
-  postgres?: { connection: string; rowChanges: string }
+  /** For PostgreSQL: a superuser's connection string, and the last result of `checkUnchanged`. */
+  postgres?: { connection: string; nextTransaction?: string }
+  /** The ID of the run that is restoring the instance. Absent once the restore has finished. */
+  unfinishedRunId?: string
 }
 
 type InstanceOrigin = Pick<InstanceRecord, 'source' | 'host' | 'recoveryPoint' | 'recoveredTo' | 'owner' | 'destination'>
 
-/** Records a newly restored instance, and returns the time at which it expires, or undefined if the source's instances never expire. */
+/**
+ * Records a newly restored instance, and returns the time at which it expires, if any. By default, an instance expires only if Holdfast can
+ * detect changes to it: it is a PostgreSQL server, or consists only of files.
+ */
 export async function recordInstance(services: Services, target: RestoredInstance, origin: InstanceOrigin): Promise<string | undefined> {
-  const { dir, connection } = target
+  const { dir } = target
+  const connect = formatConnectCommand(target)
   const config = getSourceConfig(services.config, origin.source)
-  const { instanceExpiry = DEFAULT_INSTANCE_EXPIRY } = config
-  const now = Date.now()
-  const expiresAt = instanceExpiry === 'never' ? undefined : new Date(now + parseDurationSeconds(instanceExpiry) * 1000).toISOString()
-  await writeInstanceRecord({
-    ...origin,
-    instance: basename(dir),
-    dir,
-    connect: formatConnectCommand(target),
-    createdAt: new Date(now).toISOString(),
-    expiresAt,
-    keptBecause: expiresAt ? undefined : 'instanceExpiry is never',
-    serverNames: [...new Set((await processesIn(dir)).map(({ name }) => name))],
-    postgres: isPostgres(config) ? { connection, rowChanges: await countRowChanges(connection) } : undefined,
-  })
-  return expiresAt
+  const serverNames = [...new Set((await processesIn(dir)).map(({ name }) => name))]
+  const connection = isPostgres(config) ? await toSuperuserConnection(target.connection) : undefined
+  const postgres = connection === undefined ? undefined : { connection, nextTransaction: await checkUnchanged(connection) }
+  const isObservable = postgres !== undefined || (serverNames.length === 0 && !target.hasExternalData)
+  const expiry = config.instanceExpiry ?? (isObservable ? DEFAULT_INSTANCE_EXPIRY : 'never')
+  const reason = config.instanceExpiry ? 'instanceExpiry is never' : 'Holdfast cannot detect changes to it'
+  const lifetime = expiry === 'never' ? { keptBecause: reason } : { expiresAt: addToNow(expiry) }
+  const createdAt = new Date().toISOString()
+  await writeInstanceRecord({ ...origin, ...lifetime, instance: basename(dir), dir, connect, createdAt, serverNames, postgres })
+  return lifetime.expiresAt
 }
+
+/** Records that a restore into `dir` has begun, so that the directory expires if neither the attempt nor its run can remove it. */
+export function recordUnfinishedInstance({ host, runId }: AttemptContext, source: string, recoveryPoint: string, dir: string) {
+  const times = { createdAt: new Date().toISOString(), expiresAt: addToNow(DEFAULT_INSTANCE_EXPIRY) }
+  const origin = { source, host, recoveryPoint, unfinishedRunId: runId }
+  return writeInstanceRecord({ ...origin, ...times, instance: basename(dir), dir, connect: '', serverNames: [] })
+}
+
+const addToNow = (duration: string): string => new Date(Date.now() + parseDurationSeconds(duration) * 1000).toISOString()
 
 /** Replaces the record of an instance atomically. */
 export const writeInstanceRecord = ({ dir, ...record }: InstanceRecord): Promise<void> =>

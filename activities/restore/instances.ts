@@ -6,10 +6,10 @@ import { SEARCH_ATTRIBUTES } from '../../src/contract/search-attributes.ts'
 import { errors, messageOf } from '../../src/core/errors.ts'
 import { INSTANCE_RECORD_FILE, shortPath } from '../../src/drivers/kit/scratch-dir.ts'
 import { logger } from '../../src/observability/logger.ts'
-import { countRowChanges, wasStartedManually } from '../../src/postgres/instance-use.ts'
+import { checkUnchanged, hasClients, listCommitDirs, wasStartedManually } from '../../src/postgres/instance-use.ts'
 import { isFolderOpen, processesIn } from '../../src/process/find-processes.ts'
 import { run } from '../../src/process/run.ts'
-import { createSemaphore } from '../../src/repository/stream/semaphore.ts'
+import { withFolderLock } from '../../src/process/state-lock.ts'
 import { getActivityHost } from '../runtime/heartbeat-context.ts'
 import type { Services } from '../runtime/services.ts'
 import { instanceDir } from './instance-dirs.ts'
@@ -17,15 +17,17 @@ import { type InstanceRecord, listInstanceRecords, readInstanceRecord, writeInst
 
 const log = logger('instances')
 
-/** Serializes the decision to remove an instance with the requests to keep or use one. */
-const expiryLock = createSemaphore(1)
+/** Runs `use` with the current record in `dir`. Serializes the removal of an instance with the requests to keep or use it, across workers. */
+const withLockedRecord = (dir: string, use: (record: InstanceRecord | undefined) => Promise<void>): Promise<void> =>
+  withFolderLock(dir, async () => use(await readInstanceRecord(dir)))
 
 /** Creates the activities that list and keep restored instances. */
 export function createInstanceActivities(services: Services) {
   return {
     /** Lists the instances that were restored through this task queue, with their current state. */
     async listHostInstances(_: object): Promise<ListedInstance[]> {
-      return Array.fromAsync(await listInstanceRecords(services, [getActivityHost()]), async (record) => {
+      const finished = (await listInstanceRecords(services, [getActivityHost()])).filter(({ unfinishedRunId }) => !unfinishedRunId)
+      return Array.fromAsync(finished, async (record) => {
         const { dir, serverNames, postgres, ...listed } = record
         return { ...listed, state: await inspectState(record) }
       })
@@ -33,9 +35,8 @@ export function createInstanceActivities(services: Services) {
 
     /** Stops an instance from expiring. */
     keepInstance: ({ source, instance, keptBecause }: { source: string; instance: string; keptBecause: string }) =>
-      expiryLock.run(async () => {
-        const record = await readInstanceRecord(instanceDir(services, source, instance))
-        if (record?.source !== source)
+      withLockedRecord(instanceDir(services, source, instance), async (record) => {
+        if (record?.source !== source || record.unfinishedRunId)
           throw errors.notFound(`${instance} is not a restored instance of ${source}`, { object: instance, next: 'holdfast instance list' })
         await writeInstanceRecord({ ...record, expiresAt: undefined, keptBecause })
       }),
@@ -47,8 +48,7 @@ export type InstanceActivities = ReturnType<typeof createInstanceActivities>
 
 /** Throws NOT_READY if the server of the instance in `dir` is gone. Waits for a removal that has already begun. */
 export function requireNotStopped(dir: string): Promise<void> {
-  return expiryLock.run(async () => {
-    const record = await readInstanceRecord(dir)
+  return withLockedRecord(dir, async (record) => {
     if (!record || (await inspectState(record)) !== 'stopped') return
     throw errors.notReady(`The server of ${record.instance} has stopped, for example in a reboot`, {
       object: record.instance,
@@ -58,11 +58,12 @@ export function requireNotStopped(dir: string): Promise<void> {
   })
 }
 
-async function inspectState({ dir, serverNames }: InstanceRecord): Promise<ListedInstance['state']> {
+async function inspectState({ dir, serverNames, postgres }: InstanceRecord): Promise<ListedInstance['state']> {
   if (serverNames.length === 0) return 'stored'
   try {
     if (!(await processesIn(dir)).some(({ name }) => serverNames.includes(name))) return 'stopped'
-    return (await hasSocketClients(dir)) ? 'in use' : 'running'
+    const isInUse = postgres ? hasClients(postgres.connection).catch(() => hasSocketClients(dir)) : hasSocketClients(dir)
+    return (await isInUse) ? 'in use' : 'running'
   } catch {
     return 'unknown'
   }
@@ -102,29 +103,25 @@ export function startInstanceExpiry(getScope: () => { services: Services; hosts:
 
 /** Removes the instances that have expired at `now` (epoch milliseconds) and are not in use. A failed removal is logged. */
 export async function expireInstances(services: Services, hosts: readonly (string | undefined)[], now = Date.now()): Promise<void> {
-  for (const { dir, source, instance } of await listInstanceRecords(services, hosts))
-    await expiryLock
-      .run(() => expireInstance(services, dir, now))
-      .catch((error: unknown) => log.warn({ source, instance, error: messageOf(error) }, 'cannot check or remove a restored instance'))
+  for (const { dir, source, instance, expiresAt } of await listInstanceRecords(services, hosts))
+    if (expiresAt !== undefined)
+      await withLockedRecord(dir, (record) => expireInstance(services, record, now)).catch((error: unknown) =>
+        log.warn({ source, instance, error: messageOf(error) }, 'cannot check or remove a restored instance'),
+      )
 }
 
-async function expireInstance(services: Services, dir: string, now: number): Promise<void> {
-  // Read again under the lock, because the instance may have been kept meanwhile.
-  const record = await readInstanceRecord(dir)
+async function expireInstance(services: Services, record: InstanceRecord | undefined, now: number): Promise<void> {
   if (record?.expiresAt === undefined) return
-  const { source, instance, host } = record
-  const state = await inspectState(record)
+  const { dir, source, instance, host, postgres, unfinishedRunId } = record
   const isDue = now >= Date.parse(record.expiresAt)
-  // PostgreSQL is checked before it is due too, because a reboot erases the server's statistics.
-  const keptBecause = (await findOwnData(record, state)) ?? (isDue ? await findChangedFiles(record) : undefined)
-  if (keptBecause) {
-    await writeInstanceRecord({ ...record, expiresAt: undefined, keptBecause })
-    return log.warn({ source, instance }, `the restored instance no longer expires, because ${keptBecause}`)
-  }
-  if (!isDue || state === 'in use' || state === 'unknown' || (await hasOpenCopyBack(services, source))) return
+  // PostgreSQL is checked before it is due too, because the files of a stopped server are compared with the time of the last check.
+  if (!isDue && !postgres) return
+  // Nobody can have used an unfinished instance.
+  if (!unfinishedRunId && (await keepIfChanged(record))) return
+  if (!isDue || (await hasOpenRun(services, record))) return
   const driver = await services.repositoryDriver(source, host)
-  // Checked last, because a client may have connected during the queries above.
-  if (!(await isIdle(record))) return
+  // A client may have connected or written during the requests above.
+  if (!unfinishedRunId && (!(await isIdle(record)) || (await keepIfChanged(record)))) return
   await driver.destroy({ dir })
   log.info({ source, instance }, 'removed an expired restored instance')
 }
@@ -135,27 +132,43 @@ async function isIdle(record: InstanceRecord): Promise<boolean> {
   return state === 'stored' || state === 'stopped' ? !(await isFolderOpen(record.dir)) : state === 'running'
 }
 
-/** Returns a reason to keep an instance without a server if one of its files has changed since its record was written. */
-async function findChangedFiles({ dir, serverNames }: InstanceRecord): Promise<string | undefined> {
-  if (serverNames.length > 0) return undefined
-  const isNewer = ['-type', 'f', '!', '-name', INSTANCE_RECORD_FILE, '-cnewer', join(dir, INSTANCE_RECORD_FILE)]
-  const { stdout } = await run({ program: 'find', args: [dir, ...isNewer, '-print', '-quit'] })
-  return stdout.length > 0 ? 'its files were changed after the restore' : undefined
+/** Stops the instance from expiring if it may hold data that no backup has. Returns true in that case. */
+async function keepIfChanged(record: InstanceRecord): Promise<boolean> {
+  const keptBecause = await findOwnData(record)
+  if (!keptBecause) return false
+  const { source, instance } = record
+  await writeInstanceRecord({ ...record, expiresAt: undefined, keptBecause })
+  log.warn({ source, instance }, `the restored instance no longer expires, because ${keptBecause}`)
+  return true
 }
 
-/** Returns the reason why a PostgreSQL instance may hold data that no backup has, if there is one. */
-async function findOwnData({ dir, postgres }: InstanceRecord, state: ListedInstance['state']): Promise<string | undefined> {
-  if (!postgres) return undefined
+async function findOwnData(record: InstanceRecord): Promise<string | undefined> {
+  const { dir, serverNames, postgres } = record
+  if (!postgres)
+    return serverNames.length === 0 && (await hasNewerFile(dir, [dir])) ? 'its files were changed after the restore' : undefined
   if (await wasStartedManually(dir)) return 'it was started outside Holdfast'
-  if (state === 'stopped' || (await countRowChanges(postgres.connection)) === postgres.rowChanges) return undefined
-  return 'its rows were changed after the restore'
+  if ((await inspectState(record)) === 'stopped')
+    return (await hasNewerFile(dir, await listCommitDirs(dir))) ? 'it may have been changed before its server stopped' : undefined
+  const nextTransaction = await checkUnchanged(postgres.connection, postgres.nextTransaction)
+  if (nextTransaction === undefined) return 'it was changed after the restore'
+  // Always written, because the time of the file is the time of the last check.
+  await writeInstanceRecord({ ...record, postgres: { ...postgres, nextTransaction } })
 }
 
-/** Returns true if a copy-back to the source is running, even if it only waits for a confirmation, a lock or a retry. */
-function hasOpenCopyBack({ client }: Services, source: string): Promise<boolean> {
+/** Returns true if a file below one of `folders` has changed since the record in `dir` was written. */
+async function hasNewerFile(dir: string, folders: readonly string[]): Promise<boolean> {
+  if (folders.length === 0) return false
+  const isNewer = ['-type', 'f', '!', '-name', INSTANCE_RECORD_FILE, '-cnewer', join(dir, INSTANCE_RECORD_FILE)]
+  const { stdout } = await run({ program: 'find', args: ['-H', ...folders, ...isNewer, '-print', '-quit'] })
+  return stdout.length > 0
+}
+
+/** Returns true if the instance's unfinished restore or a copy-back to its source is running, even if that run only waits. */
+function hasOpenRun({ client }: Services, { source, unfinishedRunId }: InstanceRecord): Promise<boolean> {
+  const filter = unfinishedRunId ? `RunId = '${unfinishedRunId}'` : `WorkflowType = 'copyBack'`
   return client.connection.withDeadline(Date.now() + 10_000, async () => {
-    for await (const copyBack of client.workflow.list({ query: `WorkflowType = 'copyBack' AND ExecutionStatus = 'Running'` }))
-      if ((copyBack.typedSearchAttributes.get(SEARCH_ATTRIBUTES.source) ?? source) === source) return true
+    for await (const { typedSearchAttributes } of client.workflow.list({ query: `${filter} AND ExecutionStatus = 'Running'` }))
+      if (unfinishedRunId || (typedSearchAttributes.get(SEARCH_ATTRIBUTES.source) ?? source) === source) return true
     return false
   })
 }

@@ -11,7 +11,7 @@ import { type AttemptContext, withContext } from '../runtime/heartbeat-context.t
 import { prepareCopyBack } from './copy-back.ts'
 import { type PointOrigin, type RepositoryListing, searchRepositories } from '../../src/repository/select-readable-replica.ts'
 import { instanceDir, listInstanceDirs, withAttemptInstance } from './instance-dirs.ts'
-import { recordInstance } from './instance-records.ts'
+import { recordInstance, recordUnfinishedInstance } from './instance-records.ts'
 import { listSourceHosts } from '../backup/source-host.ts'
 import { markPointIfDamaged } from './mark-damaged-point.ts'
 import { openRecoveryPoint, type RepositoryDriver, type Services } from '../runtime/services.ts'
@@ -62,7 +62,8 @@ async function recoverToPoint(services: Services, context: AttemptContext, input
   const driver = await services.repositoryDriver(source, host)
   const requested = { dir: instanceDir(services, source, input.instance), instance: input.instance }
   return withAttemptInstance(context, driver, requested, async ({ dir, instance }) => {
-    const request = { dir, to: { timeline: base.timeline, ...target }, promote: input.into === 'new-instance' }
+    const onCreated = () => recordUnfinishedInstance(context, source, base.id, dir)
+    const request = { dir, onCreated, to: { timeline: base.timeline, ...target }, promote: input.into === 'new-instance' }
     const restored = await driver.restore(context, manifest, artifacts, request).catch(async (error: unknown) => {
       throw await markPointIfDamaged(services, context, error, { manifest, repository, kind: 'point-in-time' })
     })

@@ -11,7 +11,7 @@ import { getActivityHost, type AttemptContext, withContext } from '../runtime/he
 import { listRelatedTables, prepareCopyBack } from './copy-back.ts'
 import { describeRestorePreview, listItemsAtRisk } from './describe-preview.ts'
 import { instanceDir, withAttemptInstance } from './instance-dirs.ts'
-import { recordInstance } from './instance-records.ts'
+import { recordInstance, recordUnfinishedInstance } from './instance-records.ts'
 import { markPointIfDamaged } from './mark-damaged-point.ts'
 import { trySwitchWal } from './point-in-time.ts'
 import { getSourceConfig, openRecoveryPoint, type RecoveryPointRef, type Services } from '../runtime/services.ts'
@@ -163,7 +163,8 @@ async function restoreToNewInstance(
   const { tables } = options
   const relatedTables = tables && step.relatedTables !== false ? await listRelatedTables(services, manifest, tables, signal) : []
   return withAttemptInstance(context, driver, { dir: baseDir, instance: step.instance }, async ({ dir, instance }) => {
-    const request = { dir, promote: true, options: tables ? { ...options, tables: [...tables, ...relatedTables] } : options }
+    const onCreated = () => recordUnfinishedInstance(context, source, id, dir)
+    const request = { dir, onCreated, promote: true, options: tables ? { ...options, tables: [...tables, ...relatedTables] } : options }
     const {
       target,
       bytes,

@@ -5,7 +5,7 @@ import type { VerificationResult } from '../../src/contract/results.ts'
 import { hasErrorCode, HoldfastError } from '../../src/core/errors.ts'
 import type { VerificationCheck, VerificationDepth } from '../../src/core/records.ts'
 import { readAndDiscardArtifact } from '../../src/repository/stream/artifact-source.ts'
-import { recordInstance } from '../restore/instance-records.ts'
+import { recordInstance, recordUnfinishedInstance } from '../restore/instance-records.ts'
 import { createRetrievalActivities } from '../restore/retrieve-archived.ts'
 import { createPointSelectionActivities } from '../restore/resolve-point.ts'
 import { type AttemptContext, withContext } from '../runtime/heartbeat-context.ts'
@@ -87,7 +87,8 @@ async function restoreAndCompare(job: VerificationJob, depth: 'restore' | 'full'
   await mkdir(dir, { recursive: true, mode: 0o755 })
   let isKept = false
   try {
-    const restored = await driver.restore(context, manifest, artifacts, { dir }).catch(toFailedRestoreCheck)
+    const onCreated = () => recordUnfinishedInstance(context, job.source, job.id, dir)
+    const restored = await driver.restore(context, manifest, artifacts, { dir, onCreated }).catch(toFailedRestoreCheck)
     if ('checks' in restored) return restored
     const { target, warnings: notes } = restored
     const checks = await driver.verify(context, manifest, target, { depth, checks: source.verify.checks.map(withDefaultName) })

@@ -200,6 +200,8 @@ export interface RestoredInstance {
   database: string
   /** A shell command with which the operator can inspect the instance. Defaults to `psql` with the instance's connection string. */
   connect?: string
+  /** True if restored data may be outside `dir` and is removed with the instance. Such an instance does not expire by default. */
+  hasExternalData?: boolean
 }
 
 /** The result of a restore to a new instance. */

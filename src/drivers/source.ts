@@ -38,6 +38,8 @@ export interface NewInstanceRequest {
   options?: DriverRestoreOptions
   to?: ReplayStopTarget
   promote?: boolean
+  /** Called after the empty directory was created, before the driver runs. */
+  onCreated?(): Promise<void>
 }
 
 /** Binds a driver to a source. No connection is opened until a method of the result is called. */
@@ -72,6 +74,7 @@ export function openSource<C extends { driver: string }>(driver: Driver<C>, sour
       if (to && !to.latest && !driver.pointInTime) throw noReplayError(manifest)
       await destroy({ dir })
       await createMarkedDir(dir)
+      await request.onCreated?.()
       const restore = { manifest, artifacts: withSpaceCheck(artifacts), dir, options, stopAt: to, promote }
       return runJob(context, (job) => driver.restore({ ...job, ...restore })).catch(async (error: unknown) => {
         await destroy({ dir }).catch((cleanupError: unknown) => {

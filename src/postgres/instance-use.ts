@@ -1,16 +1,55 @@
 /** Detects that a restored PostgreSQL instance has become more than a copy of a backup, and so must not be deleted automatically. */
-import { readFile } from 'node:fs/promises'
+import { readdir, readFile } from 'node:fs/promises'
 import { join } from 'node:path'
+import { ifMissing } from '../repository/stores/missing-files.ts'
 import { queryValue, withClient } from './client.ts'
 
-/** Ignores the catalogs and temporary tables of the restored database, because a copy-back writes to them. */
-const ROW_CHANGES_SQL = `select concat_ws(' ',
-  (select sum(n_tup_ins + n_tup_upd + n_tup_del) from pg_stat_user_tables where schemaname !~ '^pg_temp'),
-  (select sum(tup_inserted + tup_updated + tup_deleted) from pg_stat_database where datname <> current_database()))`
+/** True if the transaction `$1` or a later one has committed. The status of a very old transaction is null. */
+const HAS_COMMITS_SQL = `select exists (select from (select generate_series($1::int8, txid_snapshot_xmax(txid_current_snapshot()) - 1) as id) used
+  where coalesce(txid_status(id), 'committed') = 'committed')`
 
-/** Returns an opaque count that changes if a client inserts, updates or deletes rows in any database of the server. */
-export const countRowChanges = (connection: string): Promise<string> =>
-  withClient(connection, { signal: AbortSignal.timeout(30_000) }, (client) => queryValue(client, ROW_CHANGES_SQL))
+/** Skips finished transactions. At the first check, `$1` is null, and prepared transactions from the backup are skipped too. */
+const NEXT_TO_CHECK_SQL = `select greatest(txid_snapshot_xmin(now), coalesce($1::int8, txid_snapshot_xmax(now))) from txid_current_snapshot() now`
+
+const applicationName = 'holdfast-expiry'
+
+/**
+ * Checks that no transaction has committed a change. Every change has a transaction ID, including DDL, `setval` and large objects. Reads
+ * have none, autovacuum is off, and a copy-back never commits in the instance.
+ *
+ * @param connection - A superuser's connection string.
+ * @param since - The result of the previous call. Undefined for the first call.
+ * @returns The first transaction ID for the next call to check, or undefined if the instance was changed.
+ */
+export const checkUnchanged = (connection: string, since?: string): Promise<string | undefined> =>
+  withClient(connection, { applicationName, signal: AbortSignal.timeout(60_000) }, async (client) => {
+    const next = await queryValue(client, NEXT_TO_CHECK_SQL, since ?? null)
+    // Flushes the status of finished transactions, so that a shutdown does not change the files of `listCommitDirs`.
+    if (next !== since) await client.query('checkpoint')
+    return (await queryValue<boolean>(client, HAS_COMMITS_SQL, since ?? next)) ? undefined : next
+  })
+
+/**
+ * Returns the directories of a stopped instance in which a commit after {@link checkUnchanged} has changed a file. After a crash, the
+ * commit may be only in the WAL. The WAL is ignored after a clean shutdown, which always writes to it.
+ */
+export async function listCommitDirs(dir: string): Promise<string[]> {
+  const dataDir = join(dir, 'data')
+  // Files are missing after an interrupted removal.
+  const control = await readFile(join(dataDir, 'global', 'pg_control')).catch(ifMissing(undefined))
+  if (!control) return []
+  // `ControlFileData.state` in PostgreSQL's pg_control.h: 1 is "shut down", and 2 is "shut down in recovery".
+  const names = [1, 2].includes(control.readInt32LE(16)) ? ['pg_xact'] : ['pg_xact', 'pg_wal']
+  return (await readdir(dataDir)).filter((name) => names.includes(name)).map((name) => join(dataDir, name))
+}
+
+const HAS_CLIENTS_SQL = `select exists (select from pg_stat_activity where backend_type = 'client backend' and application_name !~ $1)`
+
+/** Returns true if the server has a client. Unlike the kernel's list of sockets, this includes clients in other network namespaces. */
+export const hasClients = (connection: string): Promise<boolean> =>
+  withClient(connection, { applicationName, signal: AbortSignal.timeout(5_000) }, (client) =>
+    queryValue<boolean>(client, HAS_CLIENTS_SQL, `^${applicationName}`),
+  )
 
 /** Returns true if the server in the scratch directory `dir` was last started without Holdfast's isolation settings. */
 export async function wasStartedManually(dir: string): Promise<boolean> {

@@ -103,7 +103,8 @@ async function hasArgumentIn(root: string, pid: number): Promise<boolean> {
 export async function isFolderOpen(folder: string): Promise<boolean> {
   if ((await processesIn(folder)).length > 0) return true
   const root = await realpath(folder)
-  const isInside = (path: unknown) => typeof path === 'string' && `${path}/`.startsWith(`${root}/`)
+  // Excludes the folder itself, which its lock keeps open.
+  const isInside = (path: unknown) => typeof path === 'string' && path.startsWith(`${root}/`)
   const denied: number[] = []
   for (const pid of await listPids()) {
     const descriptors = (await readProc(readdir(`/proc/${pid}/fd`))) ?? []

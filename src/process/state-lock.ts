@@ -1,4 +1,4 @@
-/** The lock that allows one `holdfast up` per state directory. The kernel releases it when its holder exits, even after SIGKILL. */
+/** Locks folders, such as the state directory of `holdfast up`. The kernel releases a lock when its holder exits, even after SIGKILL. */
 import { type FileHandle, mkdir, open, readFile } from 'node:fs/promises'
 import { dirname, join, resolve } from 'node:path'
 import { errors, messageOf } from '../core/errors.ts'
@@ -60,6 +60,21 @@ export async function findLockHolder(dir: string): Promise<LockHolder | undefine
   if (!file || (await tryLock(file, ['--nonblock']).finally(() => file.close()))) return undefined
   const [, pid, pageUrl] = /^([1-9]\d*) (\S+)?$/.exec(await readFile(path, 'utf8')) ?? []
   return pid ? { pid: Number(pid), pageUrl } : undefined
+}
+
+/**
+ * Runs `use` while this process holds an exclusive lock on a folder. A missing folder is not locked.
+ *
+ * @throws BUSY if the lock is not free within two minutes.
+ */
+export async function withFolderLock(dir: string, use: () => Promise<void>): Promise<void> {
+  const folder = await open(dir, 'r').catch(ifMissing(undefined))
+  try {
+    if (!folder || (await tryLock(folder, ['--wait', '120']))) return await use()
+    throw errors.busy(`Cannot lock ${dir}: another process has held its lock for two minutes`, { object: dir, next: 'try again later' })
+  } finally {
+    await folder?.close()
+  }
 }
 
 /** Node has no flock(2). The lock that flock(1) takes on an inherited descriptor lasts until this process closes the file. */

@@ -75,7 +75,8 @@ export async function compareRows({ restored, live }: TableRestoreSessions, { ta
   const isStored = (name: string) => existing.columns.some((column) => column.name === name && !column.isGenerated)
   const digest = `hashtextextended(${buildRowTextSql(table.columns.map(({ name }) => name).filter(isStored))} collate "C", 0)`
   const liveRows = `pg_temp.${generateTempName()}`
-  await restored.query(`create temporary table ${liveRows} (key text collate "C", digest int8)`)
+  // Never committed, because an instance with a committed change does not expire.
+  await restored.query(`begin; create temporary table ${liveRows} (key text collate "C", digest int8)`)
   await withTablesOnly(live, () => transferRows(live, `select ${buildRowTextSql(key)}, ${digest} from ${table.name} t`, restored, liveRows))
   await restored.query(`analyze ${liveRows}`)
   const sameKey = `select from ${liveRows} l where l.key = ${buildRowTextSql(key)}`

@@ -134,7 +134,7 @@ async function buildPolicySql(restored: Client, { name, bareName }: TableInfo, t
   const [oid] = await queryColumn<number>(restored, 'select $1::regclass::oid', name)
   const [[, newName = ''] = []] = await queryColumn<string[]>(restored, 'select parse_ident($1)', target)
   const hasPolicies = (await queryColumn(restored, 'select 1 from pg_policy where polrelid = $1', oid)).length > 0
-  await restored.query('begin')
+  await restored.query('begin; savepoint before_rename')
   try {
     // A subquery in a policy can refer to its own table. Rename the table temporarily so that PostgreSQL prints the new name.
     if (hasPolicies && newName !== bareName) await restored.query(`alter table ${name} rename to ${restored.escapeIdentifier(newName)}`)
@@ -149,6 +149,6 @@ async function buildPolicySql(restored: Client, { name, bareName }: TableInfo, t
       target,
     )
   } finally {
-    await restored.query('rollback')
+    await restored.query('rollback to before_rename')
   }
 }

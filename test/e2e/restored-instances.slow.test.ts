@@ -3,16 +3,26 @@ import { existsSync } from 'node:fs'
 import { chown, mkdir, readFile, writeFile } from 'node:fs/promises'
 import { dirname, join } from 'node:path'
 import { afterAll, beforeAll, describe, expect, it, onTestFinished } from 'vitest'
-import { listInstanceRecords, writeInstanceRecord, type InstanceRecord } from '../../activities/restore/instance-records.ts'
+import {
+  listInstanceRecords,
+  recordUnfinishedInstance,
+  writeInstanceRecord,
+  type InstanceRecord,
+} from '../../activities/restore/instance-records.ts'
 import { expireInstances } from '../../activities/restore/instances.ts'
+import type { AttemptContext } from '../../activities/runtime/heartbeat-context.ts'
+import { openRecoveryPoint } from '../../activities/runtime/services.ts'
 import { startWorkerProcess } from '../../scripts/quickstart/stack.ts'
 import type { OpenSample, SampleSource } from '../../scripts/sources/sample.ts'
 import { freePort } from '../../scripts/toolbox/ports.ts'
-import { type Cluster, createCluster, postgresCommand } from '../../scripts/toolbox/postgres.ts'
+import { type Cluster, createCluster, POSTGRES_BIN, postgresCommand } from '../../scripts/toolbox/postgres.ts'
 import { loadConfig } from '../../src/config/load.ts'
+import { createSilentContext } from '../../src/core/progress.ts'
 import { INSTANCE_RECORD_FILE } from '../../src/drivers/kit/scratch-dir.ts'
 import { queryRows } from '../../src/postgres/client.ts'
-import { stopInstance } from '../../src/postgres/isolated-instance.ts'
+import { checkUnchanged } from '../../src/postgres/instance-use.ts'
+import { startInstance, stopInstance } from '../../src/postgres/isolated-instance.ts'
+import { processesIn, signalAll } from '../../src/process/find-processes.ts'
 import { run } from '../../src/process/run.ts'
 import { until } from '../../src/process/wait.ts'
 import { listInstances } from '../../src/temporal/list-instances.ts'
@@ -87,6 +97,16 @@ describe('an instance of restored tables', { timeout: 300_000 }, () => {
     expect(stdout).toMatch(/^shop restore-\w+: running, expires in (23 h|1 day)\n {2}restored from \S+ by ana\n {2}psql "host=/)
   })
 
+  it.skipIf(process.getuid?.() !== 0)('is in use by a client in another network namespace', async () => {
+    const args = ['--net', join(POSTGRES_BIN, 'psql'), connection(), '--command=select pg_sleep(600)']
+    const client = run({ program: 'unshare', args }, { accept: [2] })
+    const sleeping = `from pg_stat_activity where query = 'select pg_sleep(600)'`
+    await waitFor('the client', async () => (await queryRows(connection(), `select ${sleeping}`)).length === 1)
+    const listed = await findListed(record)
+    await Promise.all([client, queryRows(connection(), `select pg_terminate_backend(pid) ${sleeping}`)])
+    expect(listed).toMatchObject({ state: 'in use' })
+  })
+
   it('is not removed before it is due, while a client is connected, or while a copy-back is open', async () => {
     await expireAfter(23)
     const client = await connect(connection())
@@ -105,8 +125,10 @@ describe('an instance of restored tables', { timeout: 300_000 }, () => {
   })
 
   it('is shown as stopped after its server died, and a worker removes it when it starts', async () => {
+    await expireAfter(0)
     await stopInstance({ dataDir: join(record.dir, 'data') })
-    expect(await findListed(record)).toMatchObject({ state: 'stopped' })
+    await expireAfter(0)
+    expect(await findListed(record)).toMatchObject({ state: 'stopped', expiresAt: record.expiresAt })
     expect((await cli('instance', 'copy-back', 'shop', record.instance, '--table', 'invoices', '--yes')).stderr).toContain('has stopped')
     await writeInstanceRecord({ ...record, expiresAt: new Date(0).toISOString() })
     const worker = await startWorkerProcess(dirname(stack.configFile), stack.configFile, { roles: 'data', env: {} })
@@ -116,21 +138,58 @@ describe('an instance of restored tables', { timeout: 300_000 }, () => {
 })
 
 describe('expiry', { timeout: 300_000 }, () => {
-  it('keeps a database that was written to, or started by hand', async () => {
-    const record = await restore('shop')
-    await queryRows(record.postgres?.connection ?? '', 'insert into public.other values (2)')
-    await expireAfter(0)
-    const dataDir = join(record.dir, 'data')
+  it('keeps a database after any kind of change, even if its server has stopped since, or if it was started by hand', async () => {
+    const { instance, dir, postgres: { connection = '' } = {} } = await restore('shop')
+    const dataDir = join(dir, 'data')
+    let record = await findRecord(instance)
+    const expectKept = async (keptBecause: string) => {
+      await expireAfter(25)
+      expect(await findListed(record)).toMatchObject({ keptBecause })
+    }
+    const forgetChanges = async () => {
+      record = { ...record, postgres: { connection, nextTransaction: await checkUnchanged(connection) } }
+      await writeInstanceRecord(record)
+    }
+    for (const sql of ['truncate public.other', 'create sequence public.s', `select setval('public.s', 5)`, 'select lo_create(0)']) {
+      await queryRows(connection, sql)
+      await expectKept('it was changed after the restore')
+      await forgetChanges()
+    }
+    await queryRows(connection, 'insert into public.other values (2)')
     await stopInstance({ dataDir })
-    await expireAfter(25)
-    expect(await findListed(record)).toMatchObject({ keptBecause: 'its rows were changed after the restore' })
+    await expectKept('it may have been changed before its server stopped')
+
+    await startInstance({ dataDir, binDir: POSTGRES_BIN })
+    await forgetChanges()
+    await queryRows(connection, 'insert into public.other values (3)')
+    signalAll(await processesIn(dataDir), 'SIGQUIT')
+    await stopInstance({ dataDir })
+    await expectKept('it may have been changed before its server stopped')
 
     const options = `-c listen_addresses=127.0.0.1 -p ${await freePort()} -k ${record.dir}`
     await run(postgresCommand('pg_ctl', ['start', '-w', '-D', dataDir, '-l', `${dataDir}.log`, '-o', options]))
     await stopInstance({ dataDir })
     await writeInstanceRecord(record)
+    await expectKept('it was started outside Holdfast')
+  })
+
+  it('removes the server and files of an unfinished restore once its run has ended', async () => {
+    const input = { source: 'files', recoveryPoint: 'latest', target: 'in-place', requestedBy: 'ana' }
+    const open = await stack.client.workflow.start('restore', { taskQueue: 'holdfast', workflowId: 'unfinished', args: [input] })
+    const countOpen = async () => (await stack.client.workflow.count(`WorkflowId = 'unfinished' AND ExecutionStatus = 'Running'`)).count
+    await waitFor('the run to be listed', async () => (await countOpen()) === 1)
+    const { recoveryPoint: id, dir: sibling } = (await listRecords()).find(({ source }) => source === 'shop') as InstanceRecord
+    const dir = join(dirname(sibling), 'restore-unfinished')
+    const context = { ...createSilentContext(), runId: open.firstExecutionRunId } as AttemptContext
+    const { manifest, artifacts } = await openRecoveryPoint(services, { source: 'shop', id }, context.signal)
+    const onCreated = () => recordUnfinishedInstance(context, 'shop', id, dir)
+    await (await services.repositoryDriver('shop')).restore(context, manifest, artifacts, { dir, onCreated })
     await expireAfter(25)
-    expect(await findListed(record)).toMatchObject({ keptBecause: 'it was started outside Holdfast' })
+    expect([existsSync(dir), await findListed({ instance: 'restore-unfinished' })]).toEqual([true, undefined])
+    await open.terminate()
+    await waitFor('the run to end', async () => (await countOpen()) === 0)
+    await expireAfter(25)
+    expect([existsSync(dir), await processesIn(dir)]).toEqual([false, []])
   })
 
   it('removes files on another host, but neither a kept instance nor a folder that the user chose', async () => {

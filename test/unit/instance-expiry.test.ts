@@ -4,10 +4,11 @@ import { appendFile, type FileHandle, mkdir, mkdtemp, open, rm, utimes, writeFil
 import { tmpdir } from 'node:os'
 import { join } from 'node:path'
 import { expect, it, onTestFinished } from 'vitest'
-import { readInstanceRecord, writeInstanceRecord } from '../../activities/restore/instance-records.ts'
+import { readInstanceRecord, recordInstance, writeInstanceRecord } from '../../activities/restore/instance-records.ts'
 import { expireInstances } from '../../activities/restore/instances.ts'
 import type { Services } from '../../activities/runtime/services.ts'
 import { INSTANCE_RECORD_FILE } from '../../src/drivers/kit/scratch-dir.ts'
+import { run } from '../../src/process/run.ts'
 
 /** Creates an overdue instance with one file. `duringQuery` runs while the expiry waits for Temporal. */
 async function createInstance(duringQuery = async (_file: string) => {}) {
@@ -30,12 +31,12 @@ async function createInstance(duringQuery = async (_file: string) => {}) {
     serverNames: [],
   })
   const services = {
-    config: { sources: { shop: {} } },
+    config: { sources: { shop: { driver: 'sqlite' } } },
     scratchRoot: () => root,
     repositoryDriver: async () => ({ destroy: () => rm(dir, { recursive: true }) }),
     client: { connection: { withDeadline: () => duringQuery(file).then(() => false) } },
   } as unknown as Services
-  return { dir, file, expire: () => expireInstances(services, [undefined]) }
+  return { dir, file, services, expire: () => expireInstances(services, [undefined]) }
 }
 
 it('removes an instance only after its files are closed', async () => {
@@ -63,4 +64,23 @@ it('keeps an instance whose files were changed after the restore', async () => {
   await appendFile(file, ' and changed')
   await expire()
   expect(await readInstanceRecord(dir)).toMatchObject({ keptBecause: 'its files were changed after the restore' })
+})
+
+it('locks the instance against other workers while it decides', async () => {
+  let exitCode: number | undefined
+  const { dir, expire } = await createInstance(async () => {
+    exitCode = (await run({ program: 'flock', args: ['--nonblock', dir, 'true'] }, { accept: [0, 1] })).exitCode
+  })
+  await expire()
+  expect([exitCode, existsSync(dir)]).toEqual([1, false])
+})
+
+it('expires an instance with data on another server only if instanceExpiry is set', async () => {
+  const { dir, services } = await createInstance()
+  const target = { kind: 'scratch', dir, connection: 'http://qdrant', database: 'shop', hasExternalData: true } as const
+  const record = () => recordInstance(services, target, { source: 'shop', recoveryPoint: 'id' })
+  expect(await record()).toBeUndefined()
+  expect(await readInstanceRecord(dir)).toMatchObject({ keptBecause: 'Holdfast cannot detect changes to it' })
+  Object.assign(services.config.sources, { shop: { driver: 'qdrant', instanceExpiry: '1h' } })
+  expect(await record()).toBeDefined()
 })

@@ -122,6 +122,8 @@ export const commonSourceFields = {
     .string()
     .regex(/^([1-9]\d{0,5}[smhd]|never)$/, 'write a duration above zero, like 24h, or never')
     .optional()
-    .describe(`time after which a restored instance is removed unless it is kept, or never; by default ${DEFAULT_INSTANCE_EXPIRY}`),
+    .describe(
+      `time after which a restored instance is removed unless it is kept, or never; by default ${DEFAULT_INSTANCE_EXPIRY} for PostgreSQL and for instances without a server, and otherwise never`,
+    ),
   scratchDir: z.string().optional().describe("folder for temporary restored instances; by default the system's temporary folder"),
 }

@@ -24,7 +24,11 @@ export async function restore(job: CommandRestoreJob): Promise<RestoreOutput> {
   await runRestoreCommand(job, { target: 'scratch', dir })
   job.signal.throwIfAborted()
   const connect = `cd ${quoteShellArg(dir)} && ls -la`
-  return { target: { kind: 'scratch', dir, connection: dir, database: job.source, connect }, bytes: job.manifest.sizeBytes }
+  const hasExternalData = job.config.commands.cleanup !== undefined
+  return {
+    target: { kind: 'scratch', dir, connection: dir, database: job.source, connect, hasExternalData },
+    bytes: job.manifest.sizeBytes,
+  }
 }
 
 /**

@@ -22,7 +22,9 @@ export const INSTANCE_RECORD_FILE = `${MARKER_FILE}.json`
  * @throws SOURCE_UNFIT if the path is a file, or a non-empty directory without the marker file.
  */
 export async function createMarkedDir(dir: string, osUser?: string): Promise<void> {
-  await removeMarkedDir(dir)
+  // A driver may call this for the new directory of its restore, whose record must stay.
+  const record = await lstat(join(dir, INSTANCE_RECORD_FILE)).catch(() => undefined)
+  if (record?.uid !== process.getuid?.()) await removeMarkedDir(dir)
   await mkdir(dir, { recursive: true, mode: 0o700 })
   // The directory may have existed with wider permissions.
   await chmod(dir, 0o700)

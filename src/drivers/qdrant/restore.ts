@@ -70,7 +70,7 @@ export async function restore(job: QdrantRestoreJob): Promise<RestoreOutput> {
   }
   const keyHeader = apiKey === undefined ? '' : '-H "api-key: $QDRANT_API_KEY" '
   const connect = `curl ${keyHeader}${quoteShellArg(`${url}/collections/${encodeURIComponent(`${prefix}${collections[0] ?? ''}`)}`)}`
-  return { target: { kind: 'scratch', dir, connection: url, database: prefix, connect }, bytes: manifest.sizeBytes }
+  return { target: { kind: 'scratch', dir, connection: url, database: prefix, connect, hasExternalData: true }, bytes: manifest.sizeBytes }
 }
 
 async function loadCollection(job: QdrantRestoreJob, server: QdrantServer, collection: string, name: string): Promise<void> {

@@ -37,7 +37,7 @@ export async function restore(job: RaftRestoreJob): Promise<RestoreOutput> {
   const connection = needsCopy ? scratchNodeDir(dir) : restoredDataDir(dir)
   const inspect = config.scratch ? ['cat', addressFilePath(dir)] : buildOfflineCommand(config, restoredDataDir(dir), 'verify-checksums')
   const target = { kind: 'scratch', dir, connection, database: manifest.source, connect: sh`${inspect}` } as const
-  return { ...replayed, target, bytes: manifest.sizeBytes }
+  return { ...replayed, target: { ...target, hasExternalData: config.scratch !== undefined }, bytes: manifest.sizeBytes }
 }
 
 /**

@@ -27,8 +27,9 @@ export async function restore(job: RestoreJob<VaultSourceConfig>): Promise<Resto
   await prepareScratchServer(job, config.scratch)
   await restoreToScratchServer(job, config.scratch)
   const { url } = config.scratch
+  const connect = `curl ${quoteShellArg(`${url}/v1/sys/seal-status`)}`
   return {
-    target: { kind: 'scratch', dir, connection: url, database: 'vault', connect: `curl ${quoteShellArg(`${url}/v1/sys/seal-status`)}` },
+    target: { kind: 'scratch', dir, connection: url, database: 'vault', connect, hasExternalData: true },
     bytes: manifest.sizeBytes,
     notes: [`${url} has the contents of the source, and is sealed. Use the unseal keys and the tokens of the source`],
   }
