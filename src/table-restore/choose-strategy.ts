@@ -4,7 +4,7 @@ import { formatRestoreLoginHint } from '../core/shell.ts'
 import { type Client, queryColumn, queryRow } from '../postgres/client.ts'
 import { withTablesOnly } from '../postgres/session-settings.ts'
 import { appendIdentifierSuffix } from '../postgres/sql.ts'
-import { buildRowTextSql, generateTempName, type TableRestoreSessions, transferRows } from './sessions.ts'
+import { buildRowTextSql, generateTempName, HAS_USER_CODE_SQL, type TableRestoreSessions, transferRows } from './sessions.ts'
 import { findTable, type TableInfo } from './table-info.ts'
 
 /**
@@ -63,6 +63,10 @@ async function qualifyTableName(live: Client, { schema }: TableInfo, into: strin
   throw errors.inputInvalid(`${into} is not the name of a table`, { object: into, next: 'write it as table or schema.table' })
 }
 
+/** Lists the tables in `$1` that hold rows, if any of them has an index with user-defined code. */
+const PARTS_WITH_USER_CODE_SQL = `select oid::regclass::text from pg_class where oid = any($1::regclass[]) and relkind <> 'p'
+  and exists (select from pg_index where indrelid = any($1::regclass[]) and ${HAS_USER_CODE_SQL})`
+
 /**
  * Compares the rows of a restored table with the live table. The comparison runs on the restored instance, so that the live table is read
  * only once and never written.
@@ -73,11 +77,20 @@ async function qualifyTableName(live: Client, { schema }: TableInfo, into: strin
 export async function compareRows({ restored, live }: TableRestoreSessions, { table, existing, key }: MergePlan) {
   // Skip generated columns, because reading a virtual column would run an expression that the table owner controls.
   const isStored = (name: string) => existing.columns.some((column) => column.name === name && !column.isGenerated)
-  const digest = `hashtextextended(${buildRowTextSql(table.columns.map(({ name }) => name).filter(isStored))} collate "C", 0)`
+  const stored = table.columns.map(({ name }) => name).filter(isStored)
+  const digest = `hashtextextended(${buildRowTextSql(stored)} collate "C", 0)`
   const liveRows = `pg_temp.${generateTempName()}`
   // Never committed, because an instance with a committed change does not expire.
   await restored.query(`begin; create temporary table ${liveRows} (key text collate "C", digest int8)`)
-  await withTablesOnly(live, () => transferRows(live, `select ${buildRowTextSql(key)}, ${digest} from ${table.name} t`, restored, liveRows))
+  const select = `select ${buildRowTextSql(key)}, ${digest}`
+  const parts = key.every(isStored) ? await queryColumn(live, PARTS_WITH_USER_CODE_SQL, existing.tree) : []
+  if (parts.length === 0) await withTablesOnly(live, () => transferRows(live, `(${select} from ${table.name} t)`, restored, liveRows))
+  else {
+    // Unlike a query, COPY of a table is not planned. It transfers whole rows, so it is used only if necessary.
+    await restored.query(`create temporary table ${liveRows}_text (${stored.map((name) => `${name} text`).join(', ')})`)
+    for (const part of parts) await transferRows(live, `${part} (${stored.join(', ')})`, restored, `${liveRows}_text`)
+    await restored.query(`insert into ${liveRows} ${select} from ${liveRows}_text t; drop table ${liveRows}_text`)
+  }
   await restored.query(`analyze ${liveRows}`)
   const sameKey = `select from ${liveRows} l where l.key = ${buildRowTextSql(key)}`
   return {

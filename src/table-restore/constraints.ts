@@ -1,7 +1,7 @@
 /** Restores the check constraints and foreign keys of a recreated table. */
 import { messageOf } from '../core/errors.ts'
-import { type Client, queryColumn, queryRows } from '../postgres/client.ts'
-import { runAsOwner } from './run-as-owner.ts'
+import { type Client, queryColumn, queryRows, queryValue } from '../postgres/client.ts'
+import { NO_ROW_SECURITY, runAsOwner, withOwnerTransaction } from './run-as-owner.ts'
 import { LIVE_LOCK_TIMEOUT, type TableRestoreSessions } from './sessions.ts'
 import type { TableInfo } from './table-info.ts'
 
@@ -23,11 +23,8 @@ export async function validateCheckConstraints(live: Client, { tree }: TableInfo
   for (const { table, name, owner } of await queryRows<Record<'table' | 'name' | 'owner', string>>(live, UNVALIDATED_CHECKS_SQL, tree)) {
     const validate = `alter table ${table} validate constraint ${name}`
     try {
-      await live.query('begin')
-      await runAsOwner(live, owner, [validate])
-      await live.query('commit')
+      await withOwnerTransaction(live, { owner, objects: [table], privileges: ['usage'] }, () => runAsOwner(live, owner, [validate]))
     } catch (error) {
-      await live.query('rollback')
       warnings.push(`the check ${name} of ${table} is NOT VALID: ${messageOf(error)}. To try again: ${validate};`)
     }
   }
@@ -62,32 +59,45 @@ interface ForeignKey {
   comment: string
   /** True if the referencing table is partitioned. Before PostgreSQL 18, a partitioned table does not accept a NOT VALID foreign key. */
   isPartitioned: boolean
+  owner: string
+  referencedTable: string
+  /** True if row-level security on either table also applies to its owner. */
+  forcesPolicies: boolean
 }
 
 const FOREIGN_KEYS_SQL = `select k.conrelid::regclass::text as table, quote_ident(k.conname) as name, c.relkind = 'p' as "isPartitioned",
-    regexp_replace(pg_get_constraintdef(k.oid), ' NOT VALID$', '') as definition, quote_nullable(obj_description(k.oid, 'pg_constraint')) as comment
+    regexp_replace(pg_get_constraintdef(k.oid), ' NOT VALID$', '') as definition, quote_nullable(obj_description(k.oid, 'pg_constraint')) as comment,
+    pg_get_userbyid(c.relowner) as owner, k.confrelid::regclass::text as "referencedTable",
+    exists (select from pg_class where oid in (k.conrelid, k.confrelid) and relforcerowsecurity) as "forcesPolicies"
   from pg_constraint k join pg_class c on c.oid = k.conrelid
   where k.contype = 'f' and k.conparentid = 0 and k.conrelid = any($1::regclass[]) order by 1, 2`
 
 /**
  * Adds and validates the foreign keys that the live table lacks. Each key is added in its own short transaction, because adding a key
- * blocks writes to the referenced table.
+ * blocks writes to the referenced table. The validation runs as the owner, because it evaluates the index expressions of both tables.
  *
  * @returns A warning for each failure, with the statement to retry.
  */
 export async function addForeignKeys({ restored, live }: TableRestoreSessions, { tree }: TableInfo): Promise<string[]> {
+  const isSuperuser = (await queryValue(live, 'show is_superuser')) === 'on'
   const present = await queryRows<ForeignKey>(live, FOREIGN_KEYS_SQL, tree)
   const warnings: string[] = []
-  for (const { table, name, definition, comment, isPartitioned } of await queryRows<ForeignKey>(restored, FOREIGN_KEYS_SQL, tree)) {
+  for (const key of await queryRows<ForeignKey>(restored, FOREIGN_KEYS_SQL, tree)) {
+    const { table, name, definition, comment, isPartitioned, owner, referencedTable, forcesPolicies } = key
+    const access = { owner, objects: [table, referencedTable], privileges: ['usage'] }
+    const asOwner = (sql: string) => runAsOwner(live, owner, [NO_ROW_SECURITY, sql], { bypassPolicies: isSuperuser && forcesPolicies })
     const add = `alter table ${table} add constraint ${name} ${definition}`
     const validate = `alter table ${table} validate constraint ${name}`
-    let isAdded = present.some((key) => key.table === table && key.name === name)
+    let isAdded = present.some((other) => other.table === table && other.name === name)
     try {
       if (!isAdded)
-        await live.query(`set local statement_timeout = '${LIVE_LOCK_TIMEOUT}'; ${add}${isPartitioned ? '' : ' not valid'};
-          comment on constraint ${name} on ${table} is ${comment}`)
+        await withOwnerTransaction(live, access, async () => {
+          await live.query(`set local statement_timeout = '${LIVE_LOCK_TIMEOUT}'`)
+          await (isPartitioned ? asOwner(add) : live.query(`${add} not valid`))
+          await live.query(`comment on constraint ${name} on ${table} is ${comment}`)
+        })
       isAdded = true
-      if (!definition.endsWith(' NOT ENFORCED')) await live.query(validate)
+      if (!definition.endsWith(' NOT ENFORCED')) await withOwnerTransaction(live, access, () => asOwner(validate))
     } catch (error) {
       const [state, sql] = isAdded ? ['NOT VALID', validate] : ['missing', add]
       warnings.push(`the foreign key ${name} of ${table} is ${state}: ${messageOf(error)}. To try again: ${sql};`)

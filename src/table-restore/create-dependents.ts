@@ -5,7 +5,7 @@ import { type Client, queryValue } from '../postgres/client.ts'
 import { NO_EVENT_TRIGGERS } from '../postgres/session-settings.ts'
 import type { Dependent } from './find-dependents.ts'
 import { applyGrants } from './privileges.ts'
-import { fireDeferredTriggers, grantTemporarySchemaAccess, runAsOwner } from './run-as-owner.ts'
+import { NO_ROW_SECURITY, runAsOwner, withOwnerTransaction } from './run-as-owner.ts'
 import { LIVE_LOCK_TIMEOUT } from './sessions.ts'
 
 /**
@@ -18,13 +18,13 @@ export async function createDependents(live: Client, dependents: readonly Depend
   if (isSuperuser) await live.query(NO_EVENT_TRIGGERS)
   const result = { created: [] as string[], remaining: [] as Dependent[], warnings: [] as string[] }
   for (const dependent of dependents) {
-    const { name, owner, statements, completion, table, forcesPolicies } = dependent
+    const { name, owner, schema, statements, completion, table, forcesPolicies } = dependent
     if (owner === null || (statements.length === 0 && completion === null)) {
       result.remaining.push(dependent)
       continue
     }
     const run = (privileges: string[], body: () => Promise<string[]>) =>
-      runTransaction(live, { ...dependent, owner, isSuperuser, privileges }, body)
+      retryOnContention(() => withOwnerTransaction(live, { owner, objects: schema === null ? [] : [schema], privileges }, body))
     let remaining = dependent
     try {
       const warnings = await run(['usage', 'create'], async () => {
@@ -38,8 +38,7 @@ export async function createDependents(live: Client, dependents: readonly Depend
       // The completion runs the owner's functions, which must not be able to create objects in the schema.
       if (completion !== null)
         await run(['usage'], async () => {
-          // With row security off, the validation of a constraint fails instead of skipping the rows that a policy hides.
-          const steps = table === null ? [completion] : ['set local row_security = off', completion]
+          const steps = table === null ? [completion] : [NO_ROW_SECURITY, completion]
           await runAsOwner(live, owner, steps, { bypassPolicies: isSuperuser && forcesPolicies })
           return []
         })
@@ -61,22 +60,12 @@ const MAX_ATTEMPTS = 3
 /** The pause before a retry, in which the sessions that queued behind the failed lock request catch up. */
 const RETRY_DELAY_MS = 500
 
-/** Runs `body` in a transaction in which the owner has `privileges` on the object's schema. Retries if other sessions hold the locks. */
-async function runTransaction(
-  live: Client,
-  { owner, schema, isSuperuser, privileges }: { owner: string; schema: string | null; isSuperuser: boolean; privileges: string[] },
-  body: () => Promise<string[]>,
-): Promise<string[]> {
+/** Runs a transaction, and retries it if other sessions hold the locks. */
+async function retryOnContention(transaction: () => Promise<string[]>): Promise<string[]> {
   for (let attempt = 1; ; attempt += 1) {
     try {
-      await live.query('begin')
-      const revokes = isSuperuser && schema !== null ? await grantTemporarySchemaAccess(live, owner, [schema], privileges) : []
-      const warnings = await body()
-      await fireDeferredTriggers(live, owner, {})
-      await live.query([...revokes, 'commit'].join('; '))
-      return warnings
+      return await transaction()
     } catch (error) {
-      await live.query('rollback')
       if (attempt === MAX_ATTEMPTS || !CONTENTION_CODES.includes((error as pg.DatabaseError).code ?? '')) throw error
       await delay(RETRY_DELAY_MS)
     }

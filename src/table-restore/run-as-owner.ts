@@ -1,5 +1,5 @@
 /**
- * Runs statements with the privileges of a table's owner. Every function in this module needs an open transaction.
+ * Runs statements with the privileges of a table's owner. Except for `withOwnerTransaction`, every function needs an open transaction.
  *
  * Writing to a table can execute the owner's code, for example in a trigger or a default. SET ROLE is not enough protection, because that
  * code could switch back to the session's role. The statements therefore run in a SECURITY DEFINER function, which forbids role changes.
@@ -27,6 +27,7 @@ interface RunAsOwnerOptions {
  * `pg_catalog` comes first on the search path, so that built-in names cannot be shadowed.
  */
 const ENTER_OWNER_SQL = `reset timezone; set row_security = on; select set_config('search_path', concat_ws(',', 'pg_catalog',
+  (select '"$user"' from pg_settings where name = 'search_path' and strpos(reset_val, '$user') > 0),
   (select string_agg(quote_ident(path.schema), ',' order by path.at) from ${USER_SEARCH_PATH}), 'pg_temp'), false)`
 /**
  * SQL that restores the safe search path after statements have run as the table's owner. Also closes all cursors, because a WITH HOLD
@@ -100,3 +101,29 @@ export async function grantTemporarySchemaAccess(
   for (const privilege of missing) await live.query(`grant ${privilege} to ${quoteIdentifier(owner)}`)
   return missing.map((privilege) => `revoke ${privilege} from ${quoteIdentifier(owner)}`)
 }
+
+/**
+ * Runs `body` in a new transaction, and commits it. If the session's role is a superuser, `owner` meanwhile has `privileges` on the schemas
+ * of `objects`, which are quoted schema names or qualified table names.
+ */
+export async function withOwnerTransaction<T>(
+  live: Client,
+  { owner, objects, privileges }: { owner: string; objects: readonly string[]; privileges: readonly string[] },
+  body: () => Promise<T>,
+): Promise<T> {
+  try {
+    await live.query('begin')
+    const isSuperuser = (await queryValue(live, 'show is_superuser')) === 'on'
+    const revokes = isSuperuser ? await grantTemporarySchemaAccess(live, owner, objects, privileges) : []
+    const result = await body()
+    await fireDeferredTriggers(live, owner, {})
+    await live.query([...revokes, 'commit'].join('; '))
+    return result
+  } catch (error) {
+    await live.query('rollback')
+    throw error
+  }
+}
+
+/** The first statement of a validation, which then fails instead of skipping the rows that a policy hides. */
+export const NO_ROW_SECURITY = 'set local row_security = off'

@@ -65,13 +65,29 @@ export const withSessions = <T>(databases: TableRestoreDatabases, use: (sessions
   )
 
 /**
- * Streams a query result from one session into a table of another session, and returns the row count. After a failure, both sessions are
- * unusable.
+ * Streams rows from one session into a table of another session, and returns their number. After a failure, both sessions are unusable.
+ *
+ * @param source - A query in parentheses, or a table with a column list.
  */
-export async function transferRows(from: Client, query: string, to: Client, table: string): Promise<number> {
+export async function transferRows(from: Client, source: string, to: Client, table: string): Promise<number> {
   const into = to.query(copyFrom(`copy ${table} from stdin`))
-  await pipeline(from.query(copyTo(`copy (${query}) to stdout`)), into)
+  await pipeline(from.query(copyTo(`copy ${source} to stdout`)), into)
   return into.rowCount
+}
+
+/**
+ * SQL condition for the rows of `pg_index` whose expression or predicate uses a function or operator that is not built in. For every query
+ * on such a table, the planner inlines or calls these functions with the privileges and the search path of the reader.
+ */
+export const HAS_USER_CODE_SQL = `indexrelid in (
+  select objid from pg_depend where classid = 'pg_class'::regclass and refclassid in ('pg_proc'::regclass, 'pg_operator'::regclass))`
+
+/** Runs queries on the restored tables, while the indexes with user-defined code are hidden from the planner. Nothing is committed. */
+export async function withoutUserIndexes<T>(restored: Client, read: () => Promise<T>): Promise<T> {
+  await restored.query(`begin; savepoint reading; update pg_index set indisvalid = false where ${HAS_USER_CODE_SQL}`)
+  const result = await read()
+  await restored.query('rollback to reading; release reading')
+  return result
 }
 
 /**
@@ -81,7 +97,7 @@ export async function transferRows(from: Client, query: string, to: Client, tabl
 export const buildRowTextSql = (columns: readonly string[]): string =>
   `textin(record_out(row(${columns.map((name) => `t.${name}`).join(', ')})))`
 
-export const countRows = async (client: Client, from: string): Promise<number> =>
-  Number(await queryColumn(client, `select count(*) from ${from}`))
+export const countRows = async (restored: Client, from: string): Promise<number> =>
+  Number(await withoutUserIndexes(restored, () => queryColumn(restored, `select count(*) from ${from}`)))
 
 export const generateTempName = (): string => `holdfast_${randomBytes(6).toString('hex')}`

@@ -9,7 +9,7 @@ import { readTablespaceFreeSpace } from '../postgres/server-space.ts'
 import { quoteIdentifier } from '../postgres/sql.ts'
 import { compareRows, type TableRestorePlan } from './choose-strategy.ts'
 import { requireNoReusedKeys } from './sequences.ts'
-import { buildRowTextSql, generateTempName, type TableRestoreSessions, transferRows } from './sessions.ts'
+import { buildRowTextSql, generateTempName, type TableRestoreSessions, transferRows, withoutUserIndexes } from './sessions.ts'
 import { findTable, type TableColumn, type TableInfo } from './table-info.ts'
 
 export interface StagedRows {
@@ -59,7 +59,9 @@ export async function stageRows({ restored, live }: TableRestoreSessions, { from
   const names = columns.map((column) => column.name)
   await live.query(`create table ${lines} (line text); grant select on ${lines} to ${quoteIdentifier(bareOwner)};
     create type ${lines}_row as (${columns.map((column) => `${column.name} ${column.type}`).join(', ')})`)
-  const count = await transferRows(restored, `select ${buildRowTextSql(names)} from ${from}`, live, lines)
+  const count = await withoutUserIndexes(restored, () =>
+    transferRows(restored, `(select ${buildRowTextSql(names)} from ${from})`, live, lines),
+  )
   const values = `select (r).* from (select line::${lines}_row as r from ${lines} offset 0) parsed`
   const columnList = names.length > 0 ? `(${names.join(', ')})` : ''
   return {
@@ -74,8 +76,10 @@ const DISK_USAGE_FACTOR = 5
 /** Throws SPACE_SHORT if the rows could fill the live server's disk and stop its applications. Requires a superuser. */
 export async function requireLiveDiskSpace({ restored, live }: TableRestoreSessions, all: readonly RowsToCopy[]): Promise<void> {
   let need = 0
-  for (const { from } of all)
-    need += DISK_USAGE_FACTOR * Number(await queryColumn(restored, `select coalesce(sum(pg_column_size(t.*)), 0) from ${from}`))
+  for (const { from } of all) {
+    const sizeSql = `select coalesce(sum(pg_column_size(t.*)), 0) from ${from}`
+    need += DISK_USAGE_FACTOR * Number(await withoutUserIndexes(restored, () => queryColumn(restored, sizeSql)))
+  }
   // A server without a shell or `df` cannot report its free space. Skip the check in that case.
   const space = await readTablespaceFreeSpace(live).catch(() => undefined)
   if (space && space.free < need)

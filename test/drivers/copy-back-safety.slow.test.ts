@@ -50,6 +50,29 @@ describe('privileges in a copy-back', () => {
     expect(await values(`select sum(g), has_schema_privilege('app', 'public', 'create') from t`)).toEqual(['5 false'])
   })
 
+  it.each(['delete from t where id = 1', 'drop table t'])(
+    'evaluates index expressions only as the owner, and with the search path (%s)',
+    async (sql) => {
+      await mistake(
+        `create function one() returns int language sql immutable as 'select 1';
+         create function by_path(int) returns int language sql immutable as 'select $1 + one()';
+         create function who() returns int language plpgsql immutable as $$ begin assert current_user = 'app'; return 1; end $$;
+         create table t (id int primary key, flag bool, note text, boss int references t); alter table t owner to app;
+         insert into t values (1, true, 'a "b"', null), (2, null, '', 2), (3, false, 'c, d', 2);
+         grant create on schema public to app; set role app; create index on t (by_path(id)); create index on t ((id + who()))`,
+        `set role app; ${sql}`,
+      )
+      expect(await preview('t')).toMatch(/^(Copying it back inserts 1 row [^\n]*|The table is missing.*)$/)
+      expect(await copyBack('t')).toMatchObject({ warnings: [] })
+      expect(await values('set role app; select count(*) from t')).toEqual(['3'])
+    },
+  )
+
+  it('validates the foreign key of a table with forced row security', async () => {
+    await mistake(`${GUARDED}; alter table t add boss int references t; update t set boss = 1`, 'drop table t')
+    expect(await copyBack('t')).toMatchObject({ warnings: [] })
+  })
+
   it('copies all rows even if row security is forced on the owner', async () => {
     await mistake(GUARDED, 'delete from t')
     await copyBack('t')

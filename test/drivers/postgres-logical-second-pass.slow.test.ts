@@ -73,6 +73,20 @@ it.skipIf(!lookUpProgram('postgres-18'))('a script continues after a rejected CO
   expect(failures(checks).map(({ name }) => name)).toEqual(['table public.a_lost', 'definitions'])
 })
 
+it('the second pass does not use the search path as a superuser for a definition of another role', async () => {
+  await createDatabase('elevated')
+  await cluster.query(
+    `create role tenant; create schema authorization tenant; grant create on schema public to tenant; set role tenant;
+     create function who() returns int language plpgsql immutable as $$ begin assert current_user = 'tenant'; return 1; end $$;
+     create function public.by_path() returns int language sql immutable as 'select who()';
+     create table public.t (n int generated always as (by_path()) stored); reset role; revoke create on schema public from tenant`,
+    'elevated',
+  )
+  const ask = `select has_schema_privilege('tenant', 'public', 'create') as "canCreate", count(*)::int from public.t`
+  const { warnings, rows } = await roundTrip(driverOf({}, cluster.connection('elevated')), ask)
+  expect([warnings, rows]).toEqual([[], [{ canCreate: false, count: 0 }]])
+})
+
 it('duplicate keys cause a missing unique index but no missing rows', async () => {
   await createDatabase('twice')
   const key = (value: string) =>

@@ -7,8 +7,8 @@
 import { errors, messageOf } from '../../../core/errors.ts'
 import { type Client, queryColumn } from '../../../postgres/client.ts'
 import { hasInserts, loadTargetName, qualifiedEntryName, type TocEntry } from '../../../postgres/dump-toc.ts'
-import { withUserSearchPath } from '../../../postgres/session-settings.ts'
 import { quoteIdentifier } from '../../../postgres/sql.ts'
+import { NO_ROW_SECURITY, runAsOwner, withOwnerTransaction } from '../../../table-restore/run-as-owner.ts'
 import { type LoadTarget, withLoadSession } from './load-job.ts'
 
 export interface RejectedDefinition extends MissingObject {
@@ -58,13 +58,18 @@ async function retryDefinition(
 ): Promise<{ error?: string; warning?: string }> {
   // U+FFFD means that the statement was not UTF-8 and lost characters in decoding, so it must not run.
   if (statement.includes('\uFFFD')) return { error: first }
-  const asOwner = entry?.owner ? [`set role ${quoteIdentifier(entry.owner)}; ${withUserSearchPath(statement)}; set role none`] : []
+  // Only the owner gets the search path. An object without a recorded owner belongs to the restoring role.
+  const owner = entry?.owner || String(client.user)
+  const access = { owner, objects: entry?.schema ? [quoteIdentifier(entry.schema)] : [], privileges: ['usage', 'create'] }
+  const asOwner = () =>
+    withOwnerTransaction(client, access, () => runAsOwner(client, owner, [NO_ROW_SECURITY, statement], { isDefinition: true }))
   let error = first
-  for (const variant of [statement, ...asOwner, withUserSearchPath(statement)]) {
+  for (const variant of [statement, asOwner]) {
     if (UNIQUE_INDEX_FAILURE.test(error) || CONSTRAINT_VIOLATION.test(error)) break
     const failure = await trySql(client, variant)
     if (failure === undefined) return {}
-    error = failure
+    // If the statement needs a superuser, the superuser's error explains the problem.
+    if (variant === statement || !/^(?:permission denied|must be) /.test(failure)) error = failure
   }
   if (!CONSTRAINT_VIOLATION.test(error)) return { error }
   const failure = await addNotValid(client, statement)
@@ -89,14 +94,13 @@ async function addNotValid(client: Client, statement: string): Promise<string | 
 const TRANSIENT_SQLSTATES = new Set(['53100', '53200', '55P03', '57014'])
 
 /**
- * Runs `sql` and returns the server's error message, or undefined on success. All statements run in one transaction, so a failure also
- * undoes `set role`.
+ * Runs `sql` and returns the server's error message, or undefined on success.
  *
  * @throws PROCESS_FAILED if the error is transient.
  */
-async function trySql(client: Client, sql: string): Promise<string | undefined> {
+async function trySql(client: Client, sql: string | (() => Promise<unknown>)): Promise<string | undefined> {
   try {
-    await client.query(sql)
+    await (typeof sql === 'string' ? client.query(sql) : sql())
     return undefined
   } catch (cause) {
     if (!TRANSIENT_SQLSTATES.has((cause as { code?: string }).code ?? '')) return messageOf(cause)
@@ -211,7 +215,7 @@ async function withOwnerPrivileges<T>(client: Client, entry: TocEntry, load: () 
   return result
 }
 
-/** A CHECK constraint of a table or domain, with the details needed to drop and re-create the constraint. All fields are SQL fragments. */
+/** A CHECK constraint of a table or domain, with the details needed to drop and re-create the constraint. Except for `owner`, all are SQL. */
 interface CheckConstraint {
   owner: string
   kind: 'table' | 'domain'
@@ -252,7 +256,7 @@ async function findViolatedChecks(client: Client, entry: TocEntry, error: string
     `with recursive family (oid) as (select to_regclass($1)::oid union select inhparent from pg_inherits join family on inhrelid = family.oid)
      select case when t.oid is null then 'table' else 'domain' end as kind, coalesce(t.oid::regtype::text, conrelid::regclass::text) as object,
        quote_ident(conname) as name, pg_get_constraintdef(c.oid) as definition, quote_nullable(obj_description(c.oid, 'pg_constraint')) as comment,
-       coalesce(typowner, (select relowner from pg_class where oid = conrelid))::regrole::text as owner
+       pg_get_userbyid(coalesce(typowner, (select relowner from pg_class where oid = conrelid))) as owner
      from pg_constraint c left join pg_type t on t.oid = contypid
      where contype = 'c' and conname = $2 and coninhcount = 0
        and case when $3::text is null then conrelid in (table family) else $3 in (quote_ident(typname), t.oid::regtype::text) end`,
@@ -270,8 +274,8 @@ async function restoreDroppedChecks(client: Client, dropped: readonly CheckConst
   for (const { kind, object, name, definition, comment, owner } of dropped.toReversed()) {
     await client.query(`alter ${kind} ${object} add constraint ${name} ${definition.replace(/ NOT VALID$/, '')} NOT VALID`)
     await client.query(`comment on constraint ${name} on ${kind === 'domain' ? 'domain ' : ''}${object} is ${comment}`)
-    const validate = withUserSearchPath(`alter ${kind} ${object} validate constraint ${name}`)
-    const failure = await trySql(client, `set local role ${owner}; ${validate}`)
+    const validate = () => runAsOwner(client, owner, [NO_ROW_SECURITY, `alter ${kind} ${object} validate constraint ${name}`])
+    const failure = await trySql(client, () => withOwnerTransaction(client, { owner, objects: [object], privileges: ['usage'] }, validate))
     if (failure !== undefined) warnings.push(notValidWarning(name, failure))
   }
   return warnings
