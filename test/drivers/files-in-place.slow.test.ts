@@ -301,20 +301,17 @@ describe('a restore into another folder', () => {
     }
   })
 
-  it('refuses a non-empty folder unless the mode is upsert or replace', async () => {
+  it('refuses a non-empty folder in every mode, because nobody has confirmed its loss', async () => {
     await put('a')
     const manifest = await take()
     const there = join(dir, 'there')
     await mkdir(there)
     await writeFile(join(there, 'a'), 'theirs')
     await writeFile(join(there, 'b'), 'theirs')
-    await expect(into(there, manifest)).rejects.toMatchObject({ code: 'INPUT_INVALID' })
-    await into(there, manifest, { mode: 'upsert' })
+    for (const mode of [undefined, 'upsert', 'replace'] as const)
+      await expect(into(there, manifest, { mode }), mode).rejects.toMatchObject({ code: 'INPUT_INVALID' })
     expect((await readdir(there)).sort()).toEqual(['a', 'b'])
-    expect(await readFile(join(there, 'a'), 'utf8')).toBe('a')
-    await into(there, manifest, { mode: 'replace' })
-    expect(await readdir(there)).toEqual(['a'])
-    expect(await siblingsOfRoot()).toContain('there')
+    expect(await readFile(join(there, 'a'), 'utf8')).toBe('theirs')
   })
 
   it('refuses a relative path, /, the live folder and its subfolders', async () => {

@@ -11,7 +11,7 @@ export const driver: Driver<FilesSourceConfig> = {
   backup,
   restore,
   verify,
-  restoreOptions: ['parts', 'into', 'mode'],
+  restoreOptions: ['parts', 'into'],
   partsHint: 'files or folders, like etc/nginx',
   inPlace,
   programs: ({ git, gpg }) => [

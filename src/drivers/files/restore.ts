@@ -16,17 +16,15 @@ import { commitStagedTree, requireEmpty, resolveMode } from './swap.ts'
 /** Restores the files to the scratch directory, or to the directory given by the option `into`. The live tree is never changed. */
 export async function restore(job: RestoreJob<FilesSourceConfig>): Promise<RestoreOutput> {
   const { config, dir, manifest } = job
-  const { into, mode = 'empty' } = job.options
+  const { into } = job.options
   const describe = (kind: RestoredInstance['kind'], tree: string, original: string): RestoreOutput => ({
     target: { kind, dir, connection: tree, database: basename(original) || '/', connect: `ls -la ${quoteShellArg(tree)}` },
     bytes: manifest.sizeBytes,
   })
   if (into !== undefined) {
-    const root = await restoreInto({ ...job, options: { ...job.options, mode } }, into)
+    const root = await restoreInto({ ...job, options: { ...job.options, mode: 'empty' } }, into)
     return describe('new-instance', root, root)
   }
-  if (mode !== 'empty')
-    throw errors.inputInvalid(`--mode ${mode} needs a folder to restore into`, { object: mode, next: 'add --into <folder>' })
   await requireSpace(dir, manifest)
   await extractTree(job, dir)
   job.signal.throwIfAborted()
@@ -34,7 +32,7 @@ export async function restore(job: RestoreJob<FilesSourceConfig>): Promise<Resto
 }
 
 /**
- * Restores files to the directory given by `--into`: stages and checks them, then moves them into that directory. Returns the directory's
+ * Restores files to the new or empty directory given by `--into`: stages and checks them, then moves them into that directory. Returns the directory's
  * path with symlinks resolved. Later cleanup of the restore does not delete the directory.
  */
 async function restoreInto(job: RestoreJob<FilesSourceConfig>, into: string): Promise<string> {
@@ -52,7 +50,7 @@ async function restoreInto(job: RestoreJob<FilesSourceConfig>, into: string): Pr
 
   await requireSpace(destination.workDir, job.manifest)
   const comparison = await createComparison(job, root, SELECT_ALL, () => streamIndex(job))
-  if (job.options.mode === 'empty') await requireEmpty(destination, comparison)
+  await requireEmpty(destination, comparison)
   const token = await stageTree(job, destination)
   try {
     await commitStagedTree({ ...job, confirm: identifyDestination(destination).fingerprint }, root, SELECT_ALL, token)

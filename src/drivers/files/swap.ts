@@ -109,7 +109,7 @@ export async function requireEmpty({ root, stat: rootStat }: TreeDestination, co
     if (change === 'added' || change === 'same') continue
     throw errors.inputInvalid(`Cannot restore into ${root}: it is not empty`, {
       object: root,
-      next: 'add --mode replace or --mode upsert, or choose another folder',
+      next: 'choose a new or empty folder with --into. To overwrite the live folder, use --in-place with --mode replace or upsert',
     })
   }
 }
