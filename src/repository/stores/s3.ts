@@ -144,7 +144,14 @@ async function putObject(context: S3Context, learned: BucketFacts, key: string, 
     const { ETag, VersionId } = await send()
     learned.isVersioned ||= VersionId !== undefined
     if (isEmulated && (await isOverwritten(context, key, body, ETag))) return 'exists'
-    if (isEmulated && isTemporary) learned.enforcesCreateOnly ??= await isRepetitionRefused(send)
+    if (isEmulated && isTemporary && learned.enforcesCreateOnly === undefined) {
+      learned.enforcesCreateOnly = await isRepetitionRefused(send)
+      // Deleting the object later would uncover its first version. Garage 2.2 ignores the version ID here, and removes the object.
+      if (learned.enforcesCreateOnly === false && VersionId) {
+        await sendDelete(context, key, VersionId).catch(() => {})
+        if (!(await headWithoutChecksum(context, key))) await send()
+      }
+    }
     return 'created'
   } catch (error) {
     if (ifAbsent && parseS3Error(error).status === 412) return 'exists'
@@ -152,10 +159,7 @@ async function putObject(context: S3Context, learned: BucketFacts, key: string, 
   }
 }
 
-/**
- * Repeats a successful create-only write, and returns true if the server refuses it. Returns undefined after any other error. A second
- * version of the object is left in place, because Garage 2.2 reports version IDs, but ignores them in a deletion and removes the object.
- */
+/** Repeats a successful create-only write, and returns true if the server refuses it. Returns undefined after any other error. */
 const isRepetitionRefused = (send: () => Promise<unknown>): Promise<boolean | undefined> =>
   send().then(
     () => false,

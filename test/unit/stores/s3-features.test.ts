@@ -19,11 +19,14 @@ interface Behaviour {
   reject?: [header: RegExp, status: number, code: string, message: string]
   /** Stored in place of every body, as if another writer came directly afterwards. */
   overwriteWith?: Buffer
+  /** Reports version IDs. With `ignored`, a deletion removes all versions, as in Garage 2.2. */
+  versions?: 'kept' | 'ignored'
 }
 
 /** The server ignores `If-None-Match`, and takes uploads of one part. */
-async function openStandIn({ reject, overwriteWith }: Behaviour, options: Partial<S3Options> = {}): Promise<Store> {
+async function openStandIn({ reject, overwriteWith, versions }: Behaviour, options: Partial<S3Options> = {}): Promise<Store> {
   const objects = new Map<string, Buffer>()
+  let versionCount = 0
   const etag = (body: Buffer) => ({ etag: `"${createHash('md5').update(body).digest('hex')}"` })
   const server = createServer(async (request, response) => {
     const body = await buffer(request)
@@ -36,7 +39,11 @@ async function openStandIn({ reject, overwriteWith }: Behaviour, options: Partia
     }
     if (request.method === 'PUT') {
       objects.set(searchParams.has('partNumber') ? `${pathname}#part` : pathname, overwriteWith ?? body)
-      return response.writeHead(200, etag(body)).end()
+      return response.writeHead(200, { ...etag(body), ...(versions && { 'x-amz-version-id': String(++versionCount) }) }).end()
+    }
+    if (request.method === 'DELETE') {
+      if (versions !== 'kept' || --versionCount === 0) objects.delete(pathname)
+      return response.writeHead(204).end()
     }
     const found = objects.get(pathname)
     return found ? response.writeHead(200, { ...etag(found), 'content-length': found.length }).end(found) : response.writeHead(404).end()
@@ -113,4 +120,12 @@ it('keeps its checks after a temporary object has shown that the store ignores I
   expect(await store.put('small', BODY, { ifAbsent: true, isTemporary: true })).toBe('created')
   expect(await put(store, Buffer.from('other'))).toBe('exists')
   expect(await readObject(store, 'small')).toEqual(BODY)
+})
+
+it.each(['kept', 'ignored'] as const)('leaves exactly one version of a temporary object (versions are %s)', async (versions) => {
+  const store = await openStandIn({ versions })
+  await store.put('small', BODY, { ifAbsent: true, isTemporary: true })
+  expect(await readObject(store, 'small')).toEqual(BODY)
+  await store.delete('small')
+  expect(await store.head('small')).toBeUndefined()
 })
