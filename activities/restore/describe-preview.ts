@@ -25,7 +25,11 @@ export function describeRestorePreview({ manifest, options, safetyBackup, target
   const choices = Object.entries(options).flatMap(([name, value]) => (value === undefined ? [] : `${name}: ${[value].flat().join(', ')}`))
   // The safety backup contains the source, which is not the destination if `into` is set.
   const isBackedUp = safetyBackup && options.into === undefined
-  const omitted = omissions.map((omission) => `Not in the backup, and so not restored: ${omittedNames(omission)} (${omission.reason}).`)
+  const omitted = omissions.map((omission) =>
+    manifest.driver === 'postgres-logical' && omission.names.includes('role passwords')
+      ? 'Existing roles keep their passwords. The backup has none, so a role that the restore has to recreate needs a new one.'
+      : `Not in the backup, and so not restored: ${omittedNames(omission)} (${omission.reason}).`,
+  )
   const preview = {
     action: `Restore ${id}, taken ${age} ago, over ${target.name}${choices.length > 0 ? ` (${choices.join('; ')})` : ''}`,
     fingerprint: target.fingerprint,
