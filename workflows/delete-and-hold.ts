@@ -17,7 +17,13 @@ export const deleteRecoveryPoint = defineWorkflow('deleteRecoveryPoint', {
   kind: 'delete',
   async execute(input, run) {
     const { source, recoveryPoint: id, repository, confirm, requestedBy } = input
-    if (!confirm) await awaitConfirmation(run, input, () => control.previewDeletion({ source, id, repository }, id))
+    let shownRepository: string | undefined
+    const preview = async () => {
+      const { ownRepository, ...shown } = await control.previewDeletion({ source, id, repository }, id)
+      shownRepository ??= ownRepository
+      return shown
+    }
+    if (!confirm) await awaitConfirmation(run, input, preview)
     else if (confirm !== id)
       throw workflowFailure('CONFIRM_MISMATCH', `Cannot delete ${id}: the confirmation names another recovery point, ${confirm}`, {
         object: id,
@@ -25,10 +31,10 @@ export const deleteRecoveryPoint = defineWorkflow('deleteRecoveryPoint', {
       })
     run.phase('retention')
     return withLocks(run, { resources: [`points/${source}`], operation: 'retention', description: `delete ${id}` }, async () => {
-      const { label } = await control.checkDeletable({ source, id, repository })
+      const { label, ownRepository } = await control.checkDeletable({ source, id, repository })
       const { worker } = await findRepositoryWorker(source, 'retention')
       const point = { id, reason: `requested by ${requestedBy}`, label }
-      const plan = { source, repository, keep: [], delete: [point], locked: [], held: [] }
+      const plan = { source, repository, ownRepository: shownRepository ?? ownRepository, keep: [], delete: [point], locked: [], held: [] }
       run.passPointOfNoReturn()
       const report = await run.step('delete', () => worker.deletePoints(plan, id))
       run.degradeIf(report.locked.length + report.held.length > 0 || report.withDependents !== undefined)

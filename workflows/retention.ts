@@ -43,7 +43,7 @@ export const retention = defineWorkflow('retention', {
 async function pruneSource(run: Run, source: string, input: ParsedInput<'retention'>): Promise<RetentionReport> {
   const { dryRun } = input
   const plan = await control.planRetention({ source, repository: input.repository })
-  const { repository, pitrWindow, keepSnapshots, walRetention = [], transitions = [] } = plan
+  const { repository, ownRepository, pitrWindow, keepSnapshots, walRetention = [], transitions = [] } = plan
   const prunesEngineData = pitrWindow !== undefined || keepSnapshots !== undefined || walRetention.length > 0
   if (!prunesEngineData && (dryRun || plan.delete.length + transitions.length === 0)) return plan
   const { worker } = await findRepositoryWorker(source, 'retention')
@@ -61,7 +61,7 @@ async function pruneSource(run: Run, source: string, input: ParsedInput<'retenti
 
   if (!dryRun && transitions.length > 0) {
     report.transitioned = await worker.movePoints(
-      { source, repository, transitions },
+      { source, repository, ownRepository, transitions },
       `${transitions.length} recovery points of ${source} to other storage classes`,
     )
     if (report.transitioned.objects > 0) await record({ source, repository, transitions, transitioned: report.transitioned })
@@ -81,14 +81,14 @@ async function pruneSource(run: Run, source: string, input: ParsedInput<'retenti
     // Planning is a separate activity, so the recorded numbers are unaffected by retries of the deletion.
     const log = await worker.planWalPruning({ ...request, prunedIds: dryRun ? prunedIds : [] }, `WAL of ${archive} older than ${keep}`)
     if (!dryRun && log.last !== undefined) {
-      Object.assign(log, await worker.deleteWal({ ...request, last: log.last }, `${log.segments} segments of ${archive}`))
+      Object.assign(log, await worker.deleteWal({ ...request, ownRepository, last: log.last }, `${log.segments} segments of ${archive}`))
       await record({ source, repository, log })
     }
     logs.push(log)
   }
 
   if (pitrWindow !== undefined) {
-    report.archive = await worker.expireArchive({ source, prunedIds, dryRun }, `WAL of ${source} older than ${pitrWindow}`)
+    report.archive = await worker.expireArchive({ source, ownRepository, prunedIds, dryRun }, `WAL of ${source} older than ${pitrWindow}`)
     if (!dryRun && report.archive.segments > 0) await record({ source, archive: report.archive })
   }
   return { ...report, walArchives: unlessEmpty(logs) }

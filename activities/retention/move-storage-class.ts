@@ -12,9 +12,9 @@ import { readAgeHeader } from '../../src/repository/stream/key-rotation.ts'
 import { requireStoredObject } from '../../src/repository/stream/download.ts'
 import { type Store, listObjects } from '../../src/repository/stores/store.ts'
 import { withProgress, type AttemptContext } from '../runtime/heartbeat-context.ts'
-import { openSourceRepository, type Services } from '../runtime/services.ts'
+import { openSourceRepository, requireSameRepository, type Services } from '../runtime/services.ts'
 
-type MovePointsInput = { source: string; repository?: string; transitions: TransitionPlan['transitions'] }
+type MovePointsInput = { source: string; repository?: string; ownRepository?: string; transitions: TransitionPlan['transitions'] }
 
 /** Returns the storage class transitions of a repository. Only S3 repositories have any. */
 export function getTransitions({ repositories }: Config, repository: string): readonly Transition[] {
@@ -29,8 +29,9 @@ export function createStorageClassActivities(services: Services) {
      * Moves the listed recovery points to their target storage classes. Idempotent: objects that are already in the target class are
      * skipped.
      */
-    async movePoints({ source, repository, transitions }: MovePointsInput): Promise<TransitionSummary> {
+    async movePoints({ source, repository, ownRepository, transitions }: MovePointsInput): Promise<TransitionSummary> {
       return withProgress(async (context) => {
+        requireSameRepository(services.config, { source, ownRepository })
         const { store, catalog } = await openSourceRepository(services, source, repository)
         const moved: TransitionSummary = { objects: 0, bytes: 0, locked: 0 }
         for (const { id, storageClass } of transitions) {

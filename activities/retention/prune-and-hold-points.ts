@@ -22,11 +22,14 @@ import { planTransitions } from '../../src/core/storage-classes.ts'
 import { createWalPruneActivities, getPitrWindow, readPointInventory } from './prune-wal.ts'
 import { withProgress } from '../runtime/heartbeat-context.ts'
 import { createStorageClassActivities, getTransitions } from './move-storage-class.ts'
-import { getSourceConfig, type RepositoryDriver, resolveRepositoryName, type Services } from '../runtime/services.ts'
+import { getSourceConfig, type RepositoryDriver, requireSameRepository, resolveRepositoryName, type Services } from '../runtime/services.ts'
 import type { Preview } from '../../src/contract/decisions.ts'
 import { formatBytes, formatTimeSpan, plural, printable } from '../../src/core/format.ts'
 import { pointHeldError, pointNeededError } from '../../src/repository/catalog/delete.ts'
 
+type DeletionRequest = { source: string; id: string; repository?: string }
+/** The source's own repository at the time of a check. The deletion is refused if that has changed. */
+type OwnRepository = Pick<RetentionReport, 'ownRepository'>
 type HoldRequest = Pick<Hold, 'source' | 'id' | 'held' | 'actor' | 'reason' | 'at'> & { repository?: string; acceptShrink?: boolean }
 
 /** Creates the activities for retention, deletion and holds, including WAL pruning and storage class moves. */
@@ -49,13 +52,13 @@ export function createRetentionActivities(services: Services) {
      * @throws NOT_FOUND if it does not exist.
      * @throws POINT_PROTECTED if it is on hold, another recovery point depends on it, or it is the last verified one.
      */
-    async checkDeletable({ source, id, repository }: { source: string; id: string; repository?: string }): Promise<{ label?: string }> {
+    async checkDeletable({ source, id, repository }: DeletionRequest): Promise<{ label?: string } & OwnRepository> {
       const points = await (await openCatalog(source, repository)).listPoints(source)
-      return { label: requireDeletable(source, id, points).label }
+      return { label: requireDeletable(source, id, points).label, ownRepository: resolveRepositoryName(config, source) }
     },
 
     /** Describes the deletion of a recovery point. Throws the same errors as `checkDeletable`. */
-    async previewDeletion({ source, id, repository }: { source: string; id: string; repository?: string }): Promise<Preview> {
+    async previewDeletion({ source, id, repository }: DeletionRequest): Promise<Preview & OwnRepository> {
       const points = await (await openCatalog(source, repository)).listPoints(source)
       const { createdAt, storedBytes, verified, description } = requireDeletable(source, id, points)
       const age = formatTimeSpan(createdAt)
@@ -70,6 +73,7 @@ export function createRetentionActivities(services: Services) {
           `The repository keeps ${plural(others.length, 'other recovery point')} of ${source} (${others.filter((point) => point.verified).length} verified).`,
         ],
         fingerprint: id,
+        ownRepository: resolveRepositoryName(config, source),
       }
     },
 
@@ -79,12 +83,8 @@ export function createRetentionActivities(services: Services) {
      */
     async deletePoints(planned: RetentionReport): Promise<RetentionReport> {
       return withProgress(async (context) => {
-        const { source, repository, ownRepository } = planned
-        if (ownRepository !== undefined && ownRepository !== resolveRepositoryName(config, source))
-          throw errors.configInvalid(`Cannot apply the retention plan of ${source}: its repository is no longer ${ownRepository}`, {
-            object: source,
-            next: `holdfast prune ${source}`,
-          })
+        const { source, repository } = planned
+        requireSameRepository(config, planned)
         const catalog = await openCatalog(source, repository)
         const driver = await services.repositoryDriver(source, context.host)
         const report = await keepRequiredBaseBackups(services, planned, driver)

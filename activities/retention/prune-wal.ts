@@ -18,7 +18,7 @@ import type { DriverContext } from '../../src/core/progress.ts'
 import { deleteUnrecordedWal, deleteWalFiles } from '../../src/repository/wal/prune.ts'
 import { type ArchivedWalFile, listWalFiles } from '../../src/repository/wal/list.ts'
 import { withProgress, getActivityHost } from '../runtime/heartbeat-context.ts'
-import { getSourceConfig, resolveRepositoryName, type Services } from '../runtime/services.ts'
+import { getSourceConfig, requireSameRepository, resolveRepositoryName, type Services } from '../runtime/services.ts'
 import type { WalPrunePlan, WalPruneReport } from '../../src/core/wal-retention.ts'
 
 /** Returns the source's point-in-time recovery window, a duration such as `7d`, if it has one. */
@@ -46,8 +46,10 @@ export function createWalPruneActivities(services: Services) {
   const { config } = services
   return {
     /** Tells a backup engine such as pgBackRest to prune its own WAL archive. */
-    async expireArchive({ source, prunedIds, dryRun }: PrunedIds & { source: string; dryRun: boolean }): Promise<ArchiveExpiry> {
+    async expireArchive(request: PrunedIds & { source: string; ownRepository?: string; dryRun: boolean }): Promise<ArchiveExpiry> {
       return withProgress(async (context) => {
+        const { source, prunedIds, dryRun } = request
+        requireSameRepository(config, request)
         const driver = await services.repositoryDriver(source, context.host)
         if (!driver.pointInTime?.pruneWal) return { segments: 0, bytes: 0 }
         const sharing = listSourcesSharingArchive(config.sources, source)
@@ -92,9 +94,10 @@ export function createWalPruneActivities(services: Services) {
      * @returns In `locked`, the name of the segment whose object lock stopped the deletion, if any.
      * @throws POINT_PROTECTED if a recovery point needs `last`, which can happen if the pruning plan is out of date.
      */
-    async deleteWal({ last, ...request }: WalPruneInput & { last: string }): Promise<{ locked?: string }> {
+    async deleteWal({ last, ...request }: WalPruneInput & { ownRepository?: string; last: string }): Promise<{ locked?: string }> {
       return withProgress(async (context) => {
         const { source, archive, repository } = request
+        requireSameRepository(config, request)
         const { remaining } = await readArchiveDependents(services, request)
         const before = retentionCutoff(request.keep)
         const analysis = await analyzeWalArchive(services, request, remaining, before)

@@ -2,6 +2,7 @@
 import type { Client } from '@temporalio/client'
 import type { Catalog } from '../../src/repository/catalog/catalog.ts'
 import { getSourceConfig, selectRepositories } from '../../src/config/lookup.ts'
+import { errors } from '../../src/core/errors.ts'
 import type { RestoreAccess } from '../../src/config/restore-credentials.ts'
 import type { Config, SourceConfig } from '../../src/config/schema.ts'
 import type { Source } from '../../src/drivers/source.ts'
@@ -78,3 +79,16 @@ export async function openRecoveryPoint(services: Services, { source, id, reposi
  */
 export const resolveRepositoryName = (config: Config, name: string, replica?: string): string =>
   selectRepositories(getSourceConfig(config, name), name, replica)[0]
+
+/**
+ * Checks that a plan still applies to the same repository. `ownRepository` is the source's own repository at the time of planning.
+ *
+ * @throws CONFIG_INVALID if the source has moved to another repository since then.
+ */
+export function requireSameRepository(config: Config, { source, ownRepository }: { source: string; ownRepository?: string }): void {
+  if (ownRepository === undefined || ownRepository === resolveRepositoryName(config, source)) return
+  throw errors.configInvalid(`Cannot delete or move the data of ${source} as planned: its repository is no longer ${ownRepository}`, {
+    object: source,
+    next: 'run the command again, which plans for the current repository',
+  })
+}

@@ -245,6 +245,13 @@ test('deletes a recovery point only if the confirmation repeats its ID', async (
   })
 })
 
+test('a delete stays bound to the repository that was checked', async () => {
+  await stage.play(sourceFakes({ checkDeletable: async () => ({ ownRepository: 'hot' }) }), async () => {
+    const run = await start('deleteRecoveryPoint', { source: 'orders', recoveryPoint: POINT, confirm: POINT })
+    expect(await run.result()).toMatchObject({ ownRepository: 'hot' })
+  })
+})
+
 test('refuses to delete a protected recovery point', async () => {
   const mayDelete = async () => {
     throw nonRetryableFailure('POINT_PROTECTED', `${POINT}: it is the last recovery point of orders that is known to be good`)

@@ -59,3 +59,14 @@ it('does not apply a retention plan after the source has moved to another reposi
   await expect(deletion).rejects.toMatchObject({ code: 'CONFIG_INVALID' })
   expect(await catalogOn(replica).listPoints(source)).toHaveLength(1)
 })
+
+it('does not delete WAL or move recovery points after the source has moved to another repository', async () => {
+  const { deleteWal, expireArchive, movePoints } = createRetentionActivities(createServices(createMemoryStore(), 'dr'))
+  const plan = { source, ownRepository: 'hot' }
+  const steps: (() => Promise<unknown>)[] = [
+    () => deleteWal({ ...plan, archive: 'wal', keep: '1d', last: '1' }),
+    () => expireArchive({ ...plan, prunedIds: [ID], dryRun: false }),
+    () => movePoints({ ...plan, transitions: [] }),
+  ]
+  for (const step of steps) await expect(inActivity(step)).rejects.toThrow('its repository is no longer hot')
+})
