@@ -115,7 +115,9 @@ function registerUpdates(run: Run, state: OperatorState): void {
     if (!approval) throw refuse('no plan is waiting for approval')
     if (planHash !== approval.hash) throw refuse(`the plan has changed: it is now ${approval.hash}, not ${planHash}`)
     if (isSamePerson(actor, approval.requestedBy)) throw refuse(`${actor} started this run, so another person must approve it`)
-    if (approval.isExpired) throw refuse('the approval period has expired: reopen it with holdfast run resume')
+    // After an outage of the workers, an update is delivered before the timer that sets `isExpired`.
+    if (approval.isExpired || Date.now() >= approval.deadline)
+      throw refuse('the approval period has expired: reopen it with holdfast run resume')
     if (approval.approvers.some((approver) => isSamePerson(actor, approver))) throw refuse(`${actor} has already approved`)
     approval.approvers.push(actor)
     return `${approval.approvers.length} of ${approval.count}`

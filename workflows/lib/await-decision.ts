@@ -91,6 +91,8 @@ export async function awaitConfirmation(run: Run, request: ConfirmableRequest, c
     const { error } = confirmationInput.safeParse(input)
     if (error) throw workflowFailure('INPUT_INVALID', `confirm: ${z.prettifyError(error)}`)
     if (input.preview > previews.length) throw workflowFailure('INPUT_INVALID', `This run has no preview ${input.preview}`)
+    // After an outage of the workers, an update is delivered before a timer that fired earlier.
+    if (Date.now() >= deadline) throw workflowFailure('CONFIRM_EXPIRED', `This request expired at ${expiresAt}`)
   }
   const receive = (confirmation: Confirmation) => {
     // A repeated confirmation, such as a double click, has no effect.

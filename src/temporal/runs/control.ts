@@ -15,6 +15,7 @@ import { SEARCH_ATTRIBUTES } from '../../contract/search-attributes.ts'
 import { CONTROL_QUEUE } from '../../contract/queues-and-roles.ts'
 import { errors } from '../../core/errors.ts'
 import { quoteShellArg } from '../../core/shell.ts'
+import { toFailure } from './convert-failure.ts'
 import { describeRun, requireHoldfastRun } from './describe.ts'
 
 /** Workflow ID prefixes for types that allow one run per failover group. The ID is fixed, so Temporal rejects a concurrent second run. */
@@ -137,7 +138,14 @@ async function requireSearchAttributes(client: Client): Promise<void> {
 export async function updateRun(client: Client, run: string, update: keyof typeof UPDATES, input: object): Promise<UpdateResponse> {
   const handle = client.workflow.getHandle(run)
   requireHoldfastRun((await handle.describe()).type, run)
-  return handle.executeUpdate<UpdateResponse, [object]>(update, { args: [input] })
+  return handle.executeUpdate<UpdateResponse, [object]>(update, { args: [input] }).catch((cause: unknown) => {
+    if (!(cause instanceof WorkflowUpdateFailedError && cause.cause?.message.startsWith('No registered handler'))) throw cause
+    const next = `holdfast run show ${quoteShellArg(run)}`
+    throw errors.inputInvalid(`${run} does not accept the action ${update}: only a failover, failback or standby rebuild does`, {
+      object: run,
+      next,
+    })
+  })
 }
 
 /**
@@ -158,7 +166,7 @@ export async function confirmRun(client: Client, run: string, confirmation: Conf
       next: `holdfast run show ${quoteShellArg(run)}`,
     })
   await handle.executeUpdate(confirmUpdate, { args: [confirmation] }).catch((cause: unknown) => {
-    if (!(cause instanceof WorkflowUpdateFailedError)) throw cause
+    if (!(cause instanceof WorkflowUpdateFailedError) || toFailure(cause).code === 'CONFIRM_EXPIRED') throw cause
     throw errors.inputInvalid(`Cannot confirm ${run}: it has not asked to confirm a preview ${confirmation.preview}`, {
       object: run,
       next: `holdfast run show ${quoteShellArg(run)}`,

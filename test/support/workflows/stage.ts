@@ -24,6 +24,8 @@ export interface Stage {
   ran: string[]
   /** Runs `act` while workers serve these activities on every task queue, including those of two hosts. */
   play<T>(fakes: Fakes, act: () => Promise<T>): Promise<T>
+  /** Stops the workers, as in an outage. The next `play` starts new workers. */
+  stopWorkers(): Promise<void>
   close(): Promise<void>
 }
 
@@ -68,6 +70,7 @@ export async function openStage(): Promise<Stage> {
     client,
     temporal: { address: server.address, namespace },
     ran,
+    stopWorkers,
     async play(fakes, act) {
       ran.length = 0
       const counted = Object.fromEntries(
