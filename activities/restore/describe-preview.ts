@@ -42,11 +42,12 @@ export function describeRestorePreview({ manifest, options, safetyBackup, target
     const notListed = difference === undefined ? [] : [`The changes are not listed: ${difference}.`]
     return { ...preview, loss: [describeLostChanges(options, age), ...notListed, protection] }
   }
-  const { added, changed, removed, same, changes } = difference
+  const { added, changed, removed, same, changes, estimate } = difference
   const unlisted = added + changed + removed - changes.length
+  const totals = `The restore would overwrite ${changed} and remove ${removed} items. It would add ${added} and leave ${same}.`
   return {
     ...preview,
-    loss: [`The restore would overwrite ${changed} and remove ${removed} items. It would add ${added} and leave ${same}.`, protection],
+    loss: [...(estimate ? [describeLostChanges(options, age), ...estimate] : [totals]), protection],
     details: [...formatChangeLines(difference).map(printable), ...(unlisted > 0 ? [`and ${unlisted} more`] : [])],
     atRisk: listItemsAtRisk(difference, isBackedUp),
   }
@@ -64,6 +65,7 @@ function describeLostChanges({ to, toSequence, mode, parts }: DriverRestoreOptio
 /** Returns the live items that a restore would overwrite or remove. */
 export const listItemsAtRisk = ({ changed, removed, changes }: RestoreDiff, isBackedUp: boolean): ItemsAtRisk => ({
   count: changed + removed,
+  removed,
   names: changes.flatMap(({ change, name }) => (change === 'added' ? [] : printable(name))),
   isBackedUp,
 })

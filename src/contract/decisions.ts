@@ -5,6 +5,8 @@ import { z } from 'zod'
 /** The existing items, such as files, that an operation would overwrite or remove. */
 export interface ItemsAtRisk {
   count: number
+  /** The number of these items that would be removed, because the recovery point lacks them. */
+  removed: number
   /** The names of the first items. The list is complete if its length equals `count`. */
   names: string[]
   /** True if a safety backup saves the items first. */
@@ -57,15 +59,16 @@ export const refreshPreviewUpdate = defineUpdate<void, []>('refreshPreview')
  * Returns the reason why a confirmation of the preview `shown` does not cover the current state, or undefined if it does.
  *
  * Without a safety backup, no additional item may be at risk. With one, the number may double, because a busy source changes between any
- * two previews, and its restore could otherwise never be confirmed.
+ * two previews, and its restore could otherwise never be confirmed. The same limit applies to the removed items alone.
  */
 export function findGreaterLoss(shown: Pick<Preview, 'fingerprint' | 'atRisk'>, current: typeof shown): string | undefined {
   if (current.fingerprint !== shown.fingerprint) return `the target is now ${current.fingerprint}, not ${shown.fingerprint}`
   if (!shown.atRisk) return undefined
   if (!current.atRisk) return 'the affected items can no longer be listed'
   const [before, now] = [shown.atRisk, current.atRisk]
-  if (now.count > before.count * (now.isBackedUp ? 2 : 1))
-    return `the number of items to overwrite or remove has grown from ${before.count} to ${now.count}`
+  const factor = now.isBackedUp ? 2 : 1
+  if (now.count > before.count * factor) return `the number of items to overwrite or remove has grown from ${before.count} to ${now.count}`
+  if (now.removed > before.removed * factor) return `the number of items to remove has grown from ${before.removed} to ${now.removed}`
   if (now.isBackedUp || before.names.length < before.count) return undefined
   const unseen = now.names.find((name) => !before.names.includes(name))
   return unseen && `${unseen} would now be overwritten or removed, too`

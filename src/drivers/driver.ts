@@ -221,4 +221,6 @@ export interface RestoreDiff {
   same: number
   /** The first few changed items, by name. The list may be incomplete. */
   changes: { change: 'added' | 'changed' | 'removed'; name: string; reason?: string }[]
+  /** Set if the driver compared statistics instead of data: sentences that describe the loss and the limits of the comparison. */
+  estimate?: string[]
 }

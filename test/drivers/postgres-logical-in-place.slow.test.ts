@@ -1,7 +1,8 @@
 import { readdir, rm } from 'node:fs/promises'
 import { tmpdir } from 'node:os'
 import { join } from 'node:path'
-import { afterAll, beforeAll, beforeEach, describe, expect, it } from 'vitest'
+import { afterAll, beforeAll, beforeEach, describe, expect, it, onTestFinished } from 'vitest'
+import { describeRestorePreview } from '../../activities/restore/describe-preview.ts'
 import { type Cluster, createCluster, POSTGRES_BIN } from '../../scripts/toolbox/postgres.ts'
 import { logicalSource } from '../../src/config/schema.ts'
 import type { Manifest } from '../../src/core/records.ts'
@@ -48,6 +49,32 @@ const KEPT = [
   expect.stringMatching(/^to inspect it: alter database "shop_pre_restore_[\d_]+" allow_connections true$/),
   expect.stringMatching(/^to delete it: drop database "shop_pre_restore_[\d_]+"$/),
 ]
+
+it('previews the tables and rows that would be lost, while a table is locked', async () => {
+  onTestFinished(createShop)
+  await cluster.query(
+    `create table "New, one" as select generate_series(1, 30) n; drop table empty; delete from sales.lines; create extension pg_buffercache;
+     create table of_extension (); alter extension pg_buffercache add table of_extension`,
+    'shop',
+  )
+  await cluster.query('vacuum analyze', 'shop')
+  const orders = await count()
+  const other = await connect(cluster.connection('shop'))
+  await other.query('begin; lock table sales.orders')
+  const tables = { ...manifest.content?.tables, 'sales.orders': { rows: orders - 7, digest: '' } }
+  const older = { ...manifest, content: manifest.content && { ...manifest.content, tables } }
+  const facts = await live.preview(older).finally(() => other.end())
+  const { loss, details, atRisk } = describeRestorePreview({ manifest, options: {}, safetyBackup: true, ...facts })
+  expect(loss.slice(0, 3)).toEqual([
+    expect.stringContaining('All changes to the live data'),
+    '1 table that the backup does not contain, with about 30 rows.',
+    'About 7 rows that 1 table gained since the backup.',
+  ])
+  expect(details?.[0]).toBe('- public."New, one"  (about 30 rows now, not in the backup)')
+  expect(details).toContainEqual(expect.stringMatching(/^~ sales.lines {2}\(about 0 rows now, [1-9]\d* in the backup/))
+  expect(details).toContain('+ public.empty  (0 rows in the backup)')
+  expect(atRisk).toMatchObject({ removed: 1 })
+})
 
 describe('the preflight check of a restore in place', () => {
   it('rejects a missing or wrong fingerprint and prints the correct command', async () => {

@@ -69,6 +69,20 @@ afterEach(async () => {
 })
 
 describe('restoring a cluster in place', () => {
+  it('previews the tables that would be lost, unless WAL is replayed or the server is down', async () => {
+    await source.cluster.query('create table newer ()')
+    const { difference } = await live.preview(manifest).finally(() => source.cluster.query('drop table newer'))
+    expect(difference).toMatchObject({
+      changes: [
+        { change: 'removed', name: 'public.newer' },
+        { change: 'changed', name: 'public.orders' },
+      ],
+    })
+    expect((await live.preview(manifest, { to: 'latest' })).difference).toContain('without later WAL')
+    await callService(service().stop)
+    expect((await live.preview(manifest)).difference).toContain('Cannot connect')
+  })
+
   it('stages, then commits idempotently on a new archived timeline and keeps the old data directory', async () => {
     const confirm = await live.fingerprint()
     expect(confirm).toBe(`db1:${dataDir}:${systemId}`)

@@ -18,6 +18,7 @@ export function bindInPlace<Staged = unknown>({ inPlace, kind }: Source, from: O
   return {
     fingerprint: () => inPlace.fingerprint(contextFor()),
     check: (manifest: Manifest, confirm: string, options?: DriverRestoreOptions) => inPlace.check(request(manifest, { options }), confirm),
+    preview: (manifest: Manifest, options?: DriverRestoreOptions) => inPlace.preview(request(manifest, { options })),
     async stage(manifest: Manifest, options?: DriverRestoreOptions, overrides?: Partial<InPlaceRequest>) {
       const result = await inPlace.stage(request(manifest, { options, ...overrides }))
       return { ...result, staged: JSON.parse(JSON.stringify(result.staged ?? null)) as Staged }

@@ -71,6 +71,7 @@ export function inPlaceOf(driver: Source, from: Repository = repository) {
   return {
     fingerprint: () => steps.fingerprint(contextFor()),
     check: (manifest: Manifest, confirm: string, options?: DriverRestoreOptions) => steps.check(request(manifest, options), confirm),
+    preview: (manifest: Manifest) => steps.preview(request(manifest)),
     async stage(manifest: Manifest, options?: DriverRestoreOptions, context?: DriverContext) {
       const result = await steps.stage(request(manifest, options, context))
       staged = result.staged

@@ -6,7 +6,7 @@ import { confirmUpdate, refreshPreviewUpdate } from '../../src/contract/decision
 import { SEARCH_ATTRIBUTES } from '../../src/contract/search-attributes.ts'
 import { viewQuery } from '../../src/contract/updates-and-signals.ts'
 import { describeWaitingRun } from '../../src/status/failover-groups.ts'
-import { confirmRun } from '../../src/temporal/runs/control.ts'
+import { confirmRun, updateRun } from '../../src/temporal/runs/control.ts'
 import { describeRun } from '../../src/temporal/runs/describe.ts'
 import { failoverGroupFakes } from '../support/workflows/pair.ts'
 import {
@@ -34,7 +34,7 @@ const confirm = (run: WorkflowHandle, preview: number) => run.executeUpdate(conf
 
 /** Returns fakes in which a restore would remove the files in `live`. */
 function filesAtRisk(live: string[]) {
-  const list = (isBackedUp: boolean) => ({ count: live.length, names: [...live], isBackedUp })
+  const list = (isBackedUp: boolean) => ({ count: live.length, removed: live.length, names: [...live], isBackedUp })
   return sourceFakes({
     previewRestore: async ({ safetyBackup }) => ({ action: 'Restore', loss: [], fingerprint: FINGERPRINT, atRisk: list(safetyBackup) }),
     listItemsAtRisk: async () => list(false),
@@ -50,6 +50,9 @@ test('a restore in place waits without a lock, restores the recovery point that 
     expect(await awaitDecision(run)).toMatchObject({ kind: 'confirmation', requestedBy: 'ana', reason: 'bad deploy' })
     expect(stage.ran).toEqual(['resolveSource', 'resolvePoint', 'previewRestore'])
     await expect(confirmRun(stage.client, run.workflowId, { actor: 'bo', preview: 7 })).rejects.toMatchObject({ code: 'INPUT_INVALID' })
+    await expect(updateRun(stage.client, run.workflowId, 'pause', { actor: 'bo', reason: 'x' })).rejects.toThrow(
+      'does not accept the action',
+    )
     newest = '20260116_120000_manual'
     await confirm(run, 1)
     expect(await run.result()).toMatchObject({ id: POINT, outcome: 'success' })

@@ -71,12 +71,13 @@ function previewRestore(context: CommandContext, options: DiffOptions, signal: A
       return { ...(await diff({ context: createSilentContext(signal), manifest, artifacts, options })), id: manifest.id }
     })
     const warnings = [...(selected?.warnings ?? []), ...compared.warnings]
-    const { id, target, added, changed, removed, same, changes } = compared.found
+    const { id, target, added, changed, removed, same, changes, estimate = [] } = compared.found
     const more = added + changed + removed - changes.length
     context.output.result({ source, repository: compared.repository, host: hostname(), ...compared.found, warnings }, [
       `Restoring ${id} over ${target} on ${hostname()}: ${added} added, ${changed} changed, ${removed} removed, ${same} the same`,
       ...formatChangeLines(compared.found),
       more > 0 ? `and ${more} more` : undefined,
+      ...estimate,
       ...formatWarnings(warnings),
     ])
   })

@@ -8,6 +8,7 @@ import type { Manifest, VerificationCheck } from '../../core/records.ts'
 import { formatRestoreLoginHint } from '../../core/shell.ts'
 import { type Client, queryValue, withClient } from '../../postgres/client.ts'
 import { describeConnection, withDatabase } from '../../postgres/conninfo.ts'
+import { estimateLoss } from '../../postgres/estimate-loss.ts'
 import { requireServerSpace } from '../../postgres/server-space.ts'
 import { appendIdentifierSuffix, quoteIdentifier } from '../../postgres/sql.ts'
 import type { ConfirmedJob, InPlace, InPlaceCommitResult, LiveTarget, StageResult } from '../driver.ts'
@@ -53,6 +54,7 @@ export const databaseInPlace = {
     // Check the confirmation last. Its error prints the command to run, which must not then fail another check.
     await requireConfirmedReplacement(job)
   },
+  diff: estimateLoss,
   stage: stageDatabase,
   commit: commitStagingDatabase,
   async rollback(job) {

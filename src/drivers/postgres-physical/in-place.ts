@@ -11,6 +11,7 @@ import type { Manifest } from '../../core/records.ts'
 import { quoteShellArg } from '../../core/shell.ts'
 import { parseLsn, segmentName, segmentNumberAt } from '../../core/wal-lsns.ts'
 import { withClient } from '../../postgres/client.ts'
+import { estimateLoss } from '../../postgres/estimate-loss.ts'
 import { findRunningInstance, stopInstance } from '../../postgres/isolated-instance.ts'
 import { listCollationWarnings } from '../../postgres/collations-and-extensions.ts'
 import { parseMajorVersion, readDataDirVersion } from '../../postgres/programs.ts'
@@ -48,6 +49,7 @@ export const createInPlace = (engine: PhysicalEngine): InPlace<PhysicalSourceCon
   restoreOptions: ['to'],
   identify,
   check: (job) => check(engine, job),
+  diff: estimateLoss,
   stage: (job) => stage(engine, job),
   commit: (job, staged) => commit(engine, job, staged),
   rollback: (job) => rollBackSwap(toSwapTarget(getLiveCluster(job), job.manifest.id)),

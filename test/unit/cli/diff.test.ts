@@ -41,7 +41,7 @@ beforeAll(async () => {
     sources: {
       conf: { ...files, replicas: ['dr'] },
       empty: files,
-      orders: { driver: 'postgres-logical', connection: 'host=none', repository: 'hot' },
+      cache: { driver: 'redis', url: 'redis://none', repository: 'hot' },
     },
   }
   await writeFile(configFile, stringify(config))
@@ -95,7 +95,7 @@ it('prints one JSON document for a given recovery point and part', async () => {
 it.each([
   ['nothing', 6, 'NOT_FOUND: There is no source "nothing"'],
   ['empty', 6, 'NOT_FOUND: empty has no recovery point'],
-  ['orders', 2, 'Cannot compare orders with the live data'],
+  ['cache', 2, 'Cannot compare cache with the live data'],
 ])('for source %s exits with %d', async (source, exitCode, message) => {
   const { code, stderr } = await holdfast('point', 'diff', source)
   expect(code).toBe(exitCode)

@@ -30,6 +30,7 @@ import { listBaselineCommands, runCheckCommand } from './verify.ts'
 export const eventStoreInPlace: InPlace<EventStoreConfig, string> = {
   restoreOptions: ['parts', 'mode', 'toSequence'],
   identify: databaseInPlace.identify,
+  diff: databaseInPlace.diff,
   async check(job) {
     const { parts, toSequence } = job.options
     requireValidOptions(job.options)

@@ -1,0 +1,87 @@
+/**
+ * Compares a live database with the inventory of a recovery point, for the preview of a restore in place. Reads only the catalog and the
+ * statistics, so it neither scans nor locks a table.
+ */
+import { errors } from '../core/errors.ts'
+import { plural } from '../core/format.ts'
+import type { Manifest } from '../core/records.ts'
+import type { RestoreDiff } from '../drivers/driver.ts'
+import type { DriverRestoreOptions } from '../drivers/job.ts'
+import { recordChange } from '../drivers/kit/confirm-in-place.ts'
+import { queryRows, withClient } from './client.ts'
+import { describeConnection } from './conninfo.ts'
+
+const TIMEOUT_MS = 15_000
+
+/**
+ * A crash resets `n_live_tup` together with the times of the last VACUUM and ANALYZE, so the planner's estimate is the fallback.
+ *
+ * @see https://www.postgresql.org/docs/current/monitoring-stats.html#MONITORING-PG-STAT-ALL-TABLES-VIEW
+ */
+const LIVE_TABLES_SQL = `select format('%I.%I', s.schemaname, s.relname) as name,
+    case when c.reltuples > 0 and coalesce(s.last_vacuum, s.last_autovacuum, s.last_analyze, s.last_autoanalyze) is null
+      then round(c.reltuples) else s.n_live_tup end::float8 as rows,
+    exists (select from pg_depend where (classid, objid, deptype) = ('pg_class'::regclass, c.oid, 'e')) as "isExtensionMember"
+  from pg_stat_user_tables s join pg_class c on c.oid = s.relid where c.relkind = 'r' and c.relpersistence <> 't' order by 1`
+
+interface LiveTable {
+  name: string
+  /** An estimate. */
+  rows: number
+  isExtensionMember: boolean
+}
+
+interface EstimateRequest {
+  connection: string
+  manifest: Manifest
+  options: DriverRestoreOptions
+  signal: AbortSignal
+}
+
+/**
+ * Lists the tables that a restore in place would remove, bring back or overwrite. Every table in both counts as changed, because equal row
+ * counts do not show that it is unchanged.
+ *
+ * @throws INPUT_INVALID if the inventory is missing, or does not describe the result of a restore with these options.
+ * @throws SOURCE_UNREACHABLE if the live database is down.
+ */
+export async function estimateLoss({ connection, manifest, options, signal }: EstimateRequest): Promise<RestoreDiff> {
+  const refuse = (reason: string) =>
+    errors.inputInvalid(reason, {
+      object: manifest.id,
+      next: `restore to a new instance and compare there: holdfast restore ${manifest.source}`,
+    })
+  if (options.parts || options.to) throw refuse('tables are compared only if the whole backup is restored, without later WAL')
+  if (!manifest.content) throw refuse(`${manifest.id} does not record its tables`)
+  const backedUp = new Map(Object.entries(manifest.content.tables).map(([name, { rows }]) => [name, rows]))
+  const limited = { signal: AbortSignal.any([signal, AbortSignal.timeout(TIMEOUT_MS)]) }
+  const all = await withClient(connection, limited, (client) => queryRows<LiveTable>(client, LIVE_TABLES_SQL))
+  // A dump has no rows of most extension tables, because CREATE EXTENSION fills them again.
+  const live = all
+    .filter(({ name, isExtensionMember }) => !isExtensionMember || backedUp.has(name))
+    .map((table) => ({ ...table, growth: table.rows - (backedUp.get(table.name) ?? 0) }))
+    .toSorted((a, b) => Math.abs(b.growth) - Math.abs(a.growth))
+  const { removed = [], changed = [] } = Object.groupBy(live, ({ name }) => (backedUp.has(name) ? 'changed' : 'removed'))
+  const liveNames = new Set(live.map(({ name }) => name))
+
+  const diff: RestoreDiff = { target: describeConnection(connection), added: 0, changed: 0, removed: 0, same: 0, changes: [] }
+  for (const { name, rows } of removed) recordChange(diff, 'removed', name, `about ${plural(rows, 'row')} now, not in the backup`)
+  for (const { name, rows } of changed)
+    recordChange(diff, 'changed', name, `about ${plural(rows, 'row')} now, ${backedUp.get(name)} in the backup`)
+  for (const [name, rows] of backedUp) if (!liveNames.has(name)) recordChange(diff, 'added', name, `${plural(rows, 'row')} in the backup`)
+
+  const grown = changed.filter(({ growth }) => growth > 0)
+  const sumGrowth = (tables: typeof live) =>
+    plural(
+      tables.reduce((sum, { growth }) => sum + growth, 0),
+      'row',
+    )
+  const estimate = [
+    ...(removed.length > 0
+      ? [`${plural(removed.length, 'table')} that the backup does not contain, with about ${sumGrowth(removed)}.`]
+      : []),
+    ...(grown.length > 0 ? [`About ${sumGrowth(grown)} that ${plural(grown.length, 'table')} gained since the backup.`] : []),
+    `The row counts of ${diff.target} are estimates from its statistics. They do not show updates, or changes in other databases.`,
+  ]
+  return { ...diff, estimate }
+}
