@@ -79,15 +79,20 @@ async function collectLosses(
     for (const key of await listIncomingKeys(sessions.live, parent.name)) {
       if (covered.has(key.child) && !key.resetAction) continue
       const missing = await findMissing(parent)
-      if (!missing || (missing.count === 0 && requested.includes(parent))) break
+      if (requested.includes(parent) && !missing?.count) break
       const child = await findTable(sessions.restored, key.child)
       if (!child || !hasColumns(child, key.columns) || !hasColumns(parent, key.referencedColumns)) continue
       const option = `--table ${quoteShellArg(child.name)}`
+      if (!missing) {
+        const reason = `the rows of ${parent.name} cannot be matched with the live table`
+        losses.warnings.push(`${child.name} refers to ${parent.name} and may have lost rows too, but ${reason}. To check, add ${option}`)
+        continue
+      }
       if (restoredTables?.includes(child.name) === false) {
         losses.warnings.push(`${child.name} refers to ${parent.name} and may have lost rows too. To check, restore it with ${option}`)
         continue
       }
-      const { deleted, unlinked, isTruncated } = await countLostRows(sessions, findMissing, { key, child, missing })
+      const { deleted, unlinked, isTruncated } = await countLostRows(sessions, findMissing, { key, parent, child, missing })
       if (unlinked > 0)
         losses.warnings.push(
           `ON DELETE ${key.resetAction} changed ${key.columns.join(', ')} in ${plural(unlinked, 'row')} of ${child.name}, and a copy-back never changes live rows. To get the old values in a new table, copy back ${option} --into NAME`,
@@ -133,14 +138,20 @@ function createMissingRowFinder(sessions: TableRestoreSessions): MissingRowFinde
 async function countLostRows(
   { restored }: TableRestoreSessions,
   findMissing: MissingRowFinder,
-  { key, child, missing }: { key: IncomingKey; child: TableInfo; missing: MissingRows },
+  { key, parent, child, missing }: { key: IncomingKey; parent: TableInfo; child: TableInfo; missing: MissingRows },
 ) {
-  const refersToMissing = `${buildRowTextSql(key.columns)} in (select ${buildRowTextSql(key.referencedColumns)} from ${missing.from})`
+  const [childKey, parentKey] = [buildRowTextSql(key.columns), buildRowTextSql(key.referencedColumns)]
+  const refersToMissing = `${childKey} in (select ${parentKey} from ${missing.from})`
+  // Equal keys can differ as text, like 'A' and 'a' in citext. A missing row with such a key may have referred to a missing row.
+  const isUnmatched = `row(${key.columns.map((name) => `t.${name}`).join(', ')}) is not null
+    and not exists (select from (select ${parentKey} from ${parent.name} t) p (key) where p.key = ${childKey})`
+  const hasUnmatched = (await countRows(restored, `${child.name} t where ${isUnmatched}`)) > 0
   const referring = await countRows(restored, `${child.name} t where ${refersToMissing}`)
-  const own = referring > 0 || missing.isEmptied ? await findMissing(child) : undefined
+  const own = referring > 0 || hasUnmatched || missing.isEmptied ? await findMissing(child) : undefined
   // TRUNCATE … CASCADE also removes rows whose foreign key is null, and continues through empty tables.
   if (missing.isEmptied && own?.isEmptied) return { deleted: own.count, unlinked: 0, isTruncated: true }
   const deletedWithoutKey = key.resetAction ? 0 : referring
   const deleted = own ? await countRows(restored, `${own.from} and ${refersToMissing}`) : deletedWithoutKey
-  return { deleted, unlinked: key.resetAction ? referring - deleted : 0, isTruncated: false }
+  const unmatched = own && hasUnmatched ? await countRows(restored, `${own.from} and ${isUnmatched}`) : 0
+  return { deleted: deleted + unmatched, unlinked: key.resetAction ? referring - deleted : 0, isTruncated: false }
 }

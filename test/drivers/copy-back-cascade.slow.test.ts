@@ -60,6 +60,33 @@ describe('rows that were lost by cascade', () => {
     expect(locked).toMatchObject({ tables: [{ rows: 100 }], warnings: [expect.stringContaining('cannot check whether related tables')] })
   })
 
+  it('are found if equal keys differ as text, through four levels with unusual names', async () => {
+    await mistake(
+      `create extension citext; create schema "a.b";
+       create table "a.b"."User, ""x" (mail citext primary key); insert into "a.b"."User, ""x" values ('ana@x'), ('bo@x');
+       create table "order" (id numeric primary key, key citext references "a.b"."User, ""x" on delete cascade);
+       insert into "order" values (1, 'ANA@x'), (2, 'BO@x'), (3, null);
+       create table "größe's" (id int primary key, "T t" numeric(9, 2) references "order" on delete cascade);
+       insert into "größe's" values (1, 1), (2, 2);
+       create table p (id int primary key, t int references "größe's" on delete cascade); insert into p values (1, 1), (2, 2)`,
+      `delete from "a.b"."User, ""x" where mail = 'ana@x'; delete from "order" where id = 3`,
+    )
+    const { tables } = await previewNamedTables('"a.b"."User, ""x"')
+    expect(tables.slice(1).map(({ changes }) => changes[0])).toEqual([
+      'public."order" lost 1 row together with "a.b"."User, ""x"',
+      `public."größe's" lost 1 row together with public."order"`,
+      `public.p lost 1 row together with public."größe's"`,
+    ])
+    const copied = await copyBack(tables.map(({ name }) => name))
+    expect(copied).toMatchObject({ tables: [{ rows: 1 }, { rows: 2 }, { rows: 1 }, { rows: 1 }], warnings: [] })
+  })
+
+  it('cause a warning if the table between them and the restored table cannot be merged', async () => {
+    await mistake(`${INVOICES}; alter table lines add note text`, `${DELETE}; alter table lines drop note`)
+    const { warnings } = await copyBack('invoices')
+    expect(warnings).toContainEqual(expect.stringMatching(/^public.taxes refers to public.lines and may have lost rows too/))
+  })
+
   it('are found after TRUNCATE CASCADE, through an empty table and null keys', async () => {
     await mistake(
       `create table a (id int primary key); insert into a values (1); create table b (id int primary key, a int references a);
