@@ -6,6 +6,7 @@ import { listSourceRepositories } from '../config/lookup.ts'
 import type { Config, RepositoryConfig, SourceConfig } from '../config/schema.ts'
 import { resolveSecret } from '../config/secrets.ts'
 import { usesPgbackrest } from '../drivers/postgres-physical/config.ts'
+import { resolveParameters } from '../postgres/connection-parameters.ts'
 import { parseConnection } from '../postgres/conninfo.ts'
 
 /** Returns the location of a repository without credentials, such as `/var/backups` or `s3://bucket/prefix at minio:9000`. */
@@ -49,8 +50,8 @@ async function isLocalSource(source: SourceConfig): Promise<boolean> {
   // These drivers read files, so they run on the machine that has the data.
   if ('root' in source || 'path' in source) return true
   if ('connection' in source) {
-    const { host = 'localhost' } = parseConnection(await resolveSecret(source.connection))
-    return host.startsWith('/') || isThisMachine(host)
+    const { host = '', hostaddr: address = host } = resolveParameters(parseConnection(await resolveSecret(source.connection)))
+    return address.startsWith('/') || isThisMachine(address)
   }
   const urls = listServerUrls(source)
   for (const url of urls) if (!isThisMachine(new URL(await resolveSecret(url)).hostname)) return false
