@@ -49,7 +49,6 @@ export const deleteRecoveryPoint = defineWorkflow('deleteRecoveryPoint', {
  */
 export const holdRecoveryPoint = defineWorkflow('holdRecoveryPoint', {
   kind: 'hold',
-  isAudited: false,
   lock: ({ source, recoveryPoint: id }) => ({
     resources: [`points/${source}`],
     operation: 'verify',
@@ -59,6 +58,6 @@ export const holdRecoveryPoint = defineWorkflow('holdRecoveryPoint', {
   async execute({ recoveryPoint, acceptShrink, ...input }) {
     const held = input.held && !acceptShrink
     await control.holdPoint({ ...input, id: recoveryPoint, held, acceptShrink: acceptShrink || undefined, at: new Date().toISOString() })
-    return { source: input.source, recoveryPoint, held }
+    return { source: input.source, recoveryPoint, repository: input.repository, held, acceptShrink: acceptShrink || undefined }
   },
 })

@@ -267,11 +267,11 @@ async function takeSafetyBackup({ run, input }: RestoreJob, id: string): Promise
 
 /**
  * Builds the error for a restore in place that cannot back up the live data first. The error has the same code as its cause, and suggests
- * the command that restores without that safety backup.
+ * the command that restores without that safety backup. That command asks again, because the confirmation assumed a safety backup.
  */
 function safetyBackupError(input: RestoreInput, id: string, cause: { code: string; reason: string; next?: string }): Error {
   const message = `Cannot restore ${input.source} in place, and nothing was replaced: the safety backup cannot be taken: ${cause.reason}`
-  const command = formatInPlaceCommand({ ...input, recoveryPoint: id, safetyBackup: false })
+  const command = formatInPlaceCommand({ ...input, recoveryPoint: id, safetyBackup: false, confirm: undefined })
   return workflowFailure(toErrorCode(cause.code, 'PROCESS_FAILED'), message, {
     object: input.source,
     next: `${cause.next ?? 'fix that, then start the restore again'}. To restore without a backup of the live data: ${command}`,

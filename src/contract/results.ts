@@ -399,7 +399,7 @@ export interface WorkflowResults {
   /** The result of the retention workflow: one report per source. */
   retention: RetentionReport[]
   deleteRecoveryPoint: RetentionReport & RunCompletion
-  holdRecoveryPoint: { source: string; recoveryPoint: string; held: boolean }
+  holdRecoveryPoint: { source: string; recoveryPoint: string; repository?: string; held: boolean; acceptShrink?: true } & RunCompletion
   importBackups: ImportResult & RunCompletion
   rotateKeys: { sources: RotationReport[] } & RunCompletion
   checkKeys: { sources: KeyCheck[] } & RunCompletion

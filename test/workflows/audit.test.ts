@@ -3,15 +3,7 @@ import type { WorkflowHandle } from '@temporalio/client'
 import { ApplicationFailure } from '@temporalio/common'
 import { afterAll, beforeAll, expect, test } from 'vitest'
 import { SEARCH_ATTRIBUTES } from '../../src/contract/search-attributes.ts'
-import {
-  CONFIRMED,
-  createGate,
-  awaitFailureDetails,
-  FINGERPRINT,
-  POINT,
-  nonRetryableFailure,
-  sourceFakes,
-} from '../support/workflows/source.ts'
+import { createGate, awaitFailureDetails, FINGERPRINT, POINT, nonRetryableFailure, sourceFakes } from '../support/workflows/source.ts'
 import { openStage, type Stage } from '../support/workflows/stage.ts'
 
 interface AuditEntry {
@@ -61,7 +53,15 @@ test.each([
       },
     ])
     expect(told[0]?.report).toHaveProperty('steps')
+    if ('recoveryPoint' in input) expect(told[0]?.report).toMatchObject({ recoveryPoint: input.recoveryPoint })
     if ('requestedBy' in input) expect(told[0]?.report).toMatchObject({ requestedBy: 'ana' })
+  })
+})
+
+test.each([true, false])('records who set the hold of a recovery point to %s, and why', async (held) => {
+  await recording({}, async (told) => {
+    await (await start('holdRecoveryPoint', { source: 'orders', recoveryPoint: POINT, held, actor: 'ana', reason: 'legal case' })).result()
+    expect(told).toMatchObject([{ outcome: 'success', report: { recoveryPoint: POINT, held, requestedBy: 'ana', reason: 'legal case' } }])
   })
 })
 
@@ -114,7 +114,10 @@ test('a restore in place asks for --no-safety-backup before it stops anything, i
   await stage.play(sourceFakes({ verifyPoint }), async () => {
     const input = { source: 'orders', recoveryPoint: 'latest', requestedBy: 'ana', target: 'in-place', confirm: FINGERPRINT }
     const end = await awaitFailureDetails((await start('restore', input)).result())
-    expect(end).toMatchObject({ code: 'SPACE_SHORT', next: expect.stringContaining(`${CONFIRMED} --no-safety-backup`) })
+    expect(end).toMatchObject({
+      code: 'SPACE_SHORT',
+      next: expect.stringContaining(`restore orders ${POINT} --in-place --no-safety-backup`),
+    })
     expect(stage.ran.slice(-2)).toEqual(['verifyPoint', 'writeAuditRecord'])
   })
 })

@@ -2,7 +2,7 @@ import type { WorkflowHandle } from '@temporalio/client'
 import { afterAll, beforeAll, expect, test } from 'vitest'
 import { SEARCH_ATTRIBUTES } from '../../src/contract/search-attributes.ts'
 import { until } from '../../src/process/wait.ts'
-import { CONFIRMED, awaitFailureDetails, FINGERPRINT, POINT, nonRetryableFailure, sourceFakes } from '../support/workflows/source.ts'
+import { awaitFailureDetails, FINGERPRINT, POINT, nonRetryableFailure, sourceFakes } from '../support/workflows/source.ts'
 import { openStage, type Stage } from '../support/workflows/stage.ts'
 
 let stage: Stage
@@ -64,7 +64,10 @@ test('a restore in place runs its checks, the safety backup, staging and the com
 test('restores nothing if the safety backup fails', async () => {
   await stage.play(sourceFakes({ dump: fail }), async () => {
     const end = await awaitFailureDetails((await restore(LIVE)).result())
-    expect(end).toMatchObject({ code: 'SPACE_SHORT', next: expect.stringContaining(`${CONFIRMED} --no-safety-backup`) })
+    expect(end).toMatchObject({
+      code: 'SPACE_SHORT',
+      next: expect.stringContaining(`restore orders ${POINT} --in-place --no-safety-backup`),
+    })
     expect(stage.ran).not.toContain('stageRestore')
   })
 })

@@ -287,7 +287,7 @@ test('during a restore, a delete fails with BUSY and a hold waits', async () => 
     const hold = await start('holdRecoveryPoint', { source: 'orders', recoveryPoint: POINT, actor: 'ana', reason: 'legal case' })
     gate.open()
     await restore.result()
-    expect(await hold.result()).toEqual({ source: 'orders', recoveryPoint: POINT, held: true })
+    expect(await hold.result()).toEqual({ source: 'orders', recoveryPoint: POINT, held: true, outcome: 'success' })
     expect(stage.ran).not.toContain('deletePoints')
   })
 })

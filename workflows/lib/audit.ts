@@ -16,6 +16,8 @@ export interface AuditSubject {
   workflow: WorkflowType
   source?: string
   group?: string
+  /** The recovery point as it was requested, which may be `latest`. */
+  recoveryPoint?: string
   requestedBy?: string
   reason?: string
 }
@@ -25,12 +27,12 @@ export const getStartedBy = (): string | undefined => workflowInfo().memo?.['sta
 
 /** Writes one audit record, even if the run was cancelled. Returns the error message if that fails, otherwise undefined. */
 export async function writeAuditRecord(run: Run, subject: AuditSubject, outcome: RunOutcome, report: object): Promise<string | undefined> {
-  const { requestedBy = getStartedBy(), reason, ...identity } = subject
+  const { requestedBy = getStartedBy(), reason, recoveryPoint, ...identity } = subject
   const nonRetryableErrorTypes = RECOVERY_WORKFLOWS.includes(subject.workflow) ? ['STORE_UNREACHABLE'] : []
   // Limited to two minutes, so that an unreachable store cannot keep a failover open. The run then reports the missing record.
   const activities = controlWith({ scheduleToCloseTimeout: '2m', retry: { ...CONTROL_RETRY, nonRetryableErrorTypes } })
   // The audit log is not encrypted, so it must not contain definitions from the database.
-  const details = { ...report, dependentsSql: undefined, requestedBy, reason, actions: unlessEmpty(run.view.log) }
+  const details = { recoveryPoint, ...report, dependentsSql: undefined, requestedBy, reason, actions: unlessEmpty(run.view.log) }
   const record = { ...identity, outcome, report: details }
   try {
     await CancellationScope.nonCancellable(() => activities.writeAuditRecord(record, `audit: ${outcome}`))

@@ -32,11 +32,11 @@ interface WorkflowDefinition<T extends WorkflowType> {
 export function defineWorkflow<T extends WorkflowType>(workflow: T, { kind, isAudited, lock, execute }: WorkflowDefinition<T>) {
   return async (rawInput: WorkflowInput<T>): Promise<WorkflowResult<T>> => {
     const input = parseInput(workflow, rawInput)
-    const { source, group, set, requestedBy, reason } = input as Record<string, string | undefined>
+    const { source, group, set, recoveryPoint, actor, requestedBy = actor, reason } = input as Record<string, string | undefined>
     const run = new Run({ source, group: group ?? set, kind: typeof kind === 'function' ? kind(input) : kind })
     const body = () => (lock ? withLocks(run, lock(input), () => execute(input, run)) : execute(input, run))
-    const result =
-      isAudited === false ? withOutcome(run, body) : withAuditRecord(run, { workflow, source, group, requestedBy, reason }, body)
+    const subject = { workflow, source, group, recoveryPoint, requestedBy, reason }
+    const result = isAudited === false ? withOutcome(run, body) : withAuditRecord(run, subject, body)
     return result as Promise<WorkflowResult<T>>
   }
 }

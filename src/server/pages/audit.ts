@@ -35,7 +35,7 @@ export function addAuditPage(server: FastifyInstance, { config, services }: WebC
     const table = renderTable('Audit log', ['What', 'Outcome', 'When', 'Who', 'Signature'], entries.map(renderRow))
     const list = all.length === 0 ? emptyState('No audit records') : table + pager
     const description =
-      'Signed records of backups, restores, deletions and failovers. They are stored in the repositories, and outlive the runs.'
+      'Signed records of backups, restores, holds, deletions and failovers. They are stored in the repositories, and outlive the runs.'
     const main = html`!${pageHeading('Audit log', { description })}!${notices}!${panel(undefined, list)}`
     return sendHtml(reply, renderPage({ section: 'audit', title: 'Audit log', person }, main))
   })
@@ -46,6 +46,8 @@ const text = z.string().optional().catch(undefined)
 const reportSchema = z
   .object({
     id: text,
+    recoveryPoint: text,
+    held: z.boolean().optional().catch(undefined),
     requestedBy: text,
     target: text,
     reason: text,
@@ -59,8 +61,9 @@ function renderRow({ writer, number, record, problem }: AuditEntry): string[] {
   // The content of an invalid record may be forged, so it is not shown.
   if (!record) return [html`<b>Untrusted record</b><small class="quiet">${problem}</small>`, '', '', '', badge('bad', 'Invalid') + position]
   const { at, workflow: type, subject } = record
-  const { id, requestedBy, target, reason, message, actions } = reportSchema.parse(record.report)
-  const details = [id, reason, message, problem && `Warning: ${problem}`].filter(Boolean).join(' · ')
+  const { recoveryPoint, id = recoveryPoint, held, requestedBy, target, reason, message, actions } = reportSchema.parse(record.report)
+  const hold = held !== undefined && (held ? 'held' : 'released')
+  const details = [id, hold, reason, message, problem && `Warning: ${problem}`].filter(Boolean).join(' · ')
   const time = new Date(at).toLocaleString('en-GB', { dateStyle: 'medium', timeStyle: 'medium' })
   const requester = requestedBy
     ? html`${requestedBy}`

@@ -11,7 +11,7 @@ import type { Fakes } from './stage.ts'
 export const POINT = '20260115_120000_manual'
 export const FINGERPRINT = 'shop@127.0.0.2:5432/7301'
 /** The correct restore command, as a driver suggests it after a wrong confirmation. */
-export const CONFIRMED = `holdfast restore orders ${POINT} --in-place --confirm ${FINGERPRINT}`
+const CONFIRMED = `holdfast restore orders ${POINT} --in-place --confirm ${FINGERPRINT}`
 
 export function sourceFakes(own: Fakes = {}): Fakes {
   return {

@@ -51,3 +51,19 @@ it('flags altered and missing records and an unreachable repository, and hides a
   expect(listUsers(body).slice(0, 5)).toEqual([60, 59, 57, 56, 54])
   expect(body).toContain('dr timed out')
 })
+
+it('names the recovery point of a deletion, and tells a hold from its release', async () => {
+  const append = (workflow: string, report: object) =>
+    catalogOn(store).appendAuditRecord('host', {
+      workflow,
+      workflowId: 'w',
+      runId: JSON.stringify(report),
+      outcome: 'success',
+      at: new Date().toISOString(),
+      report,
+    })
+  await append('holdRecoveryPoint', { recoveryPoint: 'first', held: true })
+  await append('holdRecoveryPoint', { recoveryPoint: 'first', held: false })
+  await append('deleteRecoveryPoint', { recoveryPoint: 'first', held: [], reason: 'too large' })
+  expect(await get('/audit')).toMatch(/first · too large.*first · released.*first · held/s)
+})

@@ -20,7 +20,7 @@ function holding(subject: SourceUnderTest, name: string, held: boolean): Scenari
           const own = holds.filter((entry) => entry.reason === reason)
           const isExpected = own.length === 1 && own[0]?.held === held
           const problems = isExpected ? [] : [`${id} has ${own.length} hold records from this run`]
-          return [...problems, ...(await commonProblems(subject, crashed, { audit: false }))]
+          return [...problems, ...(await commonProblems(subject, crashed))]
         },
       }
     },
