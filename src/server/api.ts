@@ -5,8 +5,7 @@ import type { FastifyInstance, FastifyReply } from 'fastify'
 import type { ZodTypeProvider } from 'fastify-type-provider-zod'
 import { z } from 'zod'
 import { nameSchema } from './pages/lists.ts'
-import { requireRole, requireRoleToConfirm, roleToStart, roleToUpdate, type UpdateName, type Principal } from './roles.ts'
-import { authenticateToken, readTokens } from './tokens.ts'
+import { requireRoleToConfirm, roleToStart, roleToUpdate, type UpdateName } from './roles.ts'
 import { getConfigEntry } from '../config/lookup.ts'
 import { confirmationInput } from '../contract/decisions.ts'
 import { WORKFLOWS, type WorkflowType } from '../contract/inputs.ts'
@@ -18,7 +17,7 @@ import { errors } from '../core/errors.ts'
 import { newestFirst } from '../core/select-point.ts'
 import { listInstances } from '../temporal/list-instances.ts'
 import { describeRun, describeRunNow, type RunListing } from '../temporal/runs/describe.ts'
-import { cancelRun, confirmRun, updateRun } from '../temporal/runs/control.ts'
+import { cancelRun, confirmRun } from '../temporal/runs/control.ts'
 import { openPoint, listRecoveryPoints } from '../status/list-points.ts'
 import { listRuns, VISIBLE_RUNS_QUERY } from '../status/read-temporal.ts'
 import { runApiPath, toKebabCase } from './urls.ts'
@@ -33,6 +32,7 @@ import { addDownloadRoutes } from './download.ts'
 import type { RepositoryOpener } from '../download/send-point.ts'
 import { addOpenApi, describeStream } from './openapi.ts'
 import { ACTOR_FIELDS, startRunAs } from './start-run.ts'
+import { getUpdateBodySchema, updateRunAs } from './update-run.ts'
 
 /** The dependencies of the route handlers. */
 export interface WebContext {
@@ -120,6 +120,8 @@ function addBackupRoutes(server: FastifyInstance, { state, services, config }: O
       .filter((point) => verified === undefined || point.verified === verified)
       .toSorted(newestFirst)
     const begin = after === undefined ? 0 : matching.findIndex((point) => toCursor(point) === after) + 1
+    if (after !== undefined && begin === 0)
+      throw errors.notFound(`The list no longer has the recovery point ${after}`, { object: after, next: 'start again without "after"' })
     const backups = matching.slice(begin, begin + limit)
     const last = backups.at(-1)
     return { backups, total: matching.length, problems, after: last && begin + limit < matching.length ? toCursor(last) : undefined }
@@ -210,45 +212,13 @@ function addRunRoutes(server: FastifyInstance, { client, config }: Pick<WebConte
   })
 
   for (const update of Object.keys(UPDATES) as UpdateName[]) {
-    const body = updateBodySchemas[update] ?? reasonBodySchema
+    const body = getUpdateBodySchema(update)
     const response = { 200: responses.updateResponse }
     const schema = { tags: RUN_TAGS, summary: UPDATES[update].description, operationId: update, params: runParamsSchema, body, response }
-    api.post(`/api/v1/runs/:run/${toKebabCase(update)}`, { schema, config: { role: roleToUpdate(update) } }, async (request) => {
-      const input = await buildUpdateInput(request.body as object, request.person, config.access.tokensFile)
-      return updateRun(await client(), request.params.run, update, input)
-    })
+    api.post(`/api/v1/runs/:run/${toKebabCase(update)}`, { schema, config: { role: roleToUpdate(update) } }, (request) =>
+      updateRunAs({ client, config }, request.person, { run: request.params.run, update, body: request.body }),
+    )
   }
-}
-
-const reasonBodySchema = z.strictObject({ reason: z.string().min(1).describe('the reason, for the audit log') })
-const stepBodySchema = reasonBodySchema.extend({ step: z.string().min(1) })
-const updateBodySchemas: Partial<Record<UpdateName, z.ZodObject>> = {
-  approve: reasonBodySchema.extend({ planHash: z.string().min(1).describe('the hash of the plan that was reviewed') }),
-  retryStep: stepBodySchema,
-  skipStep: stepBodySchema,
-  attestFenced: reasonBodySchema.extend({ secondToken: z.string().describe('the token of the second person, who must enter it') }),
-}
-
-/**
- * Builds the input of a workflow update, with the authenticated user as the actor. If the action needs a second person, that person is
- * identified only by the access token in `secondToken`, never by a name in the request.
- *
- * @throws UNAUTHENTICATED if `secondToken` is invalid or belongs to an agent.
- * @throws PERMISSION_DENIED if the second person is not an approver.
- */
-export async function buildUpdateInput(
-  { secondToken, secondPerson: _, ...fields }: { secondToken?: string; secondPerson?: string },
-  { name: actor }: Principal,
-  tokensFile: string,
-): Promise<object> {
-  if (secondToken === undefined) return { ...fields, actor }
-  const second = authenticateToken(await readTokens(tokensFile), secondToken)
-  if (!second || second.agent)
-    throw errors.unauthenticated('The token of the second person is not valid, or belongs to an agent', {
-      next: 'ask the second person to enter their own token',
-    })
-  requireRole(second, roleToUpdate('attestFenced'), 'attest a fence')
-  return { ...fields, actor, secondPerson: second.name }
 }
 
 /** Lists the runs that match a filter. The filter schema allows no quotes in values, which prevents injection into the Temporal query. */

@@ -45,7 +45,8 @@ export function addAuthentication(server: FastifyInstance, { access }: Pick<Conf
         throw errors.permissionDenied(`The token of ${person.name} is for an agent, and is valid only for /mcp`, { object: person.name })
       return requireRole(person, config.role ?? 'viewer', `${request.method} ${request.url.split('?')[0]}`)
     }
-    if (request.method === 'GET' && request.headers.accept?.includes('text/html'))
+    // Some HTTP libraries accept HTML by default, and would take the sign-in page for a successful response of the API.
+    if (request.method === 'GET' && request.headers.accept?.includes('text/html') && !request.url.startsWith('/api/v1/'))
       return reply.redirect(`/sign-in?next=${encodeURIComponent(request.url)}`, 303)
     throw errors.unauthenticated('The request has no valid token')
   })

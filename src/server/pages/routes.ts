@@ -4,9 +4,10 @@ import { requireRoleToConfirm, roleToStart, roleToUpdate, type UpdateName } from
 import { WORKFLOWS, type WorkflowType } from '../../contract/inputs.ts'
 import { UPDATES } from '../../contract/updates-and-signals.ts'
 import { errors, messageOf } from '../../core/errors.ts'
-import { cancelRun, confirmRun, updateRun } from '../../temporal/runs/control.ts'
-import { buildUpdateInput, type WebContext } from '../api.ts'
+import { cancelRun, confirmRun } from '../../temporal/runs/control.ts'
+import type { WebContext } from '../api.ts'
 import { startRunAs } from '../start-run.ts'
+import { updateRunAs } from '../update-run.ts'
 import { addEventsRoute } from '../live-updates.ts'
 import { addAuditPage } from './audit.ts'
 import { addGroupPages } from './failover-group.ts'
@@ -52,8 +53,7 @@ export function addFormRoutes(server: FastifyInstance, { client, config }: Pick<
 
   for (const update of Object.keys(UPDATES) as UpdateName[])
     server.post<FormRequest>(`/runs/:run/${toKebabCase(update)}`, { config: { role: roleToUpdate(update) } }, async (request, reply) => {
-      const input = await buildUpdateInput(request.body ?? {}, request.person, config.access.tokensFile)
-      await updateRun(await client(), request.params.run, update, input)
+      await updateRunAs({ client, config }, request.person, { run: request.params.run, update, body: request.body })
       return reply.redirect(runPagePath(request.params.run), 303)
     })
 

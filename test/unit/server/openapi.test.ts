@@ -89,6 +89,13 @@ it('answers 404 for an unknown name in any workflow input, from the API and from
   })
 })
 
+it('answers 404 for the cursor of a pruned recovery point, instead of starting the list again', async () => {
+  const empty = await openSamplePage(() => ({}))
+  const response = await empty.server.inject({ url: '/api/v1/admin/backups?after=orders/pruned', headers: { host: 'localhost' } })
+  await empty.close()
+  expect(response.json()).toMatchObject({ status: 404, object: 'orders/pruned' })
+})
+
 it('starts all runs of the server through start-run.ts, which checks the names', () => {
   const starters = globSync('src/server/**/*.ts').filter((file) => /\bstartRun\(/.test(readFileSync(file, 'utf8')))
   expect(starters).toEqual(['src/server/start-run.ts'])

@@ -1,7 +1,6 @@
 import { readFile, stat } from 'node:fs/promises'
 import { afterEach, beforeEach, describe, expect, it } from 'vitest'
 import { ORDERS_CONFIG, openSamplePage, type SamplePage } from '../../../scripts/sample-page.ts'
-import { buildUpdateInput } from '../../../src/server/api.ts'
 import { createToken, revokeToken } from '../../../src/server/tokens.ts'
 import { buildSourceFacts } from '../../../src/status/overview.ts'
 
@@ -52,6 +51,7 @@ describe('when a token exists', () => {
   it('requires a token, and redirects browsers to sign-in with a return path', async () => {
     const token = await page.token('ana', 'viewer')
     expect((await sendRequest('/api/v1/status')).status).toBe(401)
+    expect((await sendRequest('/api/v1/status', { headers: { accept: 'text/html, */*' } })).status).toBe(401)
     expect((await sendRequest('/metrics', { headers: bearer(token) })).status).toBe(200)
     const { status, headers } = await sendRequest('/sources/orders', { headers: { accept: 'text/html' } })
     expect([status, headers.location]).toEqual([303, '/sign-in?next=%2Fsources%2Forders'])
@@ -135,10 +135,26 @@ describe('roles', () => {
     expect([status, problem().detail]).toEqual([401, expect.stringContaining('belongs to an agent')])
   })
 
-  it('a name in a form does not count as the second person', async () => {
-    const form = { reason: 'it is off', secondPerson: 'bo' }
-    const input = await buildUpdateInput(form, { name: 'ana', role: 'approver', by: 'token' }, page.tokensFile)
-    expect(input).toEqual({ reason: 'it is off', actor: 'ana' })
+  it.each([
+    ['attest-fenced', { reason: 'it is off', secondPerson: 'bo' }],
+    ['approve', { reason: 'seen' }],
+    ['pause', { reason: 'wait', actor: 'bo' }],
+  ])('the form and the API both refuse %s with %j', async (update, payload) => {
+    const headers = bearer(await page.token('ana', 'approver'))
+    for (const prefix of ['', '/api/v1'])
+      expect((await sendRequest(`${prefix}/runs/failover%2Fshop/${update}`, { method: 'POST', headers, payload })).status).toBe(400)
+  })
+
+  it.each([
+    ['operator', 'empty', 503],
+    ['operator', 'replace', 403],
+    ['approver', 'upsert', 403],
+    ['admin', 'replace', 503],
+  ] as const)('%s restoring into another folder with the mode %s gets status %d', async (role, mode, expected) => {
+    const headers = bearer(await page.token('ana', role))
+    const payload = { source: 'orders', recoveryPoint: 'latest', into: '/var/backups', mode }
+    for (const url of ['/start/restore', '/api/v1/admin/restore'])
+      expect((await sendRequest(url, { method: 'POST', headers, payload })).status).toBe(expected)
   })
 
   it('a viewer sees the command, and an operator sees a button', async () => {
