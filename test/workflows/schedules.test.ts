@@ -185,7 +185,8 @@ describe('reconcileSchedules', { timeout: 300_000 }, () => {
   })
 
   it('runs exactly once per day or week across daylight saving time changes', async () => {
-    for (const timezone of ['Europe/Berlin', 'America/New_York', 'Africa/Casablanca']) {
+    // Gaza's changes in 2037 follow no yearly rule. Use only zones on which the time zone data of Node and of Temporal agree.
+    for (const timezone of ['Europe/Berlin', 'America/New_York', 'Asia/Gaza']) {
       const schedules = `{ full: { calendar: "Sun 02:00", timezone: ${timezone} }, incremental: { calendar: "daily 02:30", timezone: ${timezone} } }`
       await reconcileSchedules(client, config(`schedules: ${schedules}`), { dryRun: false })
       const day = (at: Date) => at.toLocaleDateString('sv', { timeZone: timezone })
@@ -197,7 +198,7 @@ describe('reconcileSchedules', { timeout: 300_000 }, () => {
         const { startTime: times } = await client.connection.workflowService.listScheduleMatchingTimes(request)
         return times.map((time) => day(new Date(Number(time.seconds) * 1000)))
       }
-      for (const year of [2027, 2031]) {
+      for (const year of [2027, 2037]) {
         const daily = await runs('incremental', year)
         expect([daily.length, new Set(daily).size], `${timezone} ${year}`).toEqual([365, 365])
         const weekly = await runs('full', year)
