@@ -4,7 +4,7 @@ import { awaitUnattendedResult } from '../../scripts/quickstart/session.ts'
 import { createCleanup, type Stack, startStack } from '../../scripts/quickstart/stack.ts'
 import { approveAs } from '../../scripts/quickstart/steps-failover.ts'
 import { awaitStreaming, type PairSite } from '../../scripts/toolbox/pair.ts'
-import type { FailbackReport, FailoverReport } from '../../src/contract/failover.ts'
+import type { FailbackReport, FailoverPlan, FailoverReport } from '../../src/contract/failover.ts'
 import { answer, holdfast } from '../support/cli.ts'
 import { waitForWorkers } from '../support/workers-ready.ts'
 
@@ -51,8 +51,14 @@ test('the command line takes a backup, verifies it, and lists it as verified', a
 })
 
 test('a healthy group is ready for a failover, and its standby is not rebuilt', async () => {
+  // Archiving failed until the stanza existed, and PostgreSQL tries again only after a minute or when a segment is finished.
+  const { primary } = stack.pair
+  await primary.query('select pg_switch_wal()')
+  const archiverSql = `select last_archived_time > coalesce(last_failed_time, '-infinity') as works from pg_stat_archiver`
+  await expect.poll(() => primary.query(archiverSql)).toEqual([{ works: true }])
   const options = { taskQueue: 'holdfast', workflowId: 'readiness', args: [{ group: 'shop' }] }
-  expect(await stack.client.workflow.execute('evaluateReadiness', options)).toMatchObject({ ready: true })
+  const { ready, checks }: FailoverPlan & { ready: boolean } = await stack.client.workflow.execute('evaluateReadiness', options)
+  expect({ ready, failed: checks.filter(({ ok }) => !ok) }).toEqual({ ready: true, failed: [] })
   expect((await holdfast(['--config', stack.configFile, 'standby', 'rebuild', 'shop'])).stdout).toContain('there was nothing to do')
 })
 
