@@ -166,6 +166,8 @@ describe('restoring to an event in place', () => {
     expect(await summarizeStore(connection())).toEqual(AT_20)
     expect(swapped.notes).toEqual([
       expect.stringContaining(String(swapped.keptAs)),
+      expect.stringContaining('to inspect it: alter database'),
+      expect.stringContaining('to delete it: drop database'),
       expect.stringContaining('lens_rel had processed events up to 30'),
       expect.anything(),
       expect.anything(),
