@@ -104,9 +104,10 @@ export async function interrupt(args: string[], word: RegExp, { signal = 'SIGINT
 /** Runs a command in a pseudo-terminal created by `script`. In `text()`, `<replaced>` marks where a line was overwritten. */
 export function inTerminal(args: string[]): { text(): string; type(text: string): void; ended: Promise<number> } {
   const words = [process.execPath, ENTRY, ...args].map((word) => `'${word}'`).join(' ')
-  const child = spawn('script', ['-qefc', words, '/dev/null'], {
+  // Without `exec`, dash stays in the terminal's foreground, and Ctrl-C ends it with code 130 whatever the command returns.
+  const child = spawn('script', ['-qefc', `exec ${words}`, '/dev/null'], {
     stdio: ['pipe', 'pipe', 'ignore'],
-    env: { ...process.env, HOLDFAST_LOG_LEVEL: 'warn' },
+    env: { ...process.env, SHELL: '/bin/sh', HOLDFAST_LOG_LEVEL: 'warn' },
   })
   const said: string[] = []
   child.stdout.on('data', (chunk) => said.push(String(chunk)))
