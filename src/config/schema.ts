@@ -3,12 +3,14 @@ import { z } from 'zod'
 import { accessSchema } from './schema/access.ts'
 import { applicationSchema, projectionSchema } from './schema/applications.ts'
 import { archiveSchema, repositorySchema } from './schema/repositories.ts'
+import { drillSchema, scenarioSchema } from './schema/drills.ts'
 import { failoverGroup } from './schema/failover-groups.ts'
 import { notificationsSchema } from './schema/notifications.ts'
 import { setSchema, sourceSchema } from './schema/sources.ts'
 import { name } from './schema/values.ts'
 
 export * from './schema/applications.ts'
+export * from './schema/drills.ts'
 export * from './schema/failover-groups.ts'
 export * from './schema/notifications.ts'
 export * from './schema/repositories.ts'
@@ -57,6 +59,8 @@ export const configSchema = z.strictObject({
   applications: z.record(name, applicationSchema).default({}),
   projections: z.record(name, projectionSchema).default({}),
   failoverGroups: z.record(name, failoverGroup).default({}),
+  scenarios: z.record(name, scenarioSchema).default({}),
+  drills: z.record(name, drillSchema).default({}),
   access: accessSchema.prefault({}),
   notifications: notificationsSchema.prefault({}),
 })

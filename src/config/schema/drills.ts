@@ -1,0 +1,53 @@
+/** Schemas of two configuration sections: `scenarios` with their objectives, and `drills` that test them. */
+import { z } from 'zod'
+import { duration, name, taskHost } from './values.ts'
+
+/** An entry of `scenarios`: a kind of disaster, such as the loss of a region. */
+export const scenarioSchema = z.strictObject({
+  description: z.string().optional().describe('what happens in this scenario; shown in notices and reports'),
+  rto: duration.optional().describe('recovery time objective, like 1h'),
+  rpo: duration.optional().describe('recovery point objective, like 15m; 0s allows no loss'),
+  questions: z
+    .array(z.strictObject({ ask: z.string().min(1), to: z.array(z.string().min(1)).min(1).describe('people who may answer') }))
+    .default([])
+    .describe('questions of a tabletop exercise, in order'),
+})
+export type ScenarioConfig = z.infer<typeof scenarioSchema>
+
+const group = name.describe('name of the failover group')
+const common = {
+  scenario: name.optional().describe('scenario whose objectives apply; by default those of the source or failover group'),
+  schedule: z
+    .strictObject({
+      calendar: z.string().describe('days and time, like "monthly 1 04:00" or "Jan,Jul 15 10:00"'),
+      timezone: z.string().default('UTC').describe('time zone of the calendar, like Europe/Berlin'),
+    })
+    .optional()
+    .describe('when the drill is due. If omitted, it runs only on request'),
+  notice: duration.optional().describe('how long before a scheduled drill its notice is sent, like 48h'),
+}
+
+/** An entry of `drills`. */
+export const drillSchema = z.discriminatedUnion('scope', [
+  z.strictObject({
+    scope: z.literal('restore'),
+    source: name.optional().describe('source to restore; specify either source or set'),
+    set: name.optional().describe('set to restore'),
+    from: z.enum(['newest', 'random', 'random-time']).default('newest').describe('recovery point, or moment in the WAL, to restore'),
+    ...common,
+  }),
+  z.strictObject({ scope: z.literal('rehearsal'), group, host: taskHost.optional(), ...common }),
+  z.strictObject({
+    scope: z.literal('failover'),
+    group,
+    stay: duration.default('1h').describe('how long the other site serves before the failback'),
+    ...common,
+  }),
+  z.strictObject({
+    scope: z.literal('tabletop'),
+    answerWithin: duration.default('1h').describe('time allowed for each answer'),
+    ...common,
+    scenario: name.describe('scenario whose questions are asked'),
+  }),
+])
+export type DrillConfig = z.infer<typeof drillSchema>

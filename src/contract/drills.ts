@@ -1,0 +1,90 @@
+/** Results of drills, and the measurement of a recovery against its objectives. The audit log stores these values, so they must be small. */
+
+/**
+ * The kinds of drill.
+ *
+ * - `restore`: restores a source or a set to scratch instances, and checks them.
+ * - `rehearsal`: fails a scratch copy of a failover group over and back.
+ * - `failover`: fails the production group over and back.
+ * - `tabletop`: asks people the questions of a scenario.
+ */
+export const DRILL_SCOPES = ['restore', 'rehearsal', 'failover', 'tabletop'] as const
+export type DrillScope = (typeof DRILL_SCOPES)[number]
+
+/** A measured value and its objective, in seconds. `met` is absent if either is absent, and must then not be shown as met. */
+export interface ObjectiveResult {
+  seconds?: number
+  objectiveSeconds?: number
+  met?: boolean
+  /** How the value was measured, or why it could not be measured. */
+  basis: string
+}
+
+/** The recovery time (RTO) and data loss (RPO) of one restore, failover or drill. */
+export interface RecoveryMeasurement {
+  /** The scenario whose objectives apply. If absent, the objectives are those of the source or failover group. */
+  scenario?: string
+  /** `waitingSeconds` is the part of `seconds` that was spent waiting for people. */
+  rto: ObjectiveResult & { waitingSeconds: number }
+  /** `rows` is the number of lost rows, if they were counted. */
+  rpo: ObjectiveResult & { rows?: number }
+}
+
+/** One comparison that a run made. */
+export interface CheckOutcome {
+  name: string
+  ok: boolean
+  expected: string
+  found: string
+}
+
+/** The answer of a participant in a tabletop exercise. `answer` and `by` are absent if the question was not answered in time. */
+export interface TabletopAnswer {
+  question: string
+  askedOf: string[]
+  answer?: string
+  by?: string
+  /** The time from the question to the answer. */
+  seconds?: number
+}
+
+/** The findings of one drill scope. */
+export interface DrillFindings {
+  /** What the drill did, in one sentence. */
+  summary: string
+  /** The recoveries that the drill measured, such as a failover and its failback. */
+  recoveries: { name: string; measurement: RecoveryMeasurement }[]
+  checks: CheckOutcome[]
+  /** The parts of the real procedure that the drill did not run, each with the reason. */
+  skipped: string[]
+  /** The host on which the scratch instances ran. */
+  host?: string
+  answers?: TabletopAnswer[]
+  /** The result of removing the scratch instances or, after a real failover, of returning to the original site. */
+  cleanup?: { ok: boolean; detail: string }
+}
+
+/**
+ * The result of a drill. Only `passed` counts as a test of the plan.
+ *
+ * - `failed`: a step or a check failed, or an objective was missed.
+ * - `interrupted`: a real failover preempted the drill.
+ * - `cancelled`: a person cancelled the drill.
+ */
+export type DrillVerdict = 'passed' | 'failed' | 'interrupted' | 'cancelled'
+
+/** The fields that the audit record of every drill has in its report, even if the run failed. */
+export interface DrillIdentity {
+  /** The name in the configuration's `drills`. A drill that was started without an entry has none. */
+  drill?: string
+  scope: DrillScope
+  /** The tested source, set, failover group or, for a tabletop exercise, scenario. */
+  target: string
+  scenario?: string
+  /** The hash of the configuration that the drill tested. The drill counts only while this hash is current. */
+  planHash: string
+  verdict: DrillVerdict
+}
+
+/** The report of a drill that ran to its end. */
+export type DrillReport = DrillIdentity & DrillFindings
