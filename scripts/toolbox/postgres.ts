@@ -136,7 +136,7 @@ export function formatPostgresSettings(settings: Record<string, string>): string
 }
 
 /** Runs SQL statements in a new session, and returns the rows of the last statement. */
-export async function queryOnce(connection: { host: string; port: number; user: string; database: string }, sql: string): Promise<Row[]> {
+export async function queryOnce(connection: pg.ClientConfig, sql: string): Promise<Row[]> {
   const client = new pg.Client({ ...connection, connectionTimeoutMillis: 10_000 })
   client.on('error', () => {})
   await client.connect()

@@ -77,6 +77,8 @@ const CONTAINER_DEBIAN = {
 /** Programs from a newer Debian release. Maps each name to the release, the package and the path in the package. */
 const ENGINES_RELEASES = {
   'nats-server': ['forky', 'nats-server', 'usr/sbin/nats-server'],
+  // The resolver library of Debian 12's PgBouncer can only query port 53, and the toolbox's DNS server uses an unprivileged port.
+  pgbouncer: ['forky', 'pgbouncer', 'usr/sbin/pgbouncer'],
 } as const
 
 /** Optional programs from other Debian releases: other versions of PostgreSQL, pgBackRest, age and RocksDB, and the Valkey server. */
