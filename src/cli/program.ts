@@ -8,6 +8,7 @@ import { addKeyCommands } from './commands/keys.ts'
 import { addNotifyCommand } from './commands/notify.ts'
 import { addPointCommands } from './commands/points.ts'
 import { addPruneCommand } from './commands/prune.ts'
+import { addReportCommand } from './commands/report.ts'
 import { addRestoreCommands } from './commands/restore.ts'
 import { addRunCommands } from './commands/runs.ts'
 import { addServerCommands } from './commands/servers.ts'
@@ -25,7 +26,7 @@ const COMMAND_GROUPS: CommandGroups = {
   'Backup:': [addBackupCommands, addPruneCommand, addPointCommands, addSetCommands, addWalCommands],
   'Restore:': [addRestoreCommands],
   'Failover:': [addFailoverCommands],
-  'Monitoring:': [addStatusCommand, addRunCommands, addNotifyCommand],
+  'Monitoring:': [addStatusCommand, addRunCommands, addReportCommand, addNotifyCommand],
 }
 
 /** Creates the `holdfast` program. `streams` defaults to the stdout and stderr of the process. */

@@ -8,6 +8,9 @@ export const toKebabCase = (name: string): string => name.replace(/[A-Z]/g, (let
 /** Returns the path of a run's page in the web UI. */
 export const runPagePath = (run: string): string => `/runs/${encodeURIComponent(run)}`
 
+/** Returns the path of a run's report in the web UI. `run` is Temporal's run ID, or a workflow ID for its newest run. */
+export const reportPagePath = (run: string): string => `/reports/${encodeURIComponent(run)}`
+
 /** Returns the path of a source's page in the web UI. */
 export const sourcePagePath = (source: string): string => `/sources/${encodeURIComponent(source)}`
 

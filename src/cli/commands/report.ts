@@ -1,0 +1,39 @@
+/** Implements `report`, which turns audit records into a document for people or into JSON. */
+import { writeFile } from 'node:fs/promises'
+import { extname } from 'node:path'
+import { errors, messageOf } from '../../core/errors.ts'
+import type { Report } from '../../reports/document.ts'
+import type { ReportFormat } from '../../reports/formats.ts'
+import { type CommandContext, oneOf } from '../context.ts'
+import type { CliCommand } from '../global-options-and-errors.ts'
+
+interface ReportOptions {
+  run?: string
+  format?: ReportFormat
+  output?: string
+}
+
+/** Registers `report`. */
+export function addReportCommand(program: CliCommand): void {
+  program
+    .command('report [run]')
+    .description('report what a run did, whether it met its objectives, and what to fix')
+    .option('--format <format>', 'html, markdown or json (default: by the file name, or markdown)', oneOf(['html', 'markdown', 'json']))
+    .option('-o, --output <file>', 'write the report to this file instead of stdout')
+    .handle<ReportOptions>(async (context, options) => printReport(context, await buildReport(context, options), options))
+}
+
+async function buildReport(_context: CommandContext, _options: ReportOptions): Promise<Report> {
+  throw errors.inputInvalid('Cannot make a report: no run is named', { object: 'run', next: 'holdfast report <run>' })
+}
+
+async function printReport({ options, output }: CommandContext, report: Report, { format, output: file }: ReportOptions): Promise<void> {
+  const { REPORT_FORMATS } = await import('../../reports/formats.ts')
+  const byExtension = Object.values(REPORT_FORMATS).find(({ extension }) => extension === extname(file ?? '').toLowerCase())
+  const { render } = format ? REPORT_FORMATS[format] : (byExtension ?? REPORT_FORMATS[options.json ? 'json' : 'markdown'])
+  if (file === undefined) return output.result(report.data, [render(report).trimEnd()])
+  await writeFile(file, render(report)).catch((cause: unknown) => {
+    throw errors.inputInvalid(`Cannot write the report: ${messageOf(cause)}`, { object: file, next: 'choose another --output', cause })
+  })
+  output.result({ file }, [`wrote ${file}`])
+}
