@@ -1,30 +1,19 @@
 /**
- * Writes and verifies the audit log, in which each writer has its own numbered chain of signed records.
- *
- * Each record contains the digest of its predecessor, which reveals edits and gaps. To detect truncation, the number and digest of the last
- * record (the head) are published in another store.
+ * Writes and reads the audit log, in which each writer has its own numbered chain of signed records. Each record contains the digest of its
+ * predecessor, which reveals edits and gaps.
  */
 import { hostname } from 'node:os'
-import { z } from 'zod'
 import { errors, HoldfastError, ignoreErrorCodes } from '../../core/errors.ts'
-import { type AuditRecord, auditRecordSchema, defineRecord } from '../../core/records.ts'
-import { listObjects, readObject, type StoreReader, type Store } from '../stores/store.ts'
+import { type AuditRecord, auditRecordSchema } from '../../core/records.ts'
+import { listObjects, readObject } from '../stores/store.ts'
 import { canonicalBytes, blake3Hex } from './signing.ts'
 import { mapConcurrently } from '../../process/concurrency.ts'
-import { AUDIT_ROOT, auditLogPrefix, auditHeadsPrefix, numberedKey, listKeyNumbers } from './layout.ts'
+import { AUDIT_INDEX_ROOT, AUDIT_ROOT, auditLogPrefix, numberedKey, listKeyNumbers } from './layout.ts'
 import type { AuditLink, CachingContext } from './memory-cache.ts'
-import { type CatalogContext, parseSignedRecord, readRecord, signRecord, type CatalogReadContext } from './signed-records.ts'
+import { parseSignedRecord, signRecord, type CatalogReadContext } from './signed-records.ts'
 
 /** The fields of an audit record that the caller supplies. Appending adds the sequence number, previous digest and signature. */
 export type NewAuditRecord = Pick<AuditRecord, 'at' | 'workflow' | 'subject' | 'workflowId' | 'runId' | 'outcome' | 'report'>
-
-const auditHeadSchema = defineRecord('audit-head', {
-  writer: z.string(),
-  number: z.number().int().positive(),
-  digest: z.string(),
-  at: z.iso.datetime({ offset: true }),
-})
-type AuditLogHead = z.infer<typeof auditHeadSchema>
 
 /** Returns the name under which this machine writes its chain of audit records. */
 export const getLocalAuditWriter = (): string =>
@@ -32,11 +21,12 @@ export const getLocalAuditWriter = (): string =>
     .toLowerCase()
     .replace(/[^a-z0-9-]/g, '-')
 
-type ChainProblem = { key: string; problem: string }
-
 /** The number of recent audit records that are searched for a duplicate before an append, so that a retry adds no second record. */
 const DEDUPLICATION_WINDOW = 8
 const MAX_CONFLICTS = 50
+
+/** The workflows whose records are indexed. Their records are rare among those of backups, and reports and the status must find them. */
+export const INDEXED_WORKFLOWS: readonly string[] = ['drill', 'failover', 'failback', 'restore', 'pointInTimeRecovery', 'recoverSite']
 
 /**
  * Appends a record to the audit log and returns its sequence number. Idempotent: if an identical recent record exists, its number is
@@ -45,6 +35,14 @@ const MAX_CONFLICTS = 50
  * With a cache, an append is one request. If the cached end of the chain is outdated, the write conflicts and the newer records are read.
  */
 export async function appendAuditRecord(context: CachingContext, writer: string, audit: NewAuditRecord): Promise<number> {
+  const number = await appendToChain(context, writer, audit)
+  const { workflow, runId } = audit
+  if (INDEXED_WORKFLOWS.includes(workflow))
+    await context.store.put(`${AUDIT_INDEX_ROOT}${workflow}/${writer}/${number}.${runId}`, Buffer.from('\n'), { ifAbsent: true })
+  return number
+}
+
+async function appendToChain(context: CachingContext, writer: string, audit: NewAuditRecord): Promise<number> {
   const prefix = auditLogPrefix(writer)
   // A damaged record must not block new ones. The chain continues after it, and `verifyAuditLog` reports the damage.
   const readTail = async () => {
@@ -73,38 +71,6 @@ export async function appendAuditRecord(context: CachingContext, writer: string,
   })
 }
 
-/** Writes the signed number and digest of the last audit record to another store, so that a later truncation of the log is detectable. */
-export async function publishAuditHead(context: CatalogContext, writer: string, headStore: Store): Promise<AuditLogHead> {
-  const prefix = auditLogPrefix(writer)
-  const number = (await listKeyNumbers(context.store, prefix)).at(-1)
-  if (number === undefined) throw errors.notFound(`the repository has no audit records written by ${writer}`, { object: prefix })
-  const { record, digest } = await readRecord(context, auditRecordSchema, numberedKey(prefix, number))
-  const head: AuditLogHead = { format: 'holdfast/v1', type: 'audit-head', writer, number, digest, at: record.at }
-  await headStore.put(numberedKey(auditHeadsPrefix(writer), number), signRecord(context, auditHeadSchema, head).bytes, { ifAbsent: true })
-  return head
-}
-
-/**
- * Checks a writer's audit log for altered and missing records.
- *
- * @param headStore - The store in which `publishAuditHead` recorded the end of the log. Without this store, truncation is not detected.
- * @returns The number of `records`, the number and digest of the last record (`head`), and the `problems` found.
- */
-export async function verifyAuditLog(context: CatalogReadContext, writer: string, headStore?: StoreReader) {
-  const numbers = await listKeyNumbers(context.store, auditLogPrefix(writer))
-  const links = await mapConcurrently(numbers, (number) => readLink(context, writer, number))
-  const problems: ChainProblem[] = []
-  for (const [index, { key, number, record, problem }] of links.entries()) {
-    const { number: before = 0, digest } = links[index - 1] ?? {}
-    if (problem) problems.push({ key, problem })
-    if (number !== before + 1) problems.push({ key, problem: `the records ${before + 1} to ${number - 1} are missing` })
-    else if (record && record.previous !== digest) problems.push({ key, problem: `it is not chained to record ${before}` })
-  }
-  if (headStore) problems.push(...(await compareHeads({ store: headStore, verifier: context.verifier }, writer, links)))
-  const last = links.at(-1)
-  return { records: links.length, problems, head: last && { number: last.number, digest: last.digest } }
-}
-
 /** The position of a record in the audit log. */
 export interface AuditKey {
   writer: string
@@ -127,20 +93,35 @@ export async function listAuditKeys({ store }: CatalogReadContext): Promise<Audi
   return keys
 }
 
+/** An entry of the audit log's index. The index is not signed, so only the record itself is evidence. */
+export type IndexedAuditKey = AuditKey & Pick<AuditRecord, 'workflow' | 'runId'>
+
+/** Lists the records of one or all of the {@link INDEXED_WORKFLOWS} without reading them, in no particular order. */
+export async function listIndexedAuditKeys({ store }: CatalogReadContext, only?: string): Promise<IndexedAuditKey[]> {
+  const objects = await listObjects(store, only ? `${AUDIT_INDEX_ROOT}${only}/` : AUDIT_INDEX_ROOT)
+  return objects.flatMap(({ key, modified }) => {
+    const [, workflow, writer, number, runId] = /^(\w+)\/([a-z0-9][\w-]{0,62})\/(\d+)\.(.+)$/.exec(key.slice(AUDIT_INDEX_ROOT.length)) ?? []
+    return workflow && writer && runId ? { workflow, writer, number: Number(number), runId, storedAt: modified.getTime() } : []
+  })
+}
+
 /** A checked audit record. `record` is absent if the record is invalid. If both fields are set, the chain is broken before the record. */
 export type AuditEntry = AuditKey & Pick<AuditLink, 'record' | 'problem'>
 
 /** Reads an audit record, and checks its signature and its link to the previous record. */
 export async function readAuditEntry(context: CatalogReadContext, key: AuditKey): Promise<AuditEntry> {
   const { writer, number } = key
-  const { record, problem } = await readLink(context, writer, number)
+  const link = await readLink(context, writer, number).catch(ignoreErrorCodes('NOT_FOUND'))
+  if (!link) return { ...key, problem: 'it is missing' }
+  const { record, problem } = link
   if (!record || number === 1) return { ...key, record, problem }
   const previous = await readObject(context.store, numberedKey(auditLogPrefix(writer), number - 1)).catch(ignoreErrorCodes('NOT_FOUND'))
   if (!previous) return { ...key, record, problem: `record ${number - 1} is missing` }
   return { ...key, record, problem: record.previous === blake3Hex(previous) ? undefined : `it is not chained to record ${number - 1}` }
 }
 
-async function readLink({ store, verifier }: CatalogReadContext, writer: string, number: number): Promise<AuditLink> {
+/** Reads an audit record and checks its signature, but not its link to the previous record. */
+export async function readLink({ store, verifier }: CatalogReadContext, writer: string, number: number): Promise<AuditLink> {
   const key = numberedKey(auditLogPrefix(writer), number)
   const bytes = await readObject(store, key)
   const link = { key, number, digest: blake3Hex(bytes) }
@@ -152,20 +133,6 @@ async function readLink({ store, verifier }: CatalogReadContext, writer: string,
     if (error instanceof HoldfastError) return { ...link, problem: error.message }
     throw error
   }
-}
-
-async function compareHeads(heads: CatalogReadContext, writer: string, links: AuditLink[]): Promise<ChainProblem[]> {
-  const prefix = auditHeadsPrefix(writer)
-  const digests = new Map(links.map(({ number, digest }) => [number, digest]))
-  const problems: ChainProblem[] = []
-  for (const number of await listKeyNumbers(heads.store, prefix)) {
-    const { record: head } = await readRecord(heads, auditHeadSchema, numberedKey(prefix, number))
-    const key = numberedKey(auditLogPrefix(writer), head.number)
-    const digest = digests.get(head.number)
-    if (digest === undefined) problems.push({ key, problem: `it is missing, although the audit log head of ${head.at} lists it` })
-    else if (digest !== head.digest) problems.push({ key, problem: `its digest differs from the audit log head of ${head.at}` })
-  }
-  return problems
 }
 
 function hasSameContent(record: AuditRecord, audit: NewAuditRecord): boolean {

@@ -1,7 +1,8 @@
 /** The catalog API, which reads and writes the metadata stored with the recovery points of a repository (specified in FORMAT.md). */
 import { hasErrorCode, ignoreErrorCodes } from '../../core/errors.ts'
 import { createRotatedHeaderLookup, findCommonRecipients, holdRecords, keyRotationRecords, verificationRecords } from './annotations.ts'
-import { appendAuditRecord, listAuditKeys, publishAuditHead, readAuditEntry, verifyAuditLog } from './audit-log.ts'
+import { appendAuditRecord, listAuditKeys, listIndexedAuditKeys, readAuditEntry, readLink } from './audit-log.ts'
+import { publishAuditHead, readAuditHeads, verifyAuditLog } from './audit-verification.ts'
 import { deletePoint, discardUnpublished } from './delete.ts'
 import { manifestKey } from './layout.ts'
 import { listCatalog, listEarlierPoints, rebuildIndex } from './list.ts'
@@ -83,8 +84,11 @@ export function createCatalog(context: CachingContext) {
 
     appendAuditRecord: bind(appendAuditRecord),
     listAuditKeys: bind(listAuditKeys),
+    listIndexedAuditKeys: bind(listIndexedAuditKeys),
+    readAuditLink: bind(readLink),
     readAuditEntry: bind(readAuditEntry),
     verifyAuditLog: bind(verifyAuditLog),
     publishAuditHead: bind(publishAuditHead),
+    readAuditHeads: bind(readAuditHeads),
   }
 }

@@ -52,7 +52,9 @@ export const indexPrefix = `${CATALOG_ROOT}index/`
 /** The audit log only grows, so it is outside `CATALOG_ROOT`, where every listing would have to page through it. */
 export const AUDIT_ROOT = 'holdfast/audit/v1/records/'
 export const auditLogPrefix = (writer: string): string => `${AUDIT_ROOT}${requireWriterName(writer)}/`
-export const auditHeadsPrefix = (writer: string): string => `holdfast/audit/v1/heads/${requireWriterName(writer)}/`
+export const AUDIT_INDEX_ROOT = 'holdfast/audit/v1/index/'
+/** Returns the prefix under which another repository stores the heads of the audit log of the repository with this ID. */
+export const auditHeadsPrefix = (repositoryId: string): string => `holdfast/audit/v1/heads/${repositoryId}/`
 /** Returns the object key of a numbered record. The number is padded with zeros, so that keys sort in numeric order. */
 export const numberedKey = (prefix: string, number: number): string => `${prefix}${String(number).padStart(NUMBER_WIDTH, '0')}.json`
 

@@ -2,6 +2,7 @@ import { beforeEach, describe, expect, it } from 'vitest'
 import { canonicalBytes } from '../../../src/repository/catalog/signing.ts'
 import type { Catalog } from '../../../src/repository/catalog/catalog.ts'
 import type { NewAuditRecord } from '../../../src/repository/catalog/audit-log.ts'
+import type { AuditHead } from '../../../src/repository/catalog/audit-verification.ts'
 import { auditLogPrefix, numberedKey } from '../../../src/repository/catalog/layout.ts'
 import { createMemoryStore, type MemoryStore } from '../../support/memory-store.ts'
 import { createRetryingStore } from '../../../src/repository/stores/retrying.ts'
@@ -30,7 +31,13 @@ const write = async (count: number) => {
   for (let run = 1; run <= count; run++) await catalog.appendAuditRecord(WRITER, audit(run))
 }
 const json = async (number: number) => JSON.parse(String(await readObject(store, key(number)))) as Record<string, unknown>
-const problems = async (headsIn?: MemoryStore) => (await catalog.verifyAuditLog(WRITER, headsIn)).problems
+const problems = async (heads?: AuditHead[]) => (await catalog.verifyAuditLog(WRITER, heads)).problems
+/** Stores the current head of the chain in another repository, and returns the heads of that repository. */
+async function publishHead(elsewhere: MemoryStore): Promise<AuditHead[]> {
+  const { head } = await catalog.verifyAuditLog(WRITER)
+  await catalogOn(elsewhere).publishAuditHead({ number: 0, digest: '', ...head, repositoryId: 'hot', writer: WRITER, at: audit(0).at })
+  return (await catalogOn(elsewhere).readAuditHeads('hot')).heads
+}
 
 describe('the audit log chain', () => {
   it('verifies without problems if it is unmodified', async () => {
@@ -85,26 +92,31 @@ describe('the audit log chain', () => {
 
   it('detects replaced final records by comparing with an externally stored head', async () => {
     await write(4)
-    const elsewhere = createMemoryStore()
-    await catalog.publishAuditHead(WRITER, elsewhere)
+    const heads = await publishHead(createMemoryStore())
     for (const number of [3, 4]) await store.delete(key(number))
     for (const run of [13, 14]) await catalog.appendAuditRecord(WRITER, audit(run))
     expect(await problems()).toEqual([])
-    expect(await problems(elsewhere)).toMatchObject([
-      { key: key(4), problem: expect.stringContaining('digest differs from the audit log head') },
-    ])
+    expect(await problems(heads)).toMatchObject([{ key: key(4), problem: expect.stringContaining('digest differs from the head') }])
   })
 
   it('detects truncation by comparing with an externally stored head', async () => {
     await write(5)
     const elsewhere = createMemoryStore()
-    expect(await catalog.publishAuditHead(WRITER, elsewhere)).toMatchObject({ number: 5 })
-    await catalog.publishAuditHead(WRITER, elsewhere)
+    await publishHead(elsewhere)
+    const heads = await publishHead(elsewhere)
+    expect(heads).toMatchObject([{ number: 5 }])
     await catalog.appendAuditRecord(WRITER, audit(6))
-    expect(await problems(elsewhere)).toEqual([])
+    expect(await problems(heads)).toEqual([])
     for (const number of [5, 6]) await store.delete(key(number))
     expect(await problems()).toEqual([])
-    expect(await problems(elsewhere)).toMatchObject([{ key: key(5), problem: expect.stringContaining('missing') }])
+    expect(await problems(heads)).toMatchObject([{ key: key(5), problem: expect.stringContaining('missing') }])
+  })
+
+  it('indexes the records of recoveries once, and not those of backups', async () => {
+    await catalog.appendAuditRecord(WRITER, { ...audit(1), workflow: 'backup' })
+    for (const _ of [1, 2]) await catalog.appendAuditRecord(WRITER, audit(2))
+    expect(await catalog.listIndexedAuditKeys()).toMatchObject([{ workflow: 'failover', writer: WRITER, number: 2, runId: 'run-2' }])
+    expect(await catalog.listIndexedAuditKeys('drill')).toEqual([])
   })
 
   it('can be appended to after an untrusted record, which is still reported', async () => {
