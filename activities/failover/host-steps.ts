@@ -18,7 +18,7 @@ import { fenceSite } from '../../src/failover/fence/block-restart.ts'
 import { awaitReplayPast, promoteStandby } from '../../src/failover/promote/promote.ts'
 import { readSlotFiles } from '../../src/failover/lag-and-slots.ts'
 import { revokePromotion, unfenceSite } from '../../src/failover/promote/abort.ts'
-import { inspectSite } from '../../src/failover/site.ts'
+import { inspectSite, querySite } from '../../src/failover/site.ts'
 import { isAccessiblePath } from '../../src/repository/stores/missing-files.ts'
 import { requireSiteDown, signsOfLife } from './dns-and-probes.ts'
 import { createRebuildActivities } from './rebuild-standby.ts'
@@ -61,7 +61,12 @@ const HOST_STEPS = {
   },
 
   /** Prepares a running primary for a quick shutdown. Returns the number of WAL segments that are still not archived. */
-  prepareStop: ({ site }: SiteJob): Promise<{ waiting: number }> => prepareSwitchover(site, ARCHIVE_BACKLOG_TIMEOUT_MS),
+  async prepareStop({ group, site, getSite }: SiteJob): Promise<{ waiting: number }> {
+    const backlog = await prepareSwitchover(site, ARCHIVE_BACKLOG_TIMEOUT_MS)
+    // A restartpoint records the standby's timeline. If it fails here, `awaitReplay` forces it while clients wait.
+    await querySite(await getSite(getOtherSiteName(group, site.name)), 'checkpoint').catch(() => {})
+    return backlog
+  },
 
   async fenceOldPrimary(job: SiteJob, { epoch, mode }: { epoch: number; mode: 'planned' | 'unplanned' }): Promise<FenceSummary> {
     const report = await fenceSite(job.site, { epoch, mode, timeoutMs: getStopTimeoutMs(job.group), onStep: job.reportPhase })

@@ -68,7 +68,8 @@ async function buildServerArgs(options: TemporalOptions, ip: string, port: numbe
     // By default these two are random ephemeral ports, which may collide with the port of another server.
     ...['--http-port', String(await freePort(ip)), '--metrics-port', String(await freePort(ip))],
     ...(uiPort ? ['--ui-port', String(uiPort)] : ['--headless']),
-    ...(options.dbFile ? ['--db-filename', options.dbFile] : []),
+    // The same journal mode as in `holdfast up`. The default mode syncs the disk several times for each state change.
+    ...(options.dbFile ? ['--db-filename', options.dbFile, '--sqlite-pragma', 'journal_mode=WAL'] : []),
     ...Object.entries(dynamic).flatMap(([name, value]) => ['--dynamic-config-value', `${name}=${value}`]),
     ...Object.entries(options.searchAttributes ?? {}).flatMap(([name, type]) => ['--search-attribute', `${name}=${type}`]),
   ]

@@ -47,8 +47,9 @@ export async function processesIn(folder: string): Promise<FolderProcess[]> {
 async function readWorkingDirectories(): Promise<{ directories: Map<number, string>; denied: number[]; uids: number[] }> {
   const directories = new Map<number, string>()
   const denied: number[] = []
-  for (const pid of await listPids()) {
-    const cwd = await readProc(readlink(`/proc/${pid}/cwd`))
+  // Reads concurrently, because a failover scans the processes about ten times while clients wait.
+  const links = await Promise.all((await listPids()).map(async (pid) => [pid, await readProc(readlink(`/proc/${pid}/cwd`))] as const))
+  for (const [pid, cwd] of links) {
     if (cwd === DENIED) denied.push(pid)
     else if (cwd !== undefined) directories.set(pid, cwd)
   }

@@ -32,21 +32,21 @@ export function createRfc2136(config: Rfc2136Config): DnsProvider {
   const record = normalizeDnsName(config.record)
   const current = ({ signal }: DnsWaitOptions) => queryRecordState(config.server, record, signal)
 
-  const confirm = async (target: DnsRecordState, { signal, timeoutMs = CONFIRM_TIMEOUT_MS }: DnsWaitOptions) => {
-    const servers = config.servers
-      ? [...new Set([config.server, ...config.servers])]
-      : await listAuthoritativeServers(config.server, config.zone, signal)
-    return confirmOnNameServers(servers, target, { signal, timeoutMs, required: [config.server] })
-  }
+  const listServers = async (signal: AbortSignal) =>
+    config.servers ? [...new Set([config.server, ...config.servers])] : listAuthoritativeServers(config.server, config.zone, signal)
 
   const move: DnsProvider['move'] = async ({ address }, options) => {
+    const { signal, timeoutMs = CONFIRM_TIMEOUT_MS } = options
     const { type, value } = recordForAddress(address)
     const target = { record, sets: [{ type, ttl: config.ttl, values: [value] }] }
     const startedAt = performance.now()
+    // Lists the servers during the update, which saves time. A failure is thrown only afterwards, so that it cannot prevent the update.
+    const servers = listServers(signal)
+    servers.catch(() => {})
     const found = await current(options)
     const previous = options.previous ?? found
-    const changed = !isSameRecordState(found, target) && (await applyChange(config, { found, previous, target }, options.signal))
-    const confirmation = await confirm(target, options)
+    const changed = !isSameRecordState(found, target) && (await applyChange(config, { found, previous, target }, signal))
+    const confirmation = await confirmOnNameServers(await servers, target, { signal, timeoutMs, required: [config.server] })
     const cachedUntil = dnsCacheExpiresAt(previous, !isSameRecordState(previous, target))
     return { changed, previous, now: target, ...confirmation, seconds: secondsSince(startedAt), dnsCacheExpiresAt: cachedUntil }
   }

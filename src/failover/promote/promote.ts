@@ -37,6 +37,9 @@ export interface PromoteReport {
   seconds: number
 }
 
+/** The polling interval of the waits during which clients cannot write. */
+const POLL_MS = 10
+
 /**
  * Returns the name of the intent file, which records that a promotion is about to be requested. A retry uses this file to recognize its own
  * promotion.
@@ -136,8 +139,11 @@ export async function isPromoted(site: Site): Promise<boolean> {
   return !(await pathExists(join(site.dataDir, 'standby.signal')))
 }
 
+/** Requests the promotion, and holds the epoch lock until recovery has ended or `timeoutMs` has passed. */
 async function sendPromotion(site: Site, epoch: number, timeoutMs: number): Promise<void> {
-  const sql = `select case when pg_is_in_recovery() then pg_promote(true, ${Math.ceil(timeoutMs / 1000)}) end`
+  // `pg_promote(true)` would also wait, but it checks only every 100 ms.
+  const sql = `select pg_promote(false) where pg_is_in_recovery();
+    select pg_sleep(${POLL_MS / 1000}) from generate_series(1, ${Math.ceil(timeoutMs / POLL_MS)}) where pg_is_in_recovery()`
   const psql = {
     program: join(site.binDir, 'psql'),
     args: ['-X', '-A', '-t', '-q', '-v', 'ON_ERROR_STOP=1', '-c', sql],
@@ -169,9 +175,11 @@ export async function awaitReplayPast(
       `is on timeline ${latest.timeline}, but the old primary stopped on ${timeline}`,
       'rebuild it: holdfast standby rebuild <group>',
     )
+  const isPast = () => parseLsn(latest.lsn ?? '0/0') > parseLsn(lsn)
+  if (isPast()) return latest.lsn as string
   const hasPassed = async () => {
     latest = await withSite(site, readPosition)
-    return parseLsn(latest.lsn ?? '0/0') > parseLsn(lsn)
+    return isPast()
   }
   await until(hasPassed, { timeoutMs, label: `site ${site.name} to replay past ${lsn}`, signal: site.signal }).catch((error: unknown) => {
     if (site.signal?.aborted) throw error
