@@ -23,6 +23,9 @@ import { type SupervisorReply, sendSupervisorCommand, controlSocketPath, type Su
 
 const SUPERVISOR = fileURLToPath(new URL('./supervisor.ts', import.meta.url))
 
+/** The `synchronous_standby_names` of a synchronous pair. It names both sites, so the same value works in both directions. */
+export const SYNCHRONOUS_STANDBY_NAMES = 'ANY 1 (east, west)'
+
 export interface PairOptions {
   /** PostgreSQL version. Defaults to the version installed on the system. */
   version?: PostgresVersion
@@ -34,6 +37,8 @@ export interface PairOptions {
   slot?: string
   /** Delay before a supervisor restarts a postmaster that exited. */
   restartSeconds?: number
+  /** If true, commits wait for the standby: both sites get `SYNCHRONOUS_STANDBY_NAMES` in postgresql.conf. */
+  synchronous?: boolean
 }
 
 export interface PairSite {
@@ -89,6 +94,12 @@ export async function createPair(options: PairOptions = {}): Promise<Pair> {
       await seed.stop()
     }
     for (const name of ['east', 'west'] as const) {
+      // Set only now, because the commits above would have waited for a standby.
+      if (options.synchronous)
+        await appendFile(
+          join(dir, name, 'data', 'postgresql.conf'),
+          formatPostgresSettings({ synchronous_standby_names: SYNCHRONOUS_STANDBY_NAMES }),
+        )
       supervised.push(await superviseSite(name, join(dir, name), addresses[name], port, dbname, options))
     }
     const [primary, standby] = supervised
