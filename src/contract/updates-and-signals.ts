@@ -65,7 +65,8 @@ export interface RunView {
   /** The request that waits for a confirmation or an approval, if any. */
   decision?: PendingDecision
   plan?: { hash: string; text: string[]; approvals: string[]; requiredApprovals: number }
-  log: { at: string; actor: string; action: string; reason: string; refused?: string }[]
+  /** The actions of operators, in order. `refused` is the reason why an action had no effect. */
+  log: { at: string; actor: string; action: string; reason: string; step?: string; secondPerson?: string; refused?: string }[]
   /** True once the run has passed its point of no return, such as the promotion of a standby, and can no longer be aborted. */
   isIrreversible: boolean
 }

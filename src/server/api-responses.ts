@@ -140,7 +140,17 @@ const runView = z.object({
   awaiting: z.object({ subject: text, reason: text, actions: names }).optional(),
   decision: decision.optional().describe('the request, if the run waits for a confirmation or an approval'),
   plan: z.object({ hash: text, text: names, approvals: names, requiredApprovals: z.number() }).optional(),
-  log: z.array(z.object({ at: isoTime, actor: text, action: text, reason: text, refused: text.optional() })),
+  log: z.array(
+    z.object({
+      at: isoTime,
+      actor: text,
+      action: text,
+      reason: text,
+      step: text.optional(),
+      secondPerson: text.optional(),
+      refused: text.optional(),
+    }),
+  ),
 })
 
 export const runResponse = z

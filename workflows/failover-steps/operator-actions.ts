@@ -3,7 +3,13 @@ import { condition, defineUpdate, setHandler } from '@temporalio/workflow'
 import { z } from 'zod'
 import type { Preview } from '../../src/contract/decisions.ts'
 import type { FailoverPlan } from '../../src/contract/failover.ts'
-import { type Attestation, type StepAction, UPDATES, type UpdateResponse } from '../../src/contract/updates-and-signals.ts'
+import {
+  type Attestation,
+  type OperatorActionInput,
+  type StepAction,
+  UPDATES,
+  type UpdateResponse,
+} from '../../src/contract/updates-and-signals.ts'
 import type { ErrorCode } from '../../src/core/errors.ts'
 import { isSamePerson } from '../../src/core/person-names.ts'
 import { openDecision } from '../lib/await-decision.ts'
@@ -181,7 +187,8 @@ function handleUpdate<Name extends keyof typeof UPDATES>(
   }
   const handler = (input: UpdateInput<Name>): UpdateResponse => {
     const log = (refused?: string) => {
-      run.view.log.push({ at: new Date().toISOString(), actor: input.actor, action, reason: input.reason, refused })
+      const { actor, reason, step, secondPerson }: OperatorActionInput & Partial<StepAction & Attestation> = input
+      run.view.log.push({ at: new Date().toISOString(), actor, action, reason, step, secondPerson, refused })
       run.refresh()
     }
     const message = handle(input, (problem, code = 'APPROVAL_REFUSED') => {

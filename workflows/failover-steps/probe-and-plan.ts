@@ -100,6 +100,7 @@ export async function awaitApprovedPlan(run: Run, operator: OperatorControl, req
   let plan = first
   while (true) {
     run.phase('approval')
+    run.trace.readiness = plan.checks
     const shownAt = Date.now()
     const approval = { requestedBy, reason, preview: describeSwitch(request, plan), refresh }
     await operator.awaitApproval(plan, approval)

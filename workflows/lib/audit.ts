@@ -2,6 +2,7 @@
 import { CancellationScope, workflowInfo } from '@temporalio/workflow'
 import type { WorkflowType } from '../../src/contract/inputs.ts'
 import type { VerificationResult } from '../../src/contract/results.ts'
+import { REPORTED_WORKFLOWS } from '../../src/contract/run-trace.ts'
 import type { RunOutcome } from '../../src/contract/search-attributes.ts'
 import { CONTROL_RETRY, controlWith } from './activity-options.ts'
 import { rootFailure, explainMissingWorker, getFailureOutcome } from './failure.ts'
@@ -33,7 +34,8 @@ export async function writeAuditRecord(run: Run, subject: AuditSubject, outcome:
   const activities = controlWith({ scheduleToCloseTimeout: '2m', retry: { ...CONTROL_RETRY, nonRetryableErrorTypes } })
   // The audit log is not encrypted, so it must not contain definitions from the database.
   const details = { recoveryPoint, ...report, dependentsSql: undefined, requestedBy, reason, actions: unlessEmpty(run.view.log) }
-  const record = { ...identity, outcome, report: details }
+  const trace = REPORTED_WORKFLOWS.includes(subject.workflow) ? run.trace : undefined
+  const record = { ...identity, outcome, report: { ...details, trace } }
   try {
     await CancellationScope.nonCancellable(() => activities.writeAuditRecord(record, `audit: ${outcome}`))
     return undefined
@@ -51,7 +53,8 @@ export const describeMissingRecord = ({ id, notRecorded }: VerificationResult): 
 export async function withAuditRecord(run: Run, subject: AuditSubject, body: () => Promise<object>): Promise<RunCompletion> {
   const result = await body().catch(async (cause: unknown) => {
     const error = explainMissingWorker(cause, subject.source ?? subject.group ?? subject.workflow)
-    const { code, message } = rootFailure(error)
+    const { code, message, reason, next } = rootFailure(error)
+    run.trace.failure = { reason, next }
     const outcome = getFailureOutcome(error)
     await writeAuditRecord(run, subject, outcome, { code, message, phase: run.view.phase, steps: run.view.steps })
     run.showOutcome(outcome)

@@ -2,7 +2,7 @@
  * Helpers that define public workflows and start child workflows. Every defined workflow gets input validation, progress reporting,
  * locking, rollback and an audit record.
  */
-import { executeChild, workflowInfo } from '@temporalio/workflow'
+import { startChild, workflowInfo } from '@temporalio/workflow'
 import { z } from 'zod'
 import { type ParsedInput, type WorkflowInput, WORKFLOWS, type WorkflowType } from '../../src/contract/inputs.ts'
 import type { RunCompletion } from '../../src/contract/updates-and-signals.ts'
@@ -11,6 +11,7 @@ import { workflowFailure, getFailureOutcome } from './failure.ts'
 import { type LockOptions, withLocks } from './with-locks.ts'
 import { Run } from './run-state.ts'
 import { getStartedBy, withAuditRecord } from './audit.ts'
+import { traceChildRun } from './trace-recorder.ts'
 
 type WithoutCompletion<R> = R extends RunCompletion ? Omit<R, keyof RunCompletion> : R
 
@@ -64,11 +65,13 @@ async function withOutcome(run: Run, body: () => Promise<object>): Promise<objec
 }
 
 /** Runs a child workflow with the id `<parent id>/<name>` and returns its result. Throws if the child fails. */
-export function runChild<T extends WorkflowType>(type: T, name: string, input: WorkflowInput<T>): Promise<WorkflowResult<T>> {
+export async function runChild<T extends WorkflowType>(type: T, name: string, input: WorkflowInput<T>): Promise<WorkflowResult<T>> {
   const startedBy = getStartedBy()
-  return executeChild<(input: WorkflowInput<T>) => Promise<WorkflowResult<T>>>(type, {
+  const child = await startChild<(input: WorkflowInput<T>) => Promise<WorkflowResult<T>>>(type, {
     workflowId: `${workflowInfo().workflowId}/${name}`,
     args: [input],
     ...(startedBy && { memo: { startedBy } }),
   })
+  traceChildRun(type, child.firstExecutionRunId)
+  return child.result()
 }

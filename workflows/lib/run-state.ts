@@ -11,9 +11,11 @@ import {
   workflowInfo,
 } from '@temporalio/workflow'
 import { type RunCompletion, type RunView, type StepStatus, type StepView, viewQuery } from '../../src/contract/updates-and-signals.ts'
+import type { RunTrace } from '../../src/contract/run-trace.ts'
 import { type RunOutcome, type RunPhase, SEARCH_ATTRIBUTES } from '../../src/contract/search-attributes.ts'
 import { asFailure, ERRORS, type ErrorCode } from '../../src/core/errors.ts'
 import { rootFailure } from './failure.ts'
+import { startTrace, traceProgress, traceStep } from './trace-recorder.ts'
 
 /** Temporal logs a warning for a memo of more than 2 kB. */
 const MAX_MEMO_LENGTH = 1_500
@@ -39,6 +41,8 @@ export class Run {
   readonly warnings: string[] = []
   /** Information for the operator that does not affect the outcome. */
   readonly notes: string[] = []
+  /** The course of the run, for its report. */
+  readonly trace: RunTrace
   readonly #scope = CancellationScope.current()
   readonly #startedAt = Date.now()
   readonly #stepStarts = new Map<string, number>()
@@ -47,6 +51,7 @@ export class Run {
 
   /** Creates the state of a run. Registers the handler of the progress query, and sets `labels` as search attributes. */
   constructor(labels: { source?: string; group?: string; kind?: string }) {
+    this.trace = startTrace({ subject: labels.source ?? labels.group, kind: labels.kind })
     setHandler(viewQuery, () => this.view, { description: 'the phase, the steps, and any pending operator decision' })
     const names = (['source', 'group', 'kind'] as const).filter((name) => labels[name])
     const attributes = names.map((name) => ({ key: SEARCH_ATTRIBUTES[name], value: labels[name] as string }))
@@ -97,6 +102,7 @@ export class Run {
     const { steps } = this.view
     const index = steps.findIndex((step) => step.name === name)
     steps[index < 0 ? steps.length : index] = { name, status, startedAt, seconds, detail }
+    traceStep(this.trace, { name, status, detail })
     this.refresh()
   }
 
@@ -113,6 +119,7 @@ export class Run {
   }
 
   refresh(): void {
+    traceProgress(this.trace, this.view)
     setCurrentDetails(renderDetails(this.view))
   }
 
@@ -172,9 +179,11 @@ export class Run {
         try {
           await undo()
           this.setStep(name, 'undone')
+          this.trace.rollbacks.push({ name })
         } catch (error) {
           const { message } = rootFailure(error)
           failures.push({ name, message, failureCode })
+          this.trace.rollbacks.push({ name, problem: message })
           log.error('rollback failed', { name, error: message })
         }
       }

@@ -3,6 +3,7 @@
  * predecessor, which reveals edits and gaps.
  */
 import { hostname } from 'node:os'
+import { REPORTED_WORKFLOWS } from '../../contract/run-trace.ts'
 import { errors, HoldfastError, ignoreErrorCodes } from '../../core/errors.ts'
 import { type AuditRecord, auditRecordSchema } from '../../core/records.ts'
 import { listObjects, readObject } from '../stores/store.ts'
@@ -25,9 +26,6 @@ export const getLocalAuditWriter = (): string =>
 const DEDUPLICATION_WINDOW = 8
 const MAX_CONFLICTS = 50
 
-/** The workflows whose records are indexed. Their records are rare among those of backups, and reports and the status must find them. */
-export const INDEXED_WORKFLOWS: readonly string[] = ['drill', 'failover', 'failback', 'restore', 'pointInTimeRecovery', 'recoverSite']
-
 /**
  * Appends a record to the audit log and returns its sequence number. Idempotent: if an identical recent record exists, its number is
  * returned instead.
@@ -37,7 +35,7 @@ export const INDEXED_WORKFLOWS: readonly string[] = ['drill', 'failover', 'failb
 export async function appendAuditRecord(context: CachingContext, writer: string, audit: NewAuditRecord): Promise<number> {
   const number = await appendToChain(context, writer, audit)
   const { workflow, runId } = audit
-  if (INDEXED_WORKFLOWS.includes(workflow))
+  if (REPORTED_WORKFLOWS.includes(workflow))
     await context.store.put(`${AUDIT_INDEX_ROOT}${workflow}/${writer}/${number}.${runId}`, Buffer.from('\n'), { ifAbsent: true })
   return number
 }
@@ -96,7 +94,7 @@ export async function listAuditKeys({ store }: CatalogReadContext): Promise<Audi
 /** An entry of the audit log's index. The index is not signed, so only the record itself is evidence. */
 export type IndexedAuditKey = AuditKey & Pick<AuditRecord, 'workflow' | 'runId'>
 
-/** Lists the records of one or all of the {@link INDEXED_WORKFLOWS} without reading them, in no particular order. */
+/** Lists the records of one or all of the {@link REPORTED_WORKFLOWS} without reading them, in no particular order. */
 export async function listIndexedAuditKeys({ store }: CatalogReadContext, only?: string): Promise<IndexedAuditKey[]> {
   const objects = await listObjects(store, only ? `${AUDIT_INDEX_ROOT}${only}/` : AUDIT_INDEX_ROOT)
   return objects.flatMap(({ key, modified }) => {
