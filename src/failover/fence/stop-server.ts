@@ -7,6 +7,7 @@ import { join } from 'node:path'
 import { setTimeout as delay } from 'node:timers/promises'
 import { errors, type HoldfastError } from '../../core/errors.ts'
 import { processesIn, signalAll } from '../../process/find-processes.ts'
+import { processExists } from '../../process/procfs.ts'
 import { run } from '../../process/run.ts'
 import { becomesTrue, until } from '../../process/wait.ts'
 import { ifMissing } from '../../repository/stores/missing-files.ts'
@@ -35,7 +36,7 @@ export interface SiteStopOptions {
 
 const LINGER_MS = 5_000
 /**
- * How much longer a planned stop waits after `pg_ctl stop` returns, because a final checkpoint or archive command may still be running.
+ * How much longer a planned stop waits after the configured timeout, because a final checkpoint or archive command may still be running.
  * Must be shorter than the timeout of the calling activity.
  */
 const SLOW_SHUTDOWN_TIMEOUT_MS = 180_000
@@ -45,9 +46,9 @@ export async function stopSite(site: Site, options: SiteStopOptions): Promise<Si
   const { epoch, mode, timeoutMs } = options
   const archiverStop = stopArchiverEarly(site, epoch)
   try {
-    const exitCode = await pgCtlStop(site, epoch, 'fast', timeoutMs)
+    const hasStopped = await pgCtlStop(site, epoch, 'fast', timeoutMs)
     // An archive command of the stopped server may still be exiting.
-    if (exitCode === 0) await awaitNoProcesses(site, LINGER_MS).catch(() => {})
+    if (hasStopped) await awaitNoProcesses(site, LINGER_MS).catch(() => {})
     // Wait for a slow shutdown, so that the operator is not asked about a server that is about to stop.
     if (mode === 'planned') await awaitServerExit(site, SLOW_SHUTDOWN_TIMEOUT_MS)
   } finally {
@@ -61,16 +62,18 @@ export async function stopSite(site: Site, options: SiteStopOptions): Promise<Si
 }
 
 /**
- * Runs `pg_ctl stop` and returns its exit code, or undefined if no postmaster is running. Callers must also check for processes, because
- * the server may still be up.
+ * Requests a shutdown with `pg_ctl stop`, and returns true if the postmaster ends within `timeoutMs`. Returns false if no
+ * postmaster is running. Callers must also check for processes, because parts of the server may still be up.
  */
-async function pgCtlStop(site: Site, epoch: number, mode: 'fast' | 'immediate', timeoutMs: number): Promise<number | undefined> {
+async function pgCtlStop(site: Site, epoch: number, mode: 'fast' | 'immediate', timeoutMs: number): Promise<boolean> {
   const postmaster = await readPidFile(site)
-  if (!postmaster || !(await listSitePids(site)).includes(postmaster.pid)) return undefined
-  const seconds = Math.max(1, Math.ceil(timeoutMs / 1000))
-  const args = ['stop', '-D', site.dataDir, '-m', mode, '-t', String(seconds)]
+  if (!postmaster || !(await listSitePids(site)).includes(postmaster.pid)) return false
+  // pg_ctl would wait for the same condition, but it checks only every 100 ms, while clients cannot write.
+  const args = ['stop', '-D', site.dataDir, '-m', mode, '--no-wait']
   const command = { program: join(site.binDir, 'pg_ctl'), args, cwd: '/', user: siteUser(site) }
-  return (await runUnderEpoch(site, epoch, command, { accept: [0, 1], timeoutMs: (seconds + 15) * 1000 })).exitCode
+  if ((await runUnderEpoch(site, epoch, command, { accept: [0, 1], timeoutMs: 30_000 })).exitCode !== 0) return false
+  const hasEnded = async () => !processExists(postmaster.pid) || !(await readPidFile(site))
+  return becomesTrue(hasEnded, { timeoutMs, everyMs: 10, label: `site ${site.name} to stop`, signal: site.signal })
 }
 
 /** Sends SIGKILL to every process whose working directory is the data directory, until none is left. Returns their PIDs. */

@@ -10,7 +10,7 @@ import { pathExists } from '../../repository/stores/missing-files.ts'
 import { raiseEpoch, runUnderEpoch } from '../epoch.ts'
 import { ensureSlot } from '../lag-and-slots.ts'
 import { readPosition, type Site, withSite } from '../site.ts'
-import { type DivergencePoint, hasOldDataCopy } from './old-data-dir.ts'
+import { type DivergencePoint, hasOldDataCopy, syncTree } from './old-data-dir.ts'
 import { configureStandby, isStandby, startStandby } from './standby.ts'
 import {
   clearRebuildProgress,
@@ -104,6 +104,7 @@ async function moveIntoPlace({ site, primary, epoch, fork }: RebuildRequest, pat
   // The copy of the old data directory holds the site's configuration.
   const hasCopy = fork ? await hasOldDataCopy(paths, fork) : await pathExists(paths.kept)
   await configureStandby(site, primary, paths.rebuild, hasCopy ? paths.kept : undefined)
+  await syncTree(site, paths.rebuild)
   await ensurePlaceholderDir(paths)
   const args = ['-c', MOVE_INTO_PLACE_SCRIPT, 'place', token, paths.mark, paths.rebuild, paths.data, join(paths.data, '..')]
   await runUnderEpoch(site, epoch, { program: 'sh', args, cwd: '/' }, { waitMs: 30_000 })

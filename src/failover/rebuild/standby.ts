@@ -6,7 +6,7 @@ import { secondsSince } from '../../core/format.ts'
 import { giveToPostgres, makePostgresFolder } from '../../postgres/isolated-instance.ts'
 import { run } from '../../process/run.ts'
 import { becomesTrue } from '../../process/wait.ts'
-import { writeDurably } from '../../repository/stores/durable-files.ts'
+import { syncFolder, writeDurably } from '../../repository/stores/durable-files.ts'
 import { ifMissing, pathExists } from '../../repository/stores/missing-files.ts'
 import { expandCommandTemplate, markInheritedWalArchived, readSiteSetting } from '../archive-status.ts'
 import { hasCanary, writeCanary } from '../checks/canary.ts'
@@ -18,7 +18,7 @@ import { ensureSlot, removeObsoleteSlots } from '../lag-and-slots.ts'
 import { formatSiteConnection, listSitePids, querySite, readPosition, type Site, siteUser, withSite } from '../site.ts'
 import { historyFileName } from '../wal-files.ts'
 import { findDivergence, hasDiverged } from './divergence.ts'
-import { findUnexportedCopy, standbySignalPath, syncTree } from './old-data-dir.ts'
+import { findUnexportedCopy, standbySignalPath } from './old-data-dir.ts'
 import { getRebuildPaths } from './progress-file.ts'
 
 /** Re-enables (unmasks) and starts the PostgreSQL service of a site that is already configured as a standby. Idempotent. */
@@ -91,7 +91,7 @@ export async function rejoinAsStandby({ site, primary, epoch }: { site: Site; pr
 }
 
 async function requireCleanStopBeforeDivergence(site: Site, primary: Site): Promise<void> {
-  const [control, fork] = [await readSiteControlData(site), await findDivergence(site, primary)]
+  const [control, fork] = await Promise.all([readSiteControlData(site), findDivergence(site, primary)])
   if (isShutDownBefore(control, fork.lsn)) return
   throw errors.standbyUnhealthy(
     `site ${site.name} (${control.state}, checkpoint at ${control.checkpointLsn}) has writes after ${fork.lsn}, where ${primary.name} left timeline ${fork.timeline}`,
@@ -113,7 +113,7 @@ const OBSOLETE_SETTING = /^\s*(primary_conninfo|primary_slot_name|recovery_targe
 
 /**
  * Configures a complete data directory as a standby: the site's own configuration, standby.signal, the connection to the primary and the
- * slot. Syncs the directory to disk.
+ * slot. Syncs the standby settings to disk, but not the data or the restored configuration files.
  *
  * @param dir - The data directory to configure. Its server must be stopped.
  * @param configFrom - Directory with the site's own configuration, or undefined if that was lost with the disk.
@@ -139,7 +139,8 @@ export async function configureStandby(site: Site, primary: Site, dir: string, c
   await markInheritedWalArchived(dir, timeline, configFrom)
   await removeObsoleteSlots(dir, site.database.slot)
   await ensureSlot(primary)
-  await syncTree(site, dir)
+  const changed = ['postgresql.auto.conf', 'standby.signal', 'pg_wal/archive_status', 'pg_replslot', '.']
+  await Promise.all(changed.map((name) => syncFolder(join(dir, name))))
 }
 
 /**
