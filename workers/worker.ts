@@ -17,6 +17,7 @@ import { createLockActivities } from '../activities/runtime/lock-client.ts'
 import { ConcurrencyLimitInterceptor, type LongActivityName } from '../activities/runtime/concurrency-limit.ts'
 import { createMigrateActivities } from '../activities/restore/migrate.ts'
 import { createNotifyActivities } from '../activities/notify/detect-and-send.ts'
+import { createDrillActivities } from '../activities/drills/resolve-drill.ts'
 import { createFailoverActivities } from '../activities/failover/dns-and-probes.ts'
 import { createVerifyActivities } from '../activities/verify/verify.ts'
 import { createPitrActivities } from '../activities/restore/point-in-time.ts'
@@ -200,6 +201,7 @@ function createGeneration(services: WiredServices) {
     ...data,
     ...createLockActivities(services),
     ...audit,
+    ...createDrillActivities(services),
     ...createFailoverActivities(services),
     ...createNotifyActivities(services),
   }

@@ -2,6 +2,7 @@
 import { buildProgram, type CommandGroups, type Program } from './global-options-and-errors.ts'
 import { addAccessCommands } from './commands/access.ts'
 import { addBackupCommands } from './commands/backup-verify-migrate.ts'
+import { addDrillCommands } from './commands/drill.ts'
 import { addFailoverCommands } from './commands/failover.ts'
 import { addInitCommands } from './commands/init.ts'
 import { addKeyCommands } from './commands/keys.ts'
@@ -25,7 +26,7 @@ const COMMAND_GROUPS: CommandGroups = {
   'Services:': [addServerCommands, addServiceCommands],
   'Backup:': [addBackupCommands, addPruneCommand, addPointCommands, addSetCommands, addWalCommands],
   'Restore:': [addRestoreCommands],
-  'Failover:': [addFailoverCommands],
+  'Failover:': [addFailoverCommands, addDrillCommands],
   'Monitoring:': [addStatusCommand, addRunCommands, addReportCommand, addNotifyCommand],
 }
 

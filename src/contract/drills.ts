@@ -1,4 +1,5 @@
 /** Results of drills, and the measurement of a recovery against its objectives. The audit log stores these values, so they must be small. */
+import { formatDuration } from '../core/format.ts'
 
 /**
  * The kinds of drill.
@@ -62,6 +63,8 @@ export interface DrillFindings {
   answers?: TabletopAnswer[]
   /** The result of removing the scratch instances or, after a real failover, of returning to the original site. */
   cleanup?: { ok: boolean; detail: string }
+  /** The real failover that preempted the drill, if any. */
+  interruptedBy?: string
 }
 
 /**
@@ -88,3 +91,16 @@ export interface DrillIdentity {
 
 /** The report of a drill that ran to its end. */
 export type DrillReport = DrillIdentity & DrillFindings
+
+/** Returns one sentence for each failed check, missed objective and failed clean-up. A drill passes only if the list is empty. */
+export function listDrillProblems({ checks, recoveries, cleanup }: DrillFindings): string[] {
+  const failed = checks.filter(({ ok }) => !ok).map(({ name, expected, found }) => `${name}: expected ${expected}, found ${found}`)
+  const missed = recoveries.flatMap(({ name, measurement }) =>
+    (['rto', 'rpo'] as const).flatMap((kind) => {
+      const { met, seconds = 0, objectiveSeconds = 0 } = measurement[kind]
+      if (met !== false) return []
+      return `${name}: the ${kind.toUpperCase()} of ${formatDuration(seconds)} misses the objective of ${formatDuration(objectiveSeconds)}`
+    }),
+  )
+  return [...failed, ...missed, ...(cleanup?.ok === false ? [cleanup.detail] : [])]
+}

@@ -3,6 +3,7 @@
  * connection strings.
  */
 import { z } from 'zod'
+import { DRILL_SCOPES } from './drills.ts'
 import { POINT_KINDS, VERIFICATION_DEPTHS } from './queues-and-roles.ts'
 
 const source = z.string().min(1, 'use the name of a source in holdfast.yaml, like orders')
@@ -32,6 +33,7 @@ const confirmable = {
   confirmWithinSeconds: z.number().int().min(1).max(86_400).default(3600).describe('how long the run waits for a confirmation'),
 }
 const shortDuration = z.string().regex(/^\d{1,2}[sm]$/, 'write up to 99 seconds or minutes, like 15m')
+const duration = z.string().regex(/^\d+[smhd]$/, 'write a duration as a number and s, m, h or d, like 15m')
 const schemaVersion = z.union([z.string().min(1), z.number()])
 
 const TIME = 'write a time with its offset, like 2026-01-15T12:00:00+01:00'
@@ -253,6 +255,28 @@ export const WORKFLOWS = {
     description: 'Run the failover readiness checks without changing anything',
     schema: z.strictObject({ group }),
     example: { group: 'orders' },
+  },
+  drill: {
+    description: 'Test a restore or a failover, or hold a tabletop exercise, and record the verdict',
+    schema: z
+      .strictObject({
+        drill: z.string().min(1).optional().describe('the name of an entry in drills of holdfast.yaml'),
+        scope: z.enum(DRILL_SCOPES).optional().describe('run a drill without an entry; the settings below apply only then'),
+        target: z.string().min(1).optional().describe('the source, set, failover group or, for a tabletop exercise, scenario'),
+        scenario: z.string().min(1).optional().describe('the scenario whose objectives apply'),
+        from: z.enum(['newest', 'random', 'random-time']).optional().describe('restore: the recovery point or moment to restore'),
+        host: z.string().min(1).optional().describe('rehearsal: the host of the scratch servers'),
+        stay: duration.optional().describe('failover: how long the other site serves'),
+        answerWithin: duration.optional().describe('tabletop: the time allowed for each answer'),
+        requestedBy: person,
+        reason: reason.default('drill'),
+      })
+      .refine(
+        ({ drill, scope, target, scenario, from, host, stay, answerWithin }) =>
+          drill ? !(scope ?? target ?? scenario ?? from ?? host ?? stay ?? answerWithin) : scope && target,
+        { error: 'specify either the name of a configured drill without other settings, or a scope and a target', path: ['drill'] },
+      ),
+    example: { requestedBy: 'ana', drill: 'monthly-restore' },
   },
   replicate: {
     description: 'Replicate missing recovery points to the replica repositories of a source',

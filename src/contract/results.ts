@@ -4,6 +4,7 @@ import type { Omission, VerificationDepth } from '../core/records.ts'
 import type { SetMember } from '../core/sets.ts'
 import type { TransitionPlan } from '../core/storage-classes.ts'
 import type { ErrorCode } from '../core/errors.ts'
+import type { DrillReport } from './drills.ts'
 import type { FailbackReport, FailoverReport, FailoverPlan, StandbyReport } from './failover.ts'
 import type { PitrTarget, WorkflowType } from './inputs.ts'
 import type { RunCompletion } from './updates-and-signals.ts'
@@ -395,6 +396,8 @@ export interface WorkflowResults {
   failback: FailbackReport & RunCompletion
   rebuildStandby: StandbyReport & RunCompletion
   evaluateReadiness: FailoverPlan & { ready: boolean }
+  /** `runId` is Temporal's run ID, which identifies the report. */
+  drill: DrillReport & { runId: string } & RunCompletion
   replicate: ReplicationReport & RunCompletion
   /** The result of the retention workflow: one report per source. */
   retention: RetentionReport[]

@@ -3,6 +3,7 @@ import { ActivityCancellationType, type ActivityOptions, proxyActivities } from 
 import type { BackupActivities } from '../../activities/backup/backup.ts'
 import type { ImportActivities } from '../../activities/backup/import.ts'
 import type { SetActivities } from '../../activities/backup/sets.ts'
+import type { DrillActivities } from '../../activities/drills/resolve-drill.ts'
 import type { FailoverActivities } from '../../activities/failover/dns-and-probes.ts'
 import type { HostActivities } from '../../activities/failover/host-steps.ts'
 import type { KeyActivities } from '../../activities/keys/check-and-rotate.ts'
@@ -33,7 +34,7 @@ type DataActivities = ApplicationActivities &
   RetentionActivities &
   SetActivities &
   VerifyActivities
-type ControlActivities = DataActivities & AuditActivities & FailoverActivities & LockActivities & NotifyActivities
+type ControlActivities = DataActivities & AuditActivities & DrillActivities & FailoverActivities & LockActivities & NotifyActivities
 
 /**
  * A set of activities as a workflow calls them. Each method takes the input of the activity, and optionally a summary for the Temporal UI.

@@ -21,6 +21,8 @@ export interface AuditSubject {
   recoveryPoint?: string
   requestedBy?: string
   reason?: string
+  /** Fields that the report has even if the run fails. They are read when the record is written. */
+  details?: object
 }
 
 /** Returns the user who started this run or its parent, if the client recorded one in the memo. */
@@ -28,12 +30,12 @@ export const getStartedBy = (): string | undefined => workflowInfo().memo?.['sta
 
 /** Writes one audit record, even if the run was cancelled. Returns the error message if that fails, otherwise undefined. */
 export async function writeAuditRecord(run: Run, subject: AuditSubject, outcome: RunOutcome, report: object): Promise<string | undefined> {
-  const { requestedBy = getStartedBy(), reason, recoveryPoint, ...identity } = subject
+  const { requestedBy = getStartedBy(), reason, recoveryPoint, details: known, ...identity } = subject
   const nonRetryableErrorTypes = RECOVERY_WORKFLOWS.includes(subject.workflow) ? ['STORE_UNREACHABLE'] : []
   // Limited to two minutes, so that an unreachable store cannot keep a failover open. The run then reports the missing record.
   const activities = controlWith({ scheduleToCloseTimeout: '2m', retry: { ...CONTROL_RETRY, nonRetryableErrorTypes } })
   // The audit log is not encrypted, so it must not contain definitions from the database.
-  const details = { recoveryPoint, ...report, dependentsSql: undefined, requestedBy, reason, actions: unlessEmpty(run.view.log) }
+  const details = { recoveryPoint, ...known, ...report, dependentsSql: undefined, requestedBy, reason, actions: unlessEmpty(run.view.log) }
   const trace = REPORTED_WORKFLOWS.includes(subject.workflow) ? run.trace : undefined
   const record = { ...identity, outcome, report: { ...details, trace } }
   try {

@@ -83,8 +83,9 @@ export function validateWorkflowInput(type: WorkflowType, input: unknown): void 
   })
 }
 
-function buildWorkflowId(type: WorkflowType, { source, group, set, projection }: Record<string, unknown>, key?: string): string {
-  const subject = String(source ?? group ?? set ?? projection ?? 'all')
+function buildWorkflowId(type: WorkflowType, input: Record<string, unknown>, key?: string): string {
+  const { source, group, set, projection, drill, target } = input
+  const subject = String(source ?? group ?? set ?? projection ?? drill ?? target ?? 'all')
   const singletonPrefix = SINGLETON_ID_PREFIXES[type]
   return singletonPrefix ? `${singletonPrefix}/${subject}` : `${type}/${subject}/${key ?? new Date().toISOString()}`
 }

@@ -17,6 +17,7 @@ import type {
 import { capitalize, formatBytes, formatDuration, plural } from '../../core/format.ts'
 import { omissionLines } from '../../core/omissions.ts'
 import { formatConnectCommand, formatCopyBackCommand } from '../../core/shell.ts'
+import { formatDrillReport } from './format-drill.ts'
 
 /** Lines of output. Undefined entries are skipped. */
 export type Lines = (string | undefined)[]
@@ -34,6 +35,7 @@ const RESULT_FORMATTERS: { [T in WorkflowType]?: (result: WorkflowResults[T]) =>
   failover: formatFailoverReport,
   failback: formatFailbackReport,
   rebuildStandby: formatStandbyReport,
+  drill: formatDrillReport,
 }
 
 /** Formats the result of a run. Returns an empty list if the result is undefined or the workflow type has no formatter. */

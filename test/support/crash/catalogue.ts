@@ -52,6 +52,7 @@ const SETS = [
 /** Maps each workflow that has no crash scenario to the reason why it needs none. */
 export const EXEMPT_WORKFLOWS: Readonly<Record<string, string>> = {
   backupWhenDue: 'only decides whether to start the backup workflow',
+  drill: 'changes data only through its child workflows, or on scratch servers',
   keepInstance: 'replaces one file atomically',
   listInstances: 'changes nothing',
   notify: 'changes no data; test/workflows/notify.test.ts stops its worker during a delivery',
