@@ -1,6 +1,7 @@
 /** Writes the signed audit record of a run. Records form one numbered chain per host, and outlive the workflow history. */
 import { Context } from '@temporalio/activity'
-import { errors } from '../../src/core/errors.ts'
+import type { WorkflowResult } from '../../src/contract/results.ts'
+import { errors, messageOf } from '../../src/core/errors.ts'
 import { getLocalAuditWriter } from '../../src/repository/catalog/audit-log.ts'
 import { type Services, getSourceConfig } from './services.ts'
 
@@ -27,9 +28,29 @@ export function createAuditActivities(services: Services) {
       const catalog = await services.catalog(repository)
       const writer = getLocalAuditWriter()
       const record = { at: new Date().toISOString(), workflow, subject: source ?? group, workflowId, runId, outcome, report }
-      return { writer, number: await catalog.appendAuditRecord(writer, record) }
+      const number = await catalog.appendAuditRecord(writer, record)
+      // The record is stored, so a failure must not repeat or fail the activity. `holdfast audit verify` shows the age of the newest head.
+      if (workflow === 'replicate')
+        await publishHeads(services, { repository, writer, number }, report as Partial<WorkflowResult<'replicate'>>).catch(
+          (error: unknown) =>
+            Context.current().log.warn(`Cannot store the head of the audit log in a replica repository: ${messageOf(error)}`),
+        )
+      return { writer, number }
     },
   }
+}
+
+/** Stores the number and digest of a record in the repositories that a replication reached, so that its removal can be detected. */
+async function publishHeads(
+  services: Services,
+  { repository, writer, number }: { repository: string; writer: string; number: number },
+  { replicas = [] }: { replicas?: { to: string }[] },
+): Promise<void> {
+  const repositoryId = services.config.repositories[repository]?.id
+  if (repositoryId === undefined || replicas.length === 0) return
+  const { digest } = await (await services.catalog(repository)).readAuditLink(writer, number)
+  const head = { repositoryId, writer, number, digest, at: new Date().toISOString() }
+  await Promise.all(replicas.map(async ({ to }) => (await services.catalog(to)).publishAuditHead(head)))
 }
 
 /** The activity that appends to the audit log. */

@@ -1,6 +1,7 @@
 /** Assembles the complete command-line program from all command groups. */
 import { buildProgram, type CommandGroups, type Program } from './global-options-and-errors.ts'
 import { addAccessCommands } from './commands/access.ts'
+import { addAuditCommands } from './commands/audit.ts'
 import { addBackupCommands } from './commands/backup-verify-migrate.ts'
 import { addDrillCommands } from './commands/drill.ts'
 import { addFailoverCommands } from './commands/failover.ts'
@@ -27,7 +28,7 @@ const COMMAND_GROUPS: CommandGroups = {
   'Backup:': [addBackupCommands, addPruneCommand, addPointCommands, addSetCommands, addWalCommands],
   'Restore:': [addRestoreCommands],
   'Failover:': [addFailoverCommands, addDrillCommands],
-  'Monitoring:': [addStatusCommand, addRunCommands, addReportCommand, addNotifyCommand],
+  'Monitoring:': [addStatusCommand, addRunCommands, addReportCommand, addAuditCommands, addNotifyCommand],
 }
 
 /** Creates the `holdfast` program. `streams` defaults to the stdout and stderr of the process. */

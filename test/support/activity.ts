@@ -20,6 +20,7 @@ export function inActivity<T>(
   const describeWorkflowExecution = async () => ({ pendingActivities: [{ activityId: 'activity', attempt }] })
   const context = {
     heartbeat,
+    log: { warn: () => {} },
     client: { workflowService: { describeWorkflowExecution } },
     cancellationSignal: signal,
     info: {

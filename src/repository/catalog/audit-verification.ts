@@ -71,7 +71,8 @@ export async function verifyAuditLog(context: CatalogReadContext, writer: string
   for (const [index, { key, number, previous, problem }] of links.entries()) {
     const { number: before = 0, digest } = links[index - 1] ?? {}
     if (problem) problems.push({ key, problem })
-    if (number !== before + 1) problems.push({ key, problem: `the records ${before + 1} to ${number - 1} are missing` })
+    const missing = number === before + 2 ? `record ${number - 1} is missing` : `the records ${before + 1} to ${number - 1} are missing`
+    if (number !== before + 1) problems.push({ key, problem: missing })
     else if (!problem && previous !== digest) problems.push({ key, problem: `it is not chained to record ${before}` })
   }
 

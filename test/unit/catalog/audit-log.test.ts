@@ -83,9 +83,9 @@ describe('the audit log chain', () => {
   it('detects a gap, a missing first record and a record stored under the wrong number', async () => {
     await write(5)
     await store.delete(key(3))
-    expect(await problems()).toMatchObject([{ key: key(4), problem: expect.stringContaining('3 to 3') }])
+    expect(await problems()).toMatchObject([{ key: key(4), problem: expect.stringContaining('record 3 is missing') }])
     await store.delete(key(1))
-    expect((await problems())[0]).toMatchObject({ key: key(2), problem: expect.stringContaining('1 to 1') })
+    expect((await problems())[0]).toMatchObject({ key: key(2), problem: expect.stringContaining('record 1 is missing') })
     store.overwrite(key(3), await readObject(store, key(5)))
     expect((await problems()).map((problem) => problem.key)).toContain(key(3))
   })
