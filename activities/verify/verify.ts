@@ -1,4 +1,5 @@
 /** Verifies a recovery point by checking its objects or by restoring and comparing it, and records the result. */
+import { hostname } from 'node:os'
 import { mkdir, rm } from 'node:fs/promises'
 import { basename, join } from 'node:path'
 import type { VerificationResult } from '../../src/contract/results.ts'
@@ -63,6 +64,7 @@ export function createVerifyActivities(services: Services) {
         id,
         depth,
         seconds,
+        location: hostname(),
         checks: checks.length,
         passed: checks.length - failures.length,
         failures: failures.slice(0, MAX_PROBLEMS_LISTED),

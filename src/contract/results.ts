@@ -57,6 +57,8 @@ export interface VerificationResult {
   id: string
   depth: VerificationDepth
   seconds: number
+  /** The name of the host that ran the verification. */
+  location?: string
   /** Total number of checks. */
   checks: number
   passed: number

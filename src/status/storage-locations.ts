@@ -46,7 +46,8 @@ async function isLocalRepository(repository: RepositoryConfig): Promise<boolean>
   return mount !== undefined && !NETWORK_FILE_SYSTEMS.includes(mount.type)
 }
 
-async function isLocalSource(source: SourceConfig): Promise<boolean> {
+/** Returns true if the data of a source is on this machine, judging by its address. Throws if a secret cannot be resolved. */
+export async function isLocalSource(source: SourceConfig): Promise<boolean> {
   // These drivers read files, so they run on the machine that has the data.
   if ('root' in source || 'path' in source) return true
   if ('connection' in source) {

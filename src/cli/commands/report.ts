@@ -4,11 +4,14 @@ import { extname } from 'node:path'
 import { errors, messageOf } from '../../core/errors.ts'
 import type { Report } from '../../reports/document.ts'
 import type { ReportFormat } from '../../reports/formats.ts'
-import { type CommandContext, oneOf } from '../context.ts'
+import { parsePeriod } from '../../reports/period.ts'
+import { type CommandContext, oneOf, withServices } from '../context.ts'
 import type { CliCommand } from '../global-options-and-errors.ts'
 
 interface ReportOptions {
   run?: string
+  since?: string
+  until?: string
   format?: ReportFormat
   output?: string
 }
@@ -18,9 +21,22 @@ export function addReportCommand(program: CliCommand): void {
   program
     .command('report [run]')
     .description('report what a run did, whether it met its objectives, and what to fix')
+    .option('--since <date>', 'report on a period instead, for an auditor: coverage, due tests and failures since this date')
+    .option('--until <date>', 'last day of the period (default: now)')
     .option('--format <format>', 'html, markdown or json (default: by the file name, or markdown)', oneOf(['html', 'markdown', 'json']))
     .option('-o, --output <file>', 'write the report to this file instead of stdout')
-    .handle<ReportOptions>(async (context, options) => printReport(context, await buildReport(context, options), options))
+    .handle<ReportOptions>(async (context, options) => {
+      const build = (options.since ?? options.until) === undefined ? buildReport : buildReportOnPeriod
+      return printReport(context, await build(context, options), options)
+    })
+}
+
+async function buildReportOnPeriod(context: CommandContext, options: ReportOptions): Promise<Report> {
+  if (options.run !== undefined)
+    throw errors.inputInvalid('A report is on either a run or a period', { object: '--since', next: `holdfast report ${options.run}` })
+  const period = parsePeriod(options)
+  const { buildPeriodReport } = await import('../../reports/period-report.ts')
+  return withServices(context, (services, config) => buildPeriodReport(services, config, period))
 }
 
 async function buildReport(_context: CommandContext, _options: ReportOptions): Promise<Report> {

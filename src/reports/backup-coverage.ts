@@ -1,0 +1,98 @@
+/** Describes what is backed up now, and finds data that no backup contains. */
+import { hostname } from 'node:os'
+import { listSourceRepositories } from '../config/lookup.ts'
+import { type Config, isCluster, isPostgres } from '../config/schema.ts'
+import { resolveSecret } from '../config/secrets.ts'
+import { messageOf } from '../core/errors.ts'
+import { omittedNames } from '../core/omissions.ts'
+import { newestFirst } from '../core/select-point.ts'
+import { withClient } from '../postgres/client.ts'
+import { resolveParameters } from '../postgres/connection-parameters.ts'
+import { parseConnection } from '../postgres/conninfo.ts'
+import { mapConcurrently } from '../process/concurrency.ts'
+import { type CatalogProvider, listRecoveryPoints, openPoint } from '../status/list-points.ts'
+import { isLocalSource } from '../status/storage-locations.ts'
+
+/** The current protection of one source. */
+export interface SourceCoverage {
+  source: string
+  driver: string
+  /** The calendar of each scheduled job of the source, by the name of the job. */
+  schedules: Record<string, string>
+  repositories: string[]
+  /** The number of recovery points. Absent if the repository cannot be read. */
+  points?: number
+  oldestAt?: string
+  newestVerifiedAt?: string
+  /** Whether the newest recovery point is encrypted. */
+  isEncrypted?: boolean
+  /** Set to the name of this machine if the source's data is on it. */
+  dataHost?: string
+  /** Data of this source that its newest backup does not contain, or the reason why that is unknown. */
+  gaps: string[]
+}
+
+/** Reads the newest manifest of each source. Never throws: an unreadable repository is reported in `gaps`. */
+export const readSourceCoverage = (services: CatalogProvider, config: Config): Promise<SourceCoverage[]> =>
+  mapConcurrently(Object.entries(config.sources), async ([source, settings]) => {
+    const schedules = Object.fromEntries(Object.entries(settings.schedules).map(([job, { calendar }]) => [job, calendar]))
+    const isHere = settings.host === undefined && (await isLocalSource(settings).catch(() => false))
+    const dataHost = isHere ? hostname() : undefined
+    const coverage = { source, driver: settings.driver, schedules, repositories: listSourceRepositories(settings), dataHost }
+    try {
+      const points = (await listRecoveryPoints(services, config, source)).points.toSorted(newestFirst)
+      const [newest] = points
+      if (!newest) return { ...coverage, points: 0, gaps: [`${source} has no recovery point.`] }
+      const { manifest } = await openPoint(services, config, newest)
+      return {
+        ...coverage,
+        points: points.length,
+        oldestAt: points.at(-1)?.createdAt,
+        newestVerifiedAt: points.find(({ verified }) => verified)?.createdAt,
+        // pgBackRest encrypts by its own settings, which the manifest does not record.
+        isEncrypted: manifest.reference ? undefined : manifest.encryption.recipients.length > 0,
+        gaps: (manifest.omissions ?? []).map((omission) => `${source}: ${omittedNames(omission)} (${omission.reason}).`),
+      }
+    } catch (error) {
+      return { ...coverage, gaps: [`The backups of ${source} could not be read: ${messageOf(error)}`] }
+    }
+  })
+
+/**
+ * Lists the databases that share a PostgreSQL server with a source, but belong to no source. Sends one read-only query per server.
+ *
+ * @returns One sentence per server that has such databases, or that could not be asked. Never throws.
+ */
+export async function findDatabasesWithoutSource({ sources }: Config): Promise<string[]> {
+  const findings: string[] = []
+  const describeFailure = (source: string, reason: string) => `The other databases on the server of ${source} were not listed: ${reason}`
+  const located = await mapConcurrently(Object.entries(sources), async ([source, settings]) => {
+    if (!isPostgres(settings)) return []
+    try {
+      const connection = await resolveSecret(settings.connection)
+      const { host, hostaddr = host, port = '5432', user, dbname = user } = resolveParameters(parseConnection(connection))
+      return { source, settings, connection, dbname, address: `${hostaddr}:${port}` }
+    } catch (error) {
+      if (!isCluster(settings)) findings.push(describeFailure(source, messageOf(error)))
+      return []
+    }
+  })
+  const { clusters = [], dumps = [] } = Object.groupBy(located.flat(), ({ settings }) => (isCluster(settings) ? 'clusters' : 'dumps'))
+  for (const members of Map.groupBy(dumps, ({ settings, address }) => `${settings.host}/${address}`).values()) {
+    const { source, settings, connection, address } = members[0] as (typeof members)[number]
+    // A physical backup contains every database of its server.
+    if (clusters.some((other) => other.address === address && [undefined, other.settings.host].includes(settings.host))) continue
+    try {
+      // The address of a source with its own worker is valid only on that worker's machine.
+      if (settings.host !== undefined) throw new Error(`it is reached through the worker on ${settings.host}`)
+      const { rows } = await withClient(connection, { applicationName: 'holdfast report', timeoutMs: 10_000 }, (client) =>
+        client.query<{ datname: string }>('select datname from pg_catalog.pg_database where not datistemplate order by 1'),
+      )
+      const others = rows.map(({ datname }) => datname).filter((name) => !members.some(({ dbname }) => dbname === name))
+      if (others.length > 0) findings.push(`Databases on the server of ${source} that belong to no source: ${others.join(', ')}.`)
+    } catch (error) {
+      findings.push(describeFailure(source, messageOf(error)))
+    }
+  }
+  return findings
+}

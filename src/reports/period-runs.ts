@@ -1,0 +1,110 @@
+/** Reads the audit records of a period, and condenses them into backups, failures and the places of verifications. */
+import { z } from 'zod'
+import type { Config } from '../config/schema.ts'
+import { REPORTED_WORKFLOWS } from '../contract/run-trace.ts'
+import type { AuditRecord } from '../core/records.ts'
+import type { CatalogProvider } from '../status/list-points.ts'
+import { listAuditRecords, readAuditRecords } from './audit-records.ts'
+import type { Period } from './period.ts'
+
+const optional = <T extends z.ZodType>(schema: T) => schema.optional().catch(undefined)
+const text = optional(z.string())
+/** The fields of a record's report that a period report uses. Each workflow has its own report, so any field may be absent. */
+const detailsSchema = z
+  .object({
+    ...{ code: text, message: text, requestedBy: text, kind: text, depth: text, location: text, repository: text },
+    ...{ drill: text, scope: text, target: text, verdict: text, host: text },
+    verification: optional(z.object({ ok: z.boolean(), depth: z.string() })),
+  })
+  .catch({})
+
+/** A run that ended in the period. `at` is the time of its end in epoch milliseconds. */
+export type PeriodRun = Pick<AuditRecord, 'workflow' | 'subject' | 'workflowId' | 'runId'> &
+  z.infer<typeof detailsSchema> & { at: number; result: 'passed' | 'failed' | 'cancelled' }
+
+/**
+ * Reads the runs that ended in a period, oldest first, with one request per record. Invalid records are left out.
+ *
+ * @returns The `runs`, and `recordedSince`: the start of the period or, if the audit log begins later, the time of its first record.
+ */
+export async function readPeriodRuns(services: CatalogProvider, config: Config, { since, until }: Period) {
+  const { keys } = await listAuditRecords(services, config)
+  // A record is stored after its time. The margin allows for a store whose clock is behind.
+  const candidates = keys.filter(({ storedAt }) => storedAt >= since - CLOCK_MARGIN_MS)
+  const runs: PeriodRun[] = []
+  let firstAt = candidates.length < keys.length ? since : until
+  for await (const { record } of readAuditRecords(services, candidates)) {
+    if (!record) continue
+    const run = toPeriodRun(record)
+    firstAt = Math.min(firstAt, run.at)
+    if (since <= run.at && run.at < until) runs.push(run)
+  }
+  return { runs: runs.sort((a, b) => a.at - b.at), recordedSince: Math.max(since, firstAt) }
+}
+
+const CLOCK_MARGIN_MS = 86_400_000
+
+function toPeriodRun({ workflow, subject, workflowId, runId, at, outcome, report }: AuditRecord): PeriodRun {
+  const details = detailsSchema.parse(report)
+  const ending = details.verdict ?? outcome
+  const result = ['success', 'degraded', 'passed'].includes(ending) ? 'passed' : ending === 'failed' ? 'failed' : 'cancelled'
+  return { ...details, workflow, subject, workflowId, runId, at: Date.parse(at), result }
+}
+
+/** Formats epoch milliseconds as ISO 8601. */
+export const toIsoTime = (at: number): string => new Date(at).toISOString()
+
+/** Counts the backups of each configured source, and of each source that has been removed from the configuration since. */
+export function summarizeBackups({ sources }: Config, runs: readonly PeriodRun[], { since, until }: Period) {
+  const bySource = Map.groupBy(
+    runs.filter(({ workflow }) => workflow === 'backup'),
+    ({ subject = '' }) => subject,
+  )
+  return [...new Set([...Object.keys(sources), ...bySource.keys()])].map((source) => {
+    const all = bySource.get(source) ?? []
+    const times = all.filter(({ result }) => result === 'passed').map(({ at }) => at)
+    const longestGapMs = [...times, until].reduce((longest, at, index) => Math.max(longest, at - (times[index - 1] ?? since)), 0)
+    const failed = all.filter(({ result }) => result === 'failed').length
+    return { source, completed: times.length, failed, longestGapSeconds: Math.round(longestGapMs / 1000) }
+  })
+}
+
+/** Groups the failed runs by job and error code. `resolvedAt` is the first success of the same job after the group's last failure. */
+export function summarizeFailures(runs: readonly PeriodRun[]) {
+  const byJob = Map.groupBy(runs, ({ workflow, subject, drill, scope }) => JSON.stringify([workflow, subject, drill, scope]))
+  const groups = [...byJob.values()].flatMap((job) => {
+    const failed = job.filter(({ result }) => result === 'failed')
+    return [...Map.groupBy(failed, ({ code }) => code).values()].map((group) => {
+      const [first, last] = [group[0], group.at(-1)] as [PeriodRun, PeriodRun]
+      const resolved = job.find(({ at, result }) => at > last.at && result === 'passed')
+      const { workflow, subject, drill, code, message = `See holdfast report ${last.runId}` } = last
+      const times = { firstAt: toIsoTime(first.at), lastAt: toIsoTime(last.at), resolvedAt: resolved && toIsoTime(resolved.at) }
+      return { workflow, subject: drill ?? subject, code, message, count: group.length, ...times }
+    })
+  })
+  return groups.sort((a, b) => a.firstAt.localeCompare(b.firstAt))
+}
+
+/** Counts the passed verifications by source, host and depth. `host` is absent if the records do not name it. */
+export function summarizeVerificationHosts(runs: readonly PeriodRun[]) {
+  const passed = runs.filter(({ workflow, result }) => workflow === 'verifyRestore' && result === 'passed')
+  return [...Map.groupBy(passed, ({ subject, location, depth }) => JSON.stringify([subject, location, depth]))]
+    .sort(([a], [b]) => a.localeCompare(b))
+    .map(([, group]) => {
+      const { subject: source = '', location: host, depth, at } = group.at(-1) as PeriodRun
+      return { source, host, depth, count: group.length, lastAt: toIsoTime(at) }
+    })
+}
+
+/** Lists the drills, restores and failovers, without those that another listed run started. */
+export function listRecoveries(runs: readonly PeriodRun[]) {
+  const recoveries = runs.filter(({ workflow }) => REPORTED_WORKFLOWS.includes(workflow))
+  const ids = new Set(recoveries.map(({ workflowId }) => workflowId))
+  const hasListedParent = (id: string) => [...id.matchAll(/\//g)].some(({ index }) => ids.has(id.slice(0, index)))
+  return recoveries
+    .filter(({ workflowId }) => !hasListedParent(workflowId))
+    .map(({ at, workflow, subject, drill, scope, target, host, requestedBy, verdict, result, runId }) => ({
+      ...{ at: toIsoTime(at), workflow, subject: workflow === 'drill' ? target : subject, drill, scope, host, requestedBy, runId },
+      result: verdict ?? result,
+    }))
+}
