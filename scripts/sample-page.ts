@@ -52,6 +52,7 @@ export const emptyObservations = (): Observations => ({
     repositories: [],
     unreachable: {},
     groups: [],
+    drills: [],
     waiting: [],
     runs: [],
     failures: [],

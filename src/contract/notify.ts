@@ -27,6 +27,8 @@ export const INCIDENT_KINDS = {
   records: 'P2',
   /** The incident kind for a notification channel that messages cannot be delivered to. */
   channel: 'P2',
+  /** The incident kind for a drill that failed, is overdue, or tested an earlier version of the plan. */
+  drill: 'P3',
   never: 'P3',
   unverified: 'P3',
   /** The incident kind for a failure of any other workflow, such as retention. */

@@ -49,7 +49,7 @@ export function planNotifications({ overview, reasons }: NotificationInput, conf
     ...channelIncidents(last.deliveryFailures, Object.keys(notifications.channels)),
   ]
   const unknown = new Set(overview.sources.flatMap(({ source, isUnknown }) => (isUnknown ? [`source/${source}`] : [])))
-  const isUnknown = (id: string) => unknown.has(id) || (hasUnreachable && (id === 'records' || /^(log|replica)\//.test(id)))
+  const isUnknown = (id: string) => unknown.has(id) || (hasUnreachable && (id === 'records' || /^(log|replica|drill)\//.test(id)))
   const updated = updateThreads(last, { at, incidents, isUnknown }, notifications)
   return {
     state: { since: last.since, ...updated, pinged: last.pinged, deliveryFailures: [] },

@@ -112,6 +112,8 @@ const IMPACT_BY_REASON: Partial<Record<HealthReason['code'], string>> = {
   repositoryUnreachable: 'Backups to this repository and restores from it fail.',
   recordsUntrusted: 'The records are damaged, or were written without the signing key. Holdfast does not use them.',
   groupNotReady: 'If the primary site failed now, a failover could fail or lose data.',
+  drillFailed: 'A real recovery could fail in the same way, or miss its objectives.',
+  drillPlanChanged: 'The changed recovery plan is untested.',
 }
 
 /** The health problems whose description changes as time passes. Such a change must not trigger a new message. */

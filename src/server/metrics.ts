@@ -55,6 +55,14 @@ const GROUP_METRICS: Metric<GroupOverview>[] = [
   ['holdfast_replication_lag_limit_seconds', 'Largest accepted lag, if configured as a duration', ({ checked }) => checked?.maxLagSeconds],
 ]
 
+const DRILL_METRICS: Metric<Overview['drills'][number]>[] = [
+  [
+    'holdfast_drill_last_passed_timestamp_seconds',
+    'Time at which the drill last passed',
+    ({ lastPassed }) => toEpochSeconds(lastPassed?.at),
+  ],
+]
+
 const SCHEDULE_METRICS: Metric<Overview['schedules'][number]>[] = [
   ['holdfast_schedule_missed', '1 if a schedule is more than an hour overdue, else 0', ({ missedAt }) => missedAt !== undefined],
 ]
@@ -81,6 +89,7 @@ export async function renderMetrics(overview: Overview): Promise<{ contentType: 
   addLabeled('source', overview.sources, SOURCE_HEALTH_METRICS)
   addLabeled('repository', overview.repositories, REPOSITORY_METRICS)
   addLabeled('group', overview.groups, GROUP_METRICS)
+  addLabeled('drill', overview.drills, DRILL_METRICS)
   addLabeled('schedule', overview.schedules, SCHEDULE_METRICS)
   addLabeled('file', overview.certificates, CERTIFICATE_METRICS)
 

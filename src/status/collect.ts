@@ -8,6 +8,7 @@ import type { RecoveryWindows } from '../core/pitr-plan.ts'
 import { newestFirst } from '../core/select-point.ts'
 import type { RunListing } from '../temporal/runs/describe.ts'
 import { readCertificateExpiries } from './certificates.ts'
+import { createDrillInspector } from './drills.ts'
 import { assessHealth, type Overview } from './health.ts'
 import { buildSourceFacts, type SourceFacts } from './overview.ts'
 import { type CatalogProvider, listRecoveryPoints, readRestoreSeconds } from './list-points.ts'
@@ -34,6 +35,7 @@ export function createOverviewCollector({ config, services, client }: CollectorO
   const restores = createKeyedCache<number | undefined>()
   const inspectTemporal = client ? createTemporalInspector(client, config) : async () => emptyTemporalState(config)
   const inspectWal = createWalInspector(services, config)
+  const inspectDrills = createDrillInspector(services, config)
 
   /**
    * Returns the repositories whose ID does not match the configuration. If the check fails for another reason, the repository is added to
@@ -58,7 +60,7 @@ export function createOverviewCollector({ config, services, client }: CollectorO
     const now = Date.now()
     const unreachable = new Map<string, string>()
     // Temporal is read first, so that the listing includes the changes of every run that the overview shows as ended.
-    const [{ next, ...temporalState }, walBySource, certificates] = await Promise.all([
+    const [{ next, firstDrillStarts, ...temporalState }, walBySource, certificates] = await Promise.all([
       inspectTemporal(now),
       inspectWal(now),
       readCertificateExpiries(config),
@@ -93,6 +95,7 @@ export function createOverviewCollector({ config, services, client }: CollectorO
       unreachable: Object.fromEntries(unreachable),
       mismatched,
       ...temporalState,
+      drills: await inspectDrills(now, { runs, firstStarts: firstDrillStarts }),
       certificates,
       problems: listing.problems,
       isRepositoryOnly: client ? undefined : true,

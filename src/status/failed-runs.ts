@@ -53,6 +53,8 @@ export function failedRuns({ runs, sources, keys, at }: FailedRunsInput): RunLis
     if (type === 'backup' && outcome === 'success' && !workflowIds.has(`${workflowId}/retention`))
       visitedKeys.add(`${getRunSeriesKey(run)}/retention`)
     if (endedAt === undefined || outcome === 'cancelled' || outcome === 'skipped' || SEPARATELY_REPORTED_TYPES.includes(type)) continue
+    // A scheduled drill is reported by its standing.
+    if (type === 'drill' && !isManualRun(run)) continue
     if (reporting.has(workflowId.slice(0, workflowId.lastIndexOf('/')))) continue
     if (visitedKeys.has(getRunSeriesKey(run)) || visitedKeys.has(manualRunKey(run))) continue
     visitedKeys.add(getRunSeriesKey(run))

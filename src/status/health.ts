@@ -67,6 +67,9 @@ export const REASONS = {
   runFailed: { health: 'degraded', kind: 'run', topic: 'run' },
   groupNotReady: { health: 'degraded', kind: 'notReady', topic: 'ready' },
   groupNotChecked: { health: 'unknown', kind: 'unverified', topic: 'checked' },
+  drillFailed: { health: 'degraded', kind: 'drill', topic: 'drill' },
+  drillOverdue: { health: 'degraded', kind: 'drill', topic: 'drill' },
+  drillPlanChanged: { health: 'degraded', kind: 'drill', topic: 'drill' },
   noSources: { health: 'unknown', kind: 'never', topic: 'config' },
   dataOutdated: { health: 'unknown', kind: 'run', topic: 'data' },
 } as const satisfies Record<string, ReasonRule>
@@ -76,7 +79,7 @@ export interface HealthReason {
   code: keyof typeof REASONS
   health: ReasonRule['health']
   /**
-   * The name of the affected source, repository, schedule, task queue or failover group. Absent if the problem affects the whole
+   * The name of the affected source, repository, schedule, task queue, failover group or drill. Absent if the problem affects the whole
    * installation.
    */
   subject?: string
@@ -179,6 +182,7 @@ function* findReasons(observed: Observations, now: number): Generator<ScopedReas
   yield* noticeReasons(observed)
   yield* scheduleReasons(observed)
   if (observed.temporal === undefined && !observed.isRepositoryOnly) yield* groupReasons(observed)
+  yield* drillReasons(observed)
   if (all.length + observed.groups.length === 0)
     yield { code: 'noSources', text: 'The configuration has no sources', command: 'holdfast init', affects: [] }
   if (now - observedAt > MAX_AGE_MS) {
@@ -349,5 +353,17 @@ function* groupReasons({ groups }: Observations): Generator<ScopedReason> {
     const detail = failedCheck ? 'the checks failed' : (checked?.failing ?? []).map((check) => `${check.name}: ${check.detail}`).join('; ')
     const text = `${group} is not ready for a failover`
     yield { ...scope, code: 'groupNotReady', text, detail, run: failedCheck?.workflowId }
+  }
+}
+
+function* drillReasons({ drills }: Observations): Generator<ScopedReason> {
+  for (const { drill, target, state, last } of drills) {
+    const scope = { subject: drill, command: `holdfast drill run ${drill}`, affects: [] }
+    if (state === 'failed')
+      yield { ...scope, code: 'drillFailed', text: `The drill ${drill} failed`, command: `holdfast report ${last?.runId}` }
+    const detail = last ? `it last passed on ${last.at.slice(0, 10)}` : 'it has never passed'
+    if (state === 'overdue') yield { ...scope, code: 'drillOverdue', text: `The drill ${drill} is overdue`, detail }
+    if (state === 'planChanged')
+      yield { ...scope, code: 'drillPlanChanged', text: `The drill ${drill} has not tested the current configuration of ${target}`, detail }
   }
 }

@@ -3,6 +3,7 @@ import { isFutureDated } from '../core/select-point.ts'
 import type { PointSummary } from '../core/records.ts'
 import type { RepositoryUsage } from '../core/quota.ts'
 import type { CertificateExpiry } from './certificates.ts'
+import type { DrillStatus } from './drills.ts'
 import type { GroupOverview, WaitingRun } from './failover-groups.ts'
 import type { KeyCheckStatus } from './key-check.ts'
 import type { ReplicaStatus } from './replica-health.ts'
@@ -68,6 +69,7 @@ export interface Observations {
   /** Repositories whose ID is missing or differs from the configuration. */
   mismatched?: { repository: string; message: string }[]
   groups: GroupOverview[]
+  drills: DrillStatus[]
   /** The workflow runs that are waiting for an operator's decision. */
   waiting: WaitingRun[]
   /** The most recent workflow runs, newest first. */

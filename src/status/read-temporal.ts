@@ -11,6 +11,7 @@ import { findLastKeyCheck } from './key-check.ts'
 import type { Observations } from './overview.ts'
 import { createKeyedCache } from './cache.ts'
 import { readNotices } from '../temporal/notices.ts'
+import { planSchedules } from '../temporal/schedules.ts'
 import type { RunListing } from '../temporal/runs/describe.ts'
 import { inspectQueues } from './task-queues.ts'
 import { inspectSchedules } from './schedule-health.ts'
@@ -51,12 +52,14 @@ interface TemporalState
   extends Pick<Observations, 'runs' | 'failures' | 'groups' | 'waiting' | 'schedules' | 'queues' | 'keys' | 'notices' | 'temporal'> {
   /** The time of the next backup, by source. */
   next: Map<string, string>
+  /** The earliest start that the schedule of each drill remembers, by the name of the drill. */
+  firstDrillStarts: Map<string, string>
 }
 
 /** Returns a state without runs, schedules or task queues, for use if Temporal was not queried or did not answer. */
 export function emptyTemporalState({ failoverGroups }: Config): TemporalState {
   const groups = Object.keys(failoverGroups).map((group) => buildGroupOverview(group, []))
-  return { runs: [], failures: [], next: new Map(), schedules: [], queues: [], groups, waiting: [] }
+  return { runs: [], failures: [], next: new Map(), firstDrillStarts: new Map(), schedules: [], queues: [], groups, waiting: [] }
 }
 
 /**
@@ -95,7 +98,8 @@ export function createTemporalInspector(connect: () => Promise<Client>, config: 
       Promise.all(Object.keys(config.failoverGroups).map((group) => inspectGroup(client, group, runs))),
       Promise.all(runs.filter(({ outcome }) => outcome === 'waiting').map((run) => inspectWaitingRun(client, run))),
     ])
-    return { runs, failures, next: nextBackups(summaries), schedules, queues, keys, notices, groups, waiting }
+    const firstDrillStarts = findFirstDrillStarts(config, summaries)
+    return { runs, failures, next: nextBackups(summaries), firstDrillStarts, schedules, queues, keys, notices, groups, waiting }
   }
 
   return async (now) => {
@@ -164,4 +168,14 @@ function nextBackups(schedules: readonly ScheduleSummary[]): Map<string, string>
     if (before === undefined || at < before) next.set(source, at)
   }
   return next
+}
+
+/** Returns the earliest start that the schedule of each drill remembers, by the name of the drill. */
+export function findFirstDrillStarts(config: Config, summaries: readonly ScheduleSummary[]): Map<string, string> {
+  const starts = new Map<string, string>()
+  for (const { id, input } of planSchedules(config)) {
+    const first = input['drill'] && summaries.find(({ scheduleId }) => scheduleId === id)?.info.recentActions[0]
+    if (first) starts.set(input['drill'] ?? '', first.takenAt.toISOString())
+  }
+  return starts
 }

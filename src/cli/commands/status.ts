@@ -4,6 +4,7 @@ import type { Config } from '../../config/schema.ts'
 import { EXIT } from '../../core/errors.ts'
 import { formatProgress, readActivityProgress, type RunListing } from '../../temporal/runs/describe.ts'
 import { createOverviewCollector } from '../../status/collect.ts'
+import { describeDrillState } from '../../status/drills.ts'
 import type { Overview } from '../../status/health.ts'
 import { type CommandContext, type OpenedServices, withServices } from '../context.ts'
 import { isAwaitingConfirmation } from '../../status/failover-groups.ts'
@@ -86,6 +87,7 @@ export function showStatus({ output }: Pick<CommandContext, 'output'>, overview:
     ...sources.flatMap(formatObjectives),
     ...sources.flatMap(formatReplicas),
     ...repositories.map(formatRepositoryUsage),
+    ...overview.drills.map((status) => `drill ${status.drill}: ${describeDrillState(status, Date.parse(overview.at))}`),
     ...(window && windows.length === 0 ? ['no recoverable window: no source archives its WAL'] : windows),
     ...running.map(
       ({ type, workflowId, since, waiting }) => `running ${type} ${workflowId} since ${since}${waiting ? `: ${waiting}` : ''}`,

@@ -27,6 +27,7 @@ import {
   renderTable,
   sourceLink,
 } from './components.ts'
+import { drillStandingPanel } from './drill-standing.ts'
 import { groupCard } from './failover-group.ts'
 import { findNewSources, firstSteps, newSourceBadge, type NewSources } from './first-steps.ts'
 import { type FormContext, inputField, selectField } from './forms.ts'
@@ -89,7 +90,7 @@ function overviewPage(data: OverviewPageData, context: FormContext): string {
 !${health === 'recoverable' ? '' : steps}!${localBackupAdvisory(data.withoutRemoteCopy)}
 !${renderSources(data, newSources, context)}!${health === 'recoverable' ? steps : ''}
 !${groups.length === 0 ? '' : html`<h2>Failover groups</h2>!${groups.map(groupCard)}`}
-!${renderRuns(overview)}`
+!${drillStandingPanel(overview.drills, Date.parse(at))}!${renderRuns(overview)}`
   return renderPage({ section: 'sources', title, at, person: context.person, events: getEventsUrl(overview) }, main)
 }
 

@@ -13,6 +13,7 @@ import {
   formatReasonTitle,
   type Overview,
 } from '../../../src/status/health.ts'
+import type { DrillState } from '../../../src/status/drills.ts'
 import type { Observations, SourceFacts } from '../../../src/status/overview.ts'
 import { HEALTH_VALUES } from '../../../src/server/metrics.ts'
 import { getHealthTone, HEALTH_LABELS } from '../../../src/server/pages/components.ts'
@@ -23,6 +24,7 @@ type State = Partial<Observations>
 const source = (facts: Partial<SourceFacts>): State => ({ sources: [{ ...well, ...facts }] })
 const schedule = (facts: object): State => ({ schedules: [{ schedule: 'orders/daily', sources: ['orders'], ...facts }] })
 const fill = (state: 'warn' | 'full'): State => ({ repositories: [{ repository: 'hot', points: 1, usedBytes: 9, maxBytes: 9, state }] })
+const drill = (state: DrillState): State => ({ drills: [{ drill: 'monthly', scope: 'restore', target: 'orders', state }] })
 const checked = { at: AT, ready: false, primary: 'east', standby: 'west', lag: '0', failing: [] }
 const SHRINK = { id: 'p2', at: AT, heldId: 'p1', unit: 'rows', before: 1000, after: 0 }
 const observe = (state: State): Observations => ({ ...emptyObservations(), at: AT, sources: [well], ...state })
@@ -76,6 +78,10 @@ const CASES: [HealthReason['code'] | 'none', State, Health, Health | undefined, 
   ['runFailed', { runs: [runOf('retention', { workflowId: 'retention/orders/r-2026-01-15T02:00:00Z' })] }, 'degraded', 'degraded', 3],
   ['groupNotReady', { groups: [{ group: 'shop', command: '', checked }] }, 'degraded', 'recoverable', 3],
   ['groupNotChecked', { groups: [{ group: 'shop', command: '' }] }, 'unknown', 'recoverable', 3],
+  ['drillFailed', drill('failed'), 'degraded', 'recoverable', 3],
+  ['drillOverdue', drill('overdue'), 'degraded', 'recoverable', 3],
+  ['drillPlanChanged', drill('planChanged'), 'degraded', 'recoverable', 3],
+  ['none', drill('notRun'), 'recoverable', 'recoverable', 0],
   ['noSources', { sources: [] }, 'unknown', undefined, 3],
 ]
 
