@@ -2,7 +2,7 @@
 import { createOperatorControl } from './failover-steps/operator-actions.ts'
 import { awaitApprovedPlan, buildReadyPlan, probeAndPlan } from './failover-steps/probe-and-plan.ts'
 import { rebuildSite } from './failover-steps/rewind-or-clone.ts'
-import { createStepRunner } from './failover-steps/step-runner.ts'
+import { createStepRunner, EXPENSIVE_STEP } from './failover-steps/step-runner.ts'
 import { createPhaseTimer, rejoinAsStandby, switchOver } from './failover-steps/switch-over.ts'
 import { control } from './lib/activity-options.ts'
 import { defineWorkflow, runChild } from './lib/define-workflow.ts'
@@ -37,7 +37,7 @@ export const failback = defineWorkflow('failback', {
     if (source) {
       run.phase('backup')
       const takeBackup = () => runChild('backup', 'backup', { source, kind: 'post_failover' })
-      backup = (await steps.skippable('backup', 'the new primary has no backup yet', takeBackup))?.id
+      backup = (await steps.skippable('backup', 'the new primary has no backup yet', takeBackup, undefined, EXPENSIVE_STEP))?.id
     }
     run.phase('ended')
     run.degradeIf(!report.lostWrites.known)

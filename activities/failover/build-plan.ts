@@ -1,7 +1,7 @@
 /** Builds the plan of a failover, failback or standby rebuild: direction, readiness checks, replication lag and DNS state. */
 import { blake3 } from '@napi-rs/blake-hash'
 import type { Config, FailoverGroupConfig, TrafficConfig } from '../../src/config/schema.ts'
-import type { FailoverMode, FailoverPlan, SiteFacts } from '../../src/contract/failover.ts'
+import { type FailoverMode, type FailoverPlan, listFindings, type SiteFacts } from '../../src/contract/failover.ts'
 import { formatDuration, parseDurationSeconds, parseSizeBytes } from '../../src/core/format.ts'
 import { messageOf } from '../../src/core/errors.ts'
 import { type ReplicationLag, measureLag } from '../../src/failover/lag-and-slots.ts'
@@ -9,6 +9,7 @@ import { checkServerHealth } from '../../src/failover/checks/archiver-and-slots.
 import type { Site } from '../../src/failover/site.ts'
 import { checkMissingSlots, decideFailover, type FailoverDecision } from '../../src/failover/direction-and-preconditions.ts'
 import { isListening } from '../../src/failover/fence/connection-probes.ts'
+import { checkReplicationClients } from '../../src/failover/fence/replication-clients.ts'
 import { createDnsProvider } from '../../src/failover/dns/provider.ts'
 import { createWalCommands, getFailoverGroup, resolveSite } from './resolve-site.ts'
 
@@ -34,6 +35,7 @@ export async function buildPlan(config: Config, { group: name, mode, facts }: Pl
   const checks = [...decision.checks]
   const isSwitch = mode === 'planned' || mode === 'unplanned'
   if (isSwitch) checks.push(...checkMissingSlots({ from, to, facts, own: group.database.slot }))
+  if (isSwitch && measured.known) checks.push(...(await checkReplicationClients(primary, standby)))
   // Skipped in an unplanned failover, where these checks would prolong the outage without changing the decision.
   if (mode === 'planned') checks.push(...(await checkRunningServers([primary, standby], facts)))
   if ((mode === 'planned' || mode === 'rebuild') && !measured.streaming)
@@ -66,7 +68,7 @@ export async function buildPlan(config: Config, { group: name, mode, facts }: Pl
       `promote ${to}`,
       ...group.traffic.map(({ record }) => `${record} to ${to}`),
       lag.text,
-      ...checks.filter(({ ok }) => !ok).map((check) => `${check.name}: ${check.detail}`),
+      ...listFindings(checks),
     ],
     rtoObjectiveSeconds: objectives && parseDurationSeconds(objectives.rto),
     approvals: { count: approvals.count, withinMs: parseDurationSeconds(approvals.within) * 1000 },

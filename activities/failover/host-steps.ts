@@ -69,7 +69,8 @@ const HOST_STEPS = {
   },
 
   async fenceOldPrimary(job: SiteJob, { epoch, mode }: { epoch: number; mode: 'planned' | 'unplanned' }): Promise<FenceSummary> {
-    const report = await fenceSite(job.site, { epoch, mode, timeoutMs: getStopTimeoutMs(job.group), onStep: job.reportPhase })
+    const standby = mode === 'planned' ? await job.getSite(getOtherSiteName(job.group, job.site.name)) : undefined
+    const report = await fenceSite(job.site, { epoch, mode, standby, timeoutMs: getStopTimeoutMs(job.group), onStep: job.reportPhase })
     return {
       verified: report.verified,
       method: 'stop-instance',
@@ -77,6 +78,7 @@ const HOST_STEPS = {
       lsn: report.lsn,
       timeline: report.timeline,
       killed: report.killed.length,
+      disconnected: report.disconnected,
       startRefused: report.startRefused.message.slice(0, 300),
       preparedTransactions: report.preparedTransactions ?? [],
       seconds: Object.fromEntries(report.steps.map((step) => [step.name, step.seconds])),

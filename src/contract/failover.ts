@@ -6,6 +6,21 @@
 /** The operation on a failover group. `rebuild` leaves the current primary running and makes the other site its standby. */
 export type FailoverMode = 'planned' | 'unplanned' | 'failback' | 'rebuild'
 
+/** The result of one readiness check. */
+export interface ReadinessCheck {
+  name: string
+  ok: boolean
+  /** If true, a failure of this check refuses the failover. */
+  blocking: boolean
+  /** True for a passed check whose `detail` describes a consequence of the failover. The plan and the result repeat it. */
+  isAdvice?: boolean
+  detail: string
+}
+
+/** Returns a line for each check that operators should read: failed checks and advice. */
+export const listFindings = (checks: ReadinessCheck[]): string[] =>
+  checks.filter(({ ok, isAdvice }) => !ok || isAdvice).map(({ name, detail }) => `${name}: ${detail}`)
+
 /** The plan of a failover or failback. The plan is computed at the start, shown for approval, and then executed unchanged. */
 export interface FailoverPlan {
   group: string
@@ -27,7 +42,7 @@ export interface FailoverPlan {
   maxLagBytes?: number
   maxLagSeconds?: number
   /** The results of the readiness checks, most severe first. The failover is refused if a check with `blocking: true` failed. */
-  checks: { name: string; ok: boolean; blocking: boolean; detail: string }[]
+  checks: ReadinessCheck[]
   text: string[]
   hash: string
   approvals: { count: number; withinMs: number }
@@ -46,6 +61,8 @@ export interface FenceSummary {
   lsn?: string
   timeline?: number
   killed: number
+  /** The other replication clients that were disconnected before a planned stop. */
+  disconnected?: string[]
   startRefused?: string
   preparedTransactions: string[]
   attestedBy?: string

@@ -132,13 +132,16 @@ export interface SlotCheckInput {
   own: string
 }
 
-/** Warns about replication slots that the new primary lacks, because their consumers would silently miss changes. Never blocks the run. */
+/**
+ * Names the replication slots that the new primary lacks, because their consumers would silently miss changes. This is advice and not a
+ * failure: before PostgreSQL 17, a group with a logical slot could otherwise never be ready.
+ */
 export function checkMissingSlots({ from, to, facts, own }: SlotCheckInput): PlanChecks {
-  const check = (ok: boolean, detail: string) => [{ name: 'replication slots', ok, blocking: false, detail }]
+  const check = (isAdvice: boolean, detail: string) => [{ name: 'replication slots', ok: true, blocking: false, isAdvice, detail }]
   const old = facts[from]?.slots
   if (!old) {
     if (facts[to]?.walLevel !== 'logical') return []
-    return check(false, `Cannot read the slots of ${from}: subscriptions and other consumers of changes need new slots on ${to}`)
+    return check(true, `Cannot read the slots of ${from}: subscriptions and other consumers of changes need new slots on ${to}`)
   }
   const synced = new Set(facts[to]?.slots?.filter((slot) => slot.synced).map(({ name }) => name))
   const missing = old.filter(({ name }) => name !== own && !synced.has(name))
@@ -149,5 +152,5 @@ export function checkMissingSlots({ from, to, facts, own }: SlotCheckInput): Pla
       `${to} does not have the slots ${logical.join(', ')} of ${from}, so their consumers miss changes. Create them on ${to}, and let each consumer read its tables again; PostgreSQL 17 copies slots that have failover = true`,
     physical.length > 0 && `standbys that stream through ${physical.join(', ')} of ${from} need that slot on ${to}`,
   ].filter((warning) => warning !== false)
-  return warnings.length > 0 ? check(false, warnings.join('; ')) : check(true, 'every slot exists on both sites')
+  return warnings.length > 0 ? check(true, warnings.join('; ')) : check(false, 'every slot exists on both sites')
 }

@@ -363,6 +363,66 @@ test('a failed promotion waits for a retry, and can be neither aborted nor skipp
   })
 })
 
+describe('a parked step', () => {
+  const NO_APPROVAL = { approvals: { count: 0, withinMs: 1 } }
+
+  test.each(['fenceOldPrimary', 'updateDns'])('%s says what it waits for, and continues without an operator', async (name) => {
+    let isBroken = true
+    const step = async (input: object) => {
+      if (isBroken) throw ApplicationFailure.nonRetryable('east is still stopping', 'FENCE_UNVERIFIED')
+      return failoverGroupFakes()[name]?.(input)
+    }
+    await stage.play(failoverGroupFakes(NO_APPROVAL, { [name]: step }), async () => {
+      const handle = await start({ ...INPUT, mode: 'planned' })
+      const { awaiting } = await awaitView(handle, (v) => v.awaiting?.subject === name)
+      expect(awaiting?.reason).toMatch(/east is still stopping.*retried automatically/)
+      isBroken = false
+      expect(await handle.result()).toMatchObject({ outcome: 'success' })
+      const { steps, log } = await view(handle)
+      expect(steps).toContainEqual(expect.objectContaining({ name, status: 'done', detail: expect.stringContaining('automatic retry') }))
+      expect(log).toEqual([])
+    })
+  })
+
+  test('can be skipped while an automatic retry is in progress', async () => {
+    const [retrying, release] = [Promise.withResolvers<void>(), Promise.withResolvers<void>()]
+    let attempts = 0
+    const updateDns = async () => {
+      if (++attempts > 1) {
+        retrying.resolve()
+        await release.promise
+      }
+      throw ApplicationFailure.nonRetryable('the name server is down', 'TRAFFIC_UNCONFIRMED')
+    }
+    await stage.play(failoverGroupFakes(NO_APPROVAL, { updateDns }), async () => {
+      const handle = await start()
+      await retrying.promise
+      await handle.executeUpdate(skipStep, { args: [{ actor: 'bo', reason: 'clients use a list', step: 'updateDns' }] })
+      release.resolve()
+      expect(await handle.result()).toMatchObject({ guaranteesLost: [expect.stringContaining('updateDns')] })
+      expect(attempts).toBe(2)
+    })
+  })
+
+  test('does not repeat the promotion by itself if nothing blocks a restart of the old primary', async () => {
+    const fenceByCommand = async () => ({ verified: true, method: 'command', clean: false })
+    let attempts = 0
+    const promoteReplica = async (input: object) => {
+      if (++attempts === 1) throw ApplicationFailure.nonRetryable('no answer', 'STANDBY_UNHEALTHY')
+      return failoverGroupFakes()['promoteReplica']?.(input)
+    }
+    await stage.play(failoverGroupFakes({ ...NO_APPROVAL, fromReachable: false }, { fenceByCommand, promoteReplica }), async () => {
+      const handle = await start()
+      const { awaiting } = await awaitView(handle, (v) => v.awaiting?.subject === 'promoteReplica')
+      expect(awaiting?.reason).toContain('only repeated if an operator retries it')
+      const timers = (await handle.fetchHistory()).events?.flatMap((event) => event.timerStartedEventAttributes ?? [])
+      expect(timers?.map(({ startToFireTimeout }) => Number(startToFireTimeout?.seconds))).not.toContain(5)
+      await handle.executeUpdate(retryStep, { args: [{ actor: 'bo', reason: 'east is still off', step: 'promoteReplica' }] })
+      await handle.result()
+    })
+  })
+})
+
 test('a skipped step degrades the outcome and names the guarantee that is lost', async () => {
   const fakes = failoverGroupFakes(
     { approvals: { count: 0, withinMs: 1 } },

@@ -2,6 +2,7 @@
 import type { DrainSummary, FailoverPlan, FenceSummary, PromoteSummary, SwitchReport } from '../../src/contract/failover.ts'
 import { siteWorker } from '../lib/activity-options.ts'
 import { tolerate } from '../lib/failure.ts'
+import { getPromotionRetryOptions } from './fence-or-attest.ts'
 import type { SwitchJob } from './step-runner.ts'
 
 /** The timeout for the standby to replay the WAL that it has already received, for each failover mode. */
@@ -52,6 +53,7 @@ export async function drainWal(job: SwitchJob, fence: FenceSummary): Promise<Dra
     loss,
     () => siteWorker(plan.toHost).awaitReplay({ group: plan.group, site: plan.to, mayMiss: acceptLoss, mustPass }, plan.to),
     ({ replayedLsn, reached }) => `${replayedLsn}${reached ? '' : ', the end was not reached'}`,
+    getPromotionRetryOptions(fence),
   )
   // The requester accepted data loss in advance, so the run continues and reports the loss.
   if (replay?.reached === false) steps.waive('awaitReplay', loss)

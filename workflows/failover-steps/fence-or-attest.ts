@@ -5,7 +5,7 @@ import type { FailoverPlan, FenceSummary } from '../../src/contract/failover.ts'
 import type { Attestation } from '../../src/contract/updates-and-signals.ts'
 import { control, siteWorker } from '../lib/activity-options.ts'
 import { rootFailure, tolerate, workflowFailure } from '../lib/failure.ts'
-import type { SwitchJob } from './step-runner.ts'
+import type { RetryOptions, SwitchJob } from './step-runner.ts'
 
 const STEP_NAME = 'fenceOldPrimary'
 
@@ -14,7 +14,7 @@ const STEP_NAME = 'fenceOldPrimary'
  * host is unreachable in an unplanned failover, operators may instead confirm that the server is down.
  */
 export async function fenceOldPrimarySite(job: SwitchJob): Promise<FenceSummary> {
-  const { run, operator, plan, mode } = job
+  const { run, operator, steps, plan, mode } = job
   let isHostReachable = plan.fromReachable
   let canAutoRetry = mode === 'unplanned'
   while (true) {
@@ -22,7 +22,7 @@ export async function fenceOldPrimarySite(job: SwitchJob): Promise<FenceSummary>
     run.setStep(STEP_NAME, 'running', plan.from)
     try {
       const fence = await (isHostReachable ? fenceOnHost(job) : fenceByCommand(plan))
-      run.setStep(STEP_NAME, 'done', fence.clean ? 'clean stop, confirmed' : 'verified')
+      run.setStep(STEP_NAME, 'done', describeFence(fence))
       return fence
     } catch (error) {
       if (isCancellation(error)) throw error
@@ -36,7 +36,8 @@ export async function fenceOldPrimarySite(job: SwitchJob): Promise<FenceSummary>
         // Retries once without an operator. Fencing is idempotent, and the second attempt may succeed.
         canAutoRetry = false
       } else if (mode === 'planned' || isHostReachable) {
-        await operator.awaitDecision(STEP_NAME, problem, false)
+        const outcome = await steps.park({ name: STEP_NAME, action: () => fenceOnHost(job), describe: describeFence }, error)
+        if (typeof outcome === 'object') return outcome.result
       } else {
         const decision = await awaitManualConfirmation(job, problem)
         if (decision !== 'retry') return toAttestedFence(decision)
@@ -46,6 +47,16 @@ export async function fenceOldPrimarySite(job: SwitchJob): Promise<FenceSummary>
     }
   }
 }
+
+function describeFence({ clean, disconnected = [] }: FenceSummary): string {
+  return `${clean ? 'clean stop, confirmed' : 'verified'}${disconnected.length > 0 ? `; disconnected ${disconnected.join(', ')}` : ''}`
+}
+
+/**
+ * Returns the retry options of the steps that lead to the promotion. Only a fence on the host blocks a restart. After any other fence, the
+ * old primary may come back while the run is parked, so a person must decide to continue.
+ */
+export const getPromotionRetryOptions = ({ method }: FenceSummary): RetryOptions => ({ needsOperator: method !== 'stop-instance' })
 
 /** Waits for two operators to confirm that the old primary is down. Rejects the confirmation if probes show that the server still runs. */
 async function awaitManualConfirmation({ run, operator, plan }: SwitchJob, firstProblem: string): Promise<Attestation | 'retry'> {

@@ -58,10 +58,10 @@ export function createOperatorControl(run: Run) {
    * Waits until operators decide how to continue after a failed step. Each call requires new input, and ignores the decisions and
    * confirmations that operators sent during an earlier call.
    */
-  const waitAtStep = async (name: string, problem: string, actions: string[]) => {
+  const waitAtStep = async (name: string, problem: string, actions: string[], isResolved = () => false) => {
     const step: NonNullable<OperatorState['waitingStep']> = { name, actions }
     state.waitingStep = step
-    await waitForOperator(name, problem, actions, () => step.decision !== undefined || step.attestation !== undefined)
+    await waitForOperator(name, problem, actions, () => step.decision !== undefined || step.attestation !== undefined || isResolved())
     state.waitingStep = undefined
     return step
   }
@@ -101,10 +101,10 @@ export function createOperatorControl(run: Run) {
       if (state.rejectedBy) throw workflowFailure('REJECTED', `Rejected by ${state.rejectedBy}`)
     },
 
-    /** Waits until an operator retries or skips a step that has exhausted its retries. */
-    async awaitDecision(step: string, problem: string, isSkippable: boolean): Promise<StepDecision> {
+    /** Waits until an operator retries or skips a failed step, or until `isResolved` returns true. */
+    async awaitDecision(step: string, problem: string, isSkippable: boolean, isResolved?: () => boolean): Promise<StepDecision> {
       const actions = ['retryStep', ...(isSkippable ? ['skipStep'] : []), ...(view.isIrreversible ? [] : ['abort'])]
-      return (await waitAtStep(step, problem, actions)).decision ?? 'retry'
+      return (await waitAtStep(step, problem, actions, isResolved)).decision ?? 'retry'
     },
 
     /** Waits until two people confirm that the old primary accepts no writes, or an operator retries the step. */

@@ -5,7 +5,7 @@
 import type { LostWrites } from '../../src/contract/failover.ts'
 import { siteWorker } from '../lib/activity-options.ts'
 import { rootFailure, workflowFailure } from '../lib/failure.ts'
-import type { GroupJob } from './step-runner.ts'
+import { EXPENSIVE_STEP, type GroupJob } from './step-runner.ts'
 
 /** Returns the activities that rebuild a site on `host`. The timeout is 12 hours, because an activity may copy a whole data directory. */
 const rebuildWorker = (host: string) => siteWorker(host, { startToCloseTimeout: '12h' })
@@ -39,7 +39,7 @@ export async function rebuildSite(job: GroupJob, { isDisposable = false } = {}) 
     }
   }
   const getMethod = (): 'rewind' | 'reclone' => (methodReason === undefined ? 'rewind' : 'reclone')
-  const rebuilt = await steps.required('rebuildStandby', rewindOrClone, getMethod)
+  const rebuilt = await steps.required('rebuildStandby', rewindOrClone, getMethod, EXPENSIVE_STEP)
   await steps.required(`awaitStreaming ${site}`, () => rebuildWorker(fromHost).awaitStreaming({ group, site, primary, epoch }, site))
 
   // Deletes the old data as soon as the site streams. If a later step ended the run first, the leftover would block the next rebuild.
@@ -64,6 +64,7 @@ async function exportLostWrites({ steps, plan: { group, epoch, from: primary, to
       return lost
     },
     ({ transactions }) => `${transactions} transactions`,
+    EXPENSIVE_STEP,
   )
   return { lost, isComplete: complete !== undefined }
 }

@@ -4,6 +4,7 @@ import {
   type DrainSummary,
   FAILOVER_PHASES,
   type FenceSummary,
+  listFindings,
   type PhaseDurations,
   type SwitchReport,
 } from '../../src/contract/failover.ts'
@@ -11,7 +12,7 @@ import { control, siteWorker } from '../lib/activity-options.ts'
 import { tolerate } from '../lib/failure.ts'
 import { unlessEmpty } from '../lib/run-state.ts'
 import { archiveInheritedWal, archiveRemainingWal, awaitStreamedWal, describeDataLoss, drainWal } from './drain-and-data-loss.ts'
-import { fenceOldPrimarySite, rollBackFence } from './fence-or-attest.ts'
+import { fenceOldPrimarySite, getPromotionRetryOptions, rollBackFence } from './fence-or-attest.ts'
 import type { GroupJob, SwitchJob } from './step-runner.ts'
 
 type PhaseTimer = ReturnType<typeof createPhaseTimer>
@@ -84,6 +85,7 @@ async function completeSwitchOver(job: SwitchJob, clock: PhaseTimer, fence: Fenc
     'promoteReplica',
     () => siteWorker(toHost).promoteReplica({ group, site: to, epoch, mustReach, attested: !fence.verified }, `${to}, epoch ${epoch}`),
     ({ timeline }) => `timeline ${timeline}`,
+    getPromotionRetryOptions(fence),
   )
   clock.mark('promote')
 
@@ -122,7 +124,7 @@ async function completeSwitchOver(job: SwitchJob, clock: PhaseTimer, fence: Fenc
     promote,
     loss: describeDataLoss(plan, fence, drain, promote),
     firstWrite: testWrite ?? { at: '', site: to, checks: [] },
-    notes: unlessEmpty(plan.checks.filter(({ ok }) => !ok).map(({ name, detail }) => `${name}: ${detail}`)),
+    notes: unlessEmpty(listFindings(plan.checks)),
   }
 }
 

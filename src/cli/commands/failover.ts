@@ -39,7 +39,7 @@ async function checkReadiness(context: CommandContext, { group }: OptionValues):
   const result = await runWorkflow(context, 'evaluateReadiness', { group })
   context.output.result(result, [
     `${group}: ${result.ready ? 'ready' : 'NOT ready'}: ${result.from} to ${result.to}, ${result.lag.text}`,
-    ...result.checks.map(({ ok, name, detail }) => `  ${ok ? 'ok  ' : 'FAIL'} ${name}: ${detail}`),
+    ...result.checks.map(({ ok, isAdvice, name, detail }) => `  ${ok ? (isAdvice ? 'note' : 'ok  ') : 'FAIL'} ${name}: ${detail}`),
   ])
   return result.ready ? EXIT.ok : EXIT.degraded
 }

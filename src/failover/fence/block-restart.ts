@@ -15,6 +15,7 @@ import { removePromotionIntents } from '../promote/promote.ts'
 import { listSitePids, type Site } from '../site.ts'
 import { ALL_EXIT_CODES } from './command-fence.ts'
 import { type ConnectionProbes, openConnectionProbes, probePort } from './connection-probes.ts'
+import { disconnectReplicationClients } from './replication-clients.ts'
 import {
   countAttachedProcesses,
   killSiteProcesses,
@@ -27,6 +28,8 @@ import {
 } from './stop-server.ts'
 
 export interface FenceOptions extends SiteStopOptions {
+  /** The standby that will be promoted. If set, all other replication clients are disconnected before the stop. */
+  standby?: Site
   onStep?(name: string): void
 }
 
@@ -44,6 +47,8 @@ export interface FenceReport {
   steps: FenceStep[]
   /** Processes that had to be killed. */
   killed: number[]
+  /** The replication clients that were disconnected before the stop. */
+  disconnected: string[]
   cleanShutdown: boolean
   controlState: string
   /** Start of the latest checkpoint record. After a clean shutdown, the standby must replay past it. */
@@ -64,7 +69,7 @@ export interface FenceReport {
  * @throws EPOCH_STALE if a newer run owns the failover group.
  */
 export async function fenceSite(site: Site, options: FenceOptions): Promise<FenceReport> {
-  const { epoch, mode } = options
+  const { epoch, mode, standby } = options
   const steps: FenceStep[] = []
   const step = async <T>(name: string, work: () => Promise<T>, describeResult: (result: T) => string): Promise<T> => {
     options.onStep?.(name)
@@ -90,6 +95,8 @@ export async function fenceSite(site: Site, options: FenceOptions): Promise<Fenc
     (found) => `session ${found.session}, socket ${found.socket}`,
   )
   try {
+    // A failure only delays the stop. It is expected on a retry, when the server no longer accepts connections.
+    const disconnected = standby ? await disconnectReplicationClients(site, standby, epoch).catch(() => []) : []
     const stopped = await step(
       'stop',
       () => stopSite(site, options),
@@ -121,6 +128,7 @@ export async function fenceSite(site: Site, options: FenceOptions): Promise<Fenc
       mode,
       steps,
       killed: stopped.killed,
+      disconnected,
       cleanShutdown: stopped.clean,
       controlState: control.state,
       lsn: control.checkpointLsn,

@@ -3,7 +3,7 @@
  * an unplanned failover, which already accepts data loss.
  */
 import { readFile } from 'node:fs/promises'
-import { join } from 'node:path'
+import { basename, join } from 'node:path'
 import { setTimeout as delay } from 'node:timers/promises'
 import { errors, type HoldfastError } from '../../core/errors.ts'
 import { processesIn, signalAll } from '../../process/find-processes.ts'
@@ -76,6 +76,12 @@ async function pgCtlStop(site: Site, epoch: number, mode: 'fast' | 'immediate', 
   return becomesTrue(hasEnded, { timeoutMs, everyMs: 10, label: `site ${site.name} to stop`, signal: site.signal })
 }
 
+/** Begins a smart shutdown, in which the server refuses new connections and existing sessions continue. `stopSite` completes it. */
+export async function refuseNewConnections(site: Site, epoch: number): Promise<void> {
+  const args = ['stop', '-D', site.dataDir, '-m', 'smart', '--no-wait']
+  await runUnderEpoch(site, epoch, { program: join(site.binDir, 'pg_ctl'), args, cwd: '/', user: siteUser(site) }, { timeoutMs: 15_000 })
+}
+
 /** Sends SIGKILL to every process whose working directory is the data directory, until none is left. Returns their PIDs. */
 export async function killSiteProcesses(site: Site, epoch: number): Promise<number[]> {
   const killed = new Set<number>()
@@ -99,13 +105,18 @@ export async function awaitNoProcesses(site: Site, timeoutMs: number, everyMs = 
   await until(isStopped, { timeoutMs, everyMs, label: `site ${site.name} to stop`, signal: site.signal })
 }
 
+/** Matches the part of a process title that names a WAL sender and its client. Other titles may contain commands with secrets. */
+const PROCESS_ROLE = /^postgres: (?:.*: )?(walsender .*?\)|archiver|checkpointer)/
+
 async function stopTimeoutError(site: Site, timeoutMs: number): Promise<HoldfastError> {
-  const remaining = await processesIn(site.dataDir)
-  const names = remaining.map(({ pid, name }) => `${pid} (${name})`).join(', ')
+  const remaining = await listServerProcesses(site)
+  const names = remaining
+    .map(({ pid, title }) => `${pid} (${PROCESS_ROLE.exec(title)?.[1] ?? basename(title.split(/:? /)[0] ?? '')})`)
+    .join(', ')
   return errors.fenceUnverified(`site ${site.name} did not stop within ${timeoutMs / 1000} s: these processes still run: ${names}`, {
     object: site.dataDir,
     details: { pids: remaining.map(({ pid }) => pid) },
-    next: 'find out what blocks the shutdown (often a hung standby), then run: holdfast run retry-step <run> <step> --reason <text>; or abort, and fail over without --planned, which kills the server and may lose writes',
+    next: 'find out what blocks the shutdown (often a hung standby): the run continues when the server has stopped. Or abort, and fail over without --planned, which kills the server and may lose writes',
   })
 }
 

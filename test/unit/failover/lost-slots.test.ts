@@ -10,16 +10,16 @@ const checkSlots = (east: Partial<SiteFacts>, west: Partial<SiteFacts> = {}) =>
 
 it('lists the replication slots that the new primary lacks, and advises creating them', () => {
   const [check] = checkSlots({ slots: [slot('cdc'), slot('pair', 'physical'), slot('third', 'physical')] }, { slots: [slot('cdc')] })
-  expect(check).toMatchObject({ ok: false, blocking: false, detail: expect.stringContaining('Create them on west') })
+  expect(check).toMatchObject({ isAdvice: true, blocking: false, detail: expect.stringContaining('Create them on west') })
   expect(check?.detail).toMatch(/slots cdc of east.*third of east/)
   expect(check?.detail).not.toContain('pair')
 })
 
 it('accepts a slot that PostgreSQL synchronizes to the standby', () => {
-  expect(checkSlots({ slots: [slot('cdc')] }, { slots: [slot('cdc', 'logical', true)] })).toMatchObject([{ ok: true }])
+  expect(checkSlots({ slots: [slot('cdc')] }, { slots: [slot('cdc', 'logical', true)] })).toMatchObject([{ ok: true, isAdvice: false }])
 })
 
 it('warns that the slots of the old primary are unknown only if wal_level is logical', () => {
-  expect(checkSlots({}, { walLevel: 'logical' })).toMatchObject([{ ok: false, blocking: false }])
+  expect(checkSlots({}, { walLevel: 'logical' })).toMatchObject([{ isAdvice: true, blocking: false }])
   expect(checkSlots({}, { walLevel: 'replica' })).toEqual([])
 })
