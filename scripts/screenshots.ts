@@ -21,6 +21,8 @@ export const VIEWS: Record<keyof typeof SAMPLE_INSTALLATIONS, Record<string, str
     runs: '/runs',
     repositories: '/repositories',
     audit: '/audit',
+    reports: '/reports',
+    report: '/reports/latest',
     'not-found': '/sources/nowhere',
     'sign-in': '/sign-in',
     ...Object.fromEntries(Object.keys(SAMPLE_PAGES).map((view) => [view, `/samples/${view}`])),

@@ -11,6 +11,7 @@ import { sendHtml } from '../../src/server/pages/layout.ts'
 import { buildSourceFacts, type Observations } from '../../src/status/overview.ts'
 import type { RunListing } from '../../src/temporal/runs/describe.ts'
 import { openSamplePage, type SamplePage } from '../sample-page.ts'
+import { SAMPLE_FAILOVER_RECORD } from './audit-records.ts'
 import { ago, SAMPLE_NOW, type SampleInstallation } from './installations.ts'
 import { SAMPLE_PAGES } from './run-pages.ts'
 
@@ -96,7 +97,10 @@ function createCatalog(installation: SampleInstallation, config: Config, reposit
     listVerifications: async () => [{ ok: false, checks: [failedCheck] }],
     listAuditKeys: async () =>
       audited.map(({ startedAt }, at) => ({ writer: 'backup-1', number: at + 1, storedAt: Date.parse(startedAt) })),
+    listIndexedAuditKeys: async () => (audited.length > 0 ? [{ ...SAMPLE_FAILOVER_RECORD, storedAt: SAMPLE_NOW }] : []),
+    readAuditLink: async () => ({ record: SAMPLE_FAILOVER_RECORD }),
     async readAuditEntry(key: AuditKey) {
+      if (key.writer === SAMPLE_FAILOVER_RECORD.writer) return { ...key, record: SAMPLE_FAILOVER_RECORD }
       const { type, subject, workflowId, outcome, endedAt } = audited[key.number - 1] as RunListing
       const report = { requestedBy: type === 'backup' ? undefined : 'ana', message: outcome === 'failed' && RUN_ERROR }
       const scheduledId = `${type}/${subject}/logical-${endedAt}`

@@ -156,6 +156,9 @@ const runView = z.object({
 export const runResponse = z
   .object({
     ...runFields,
+    runId: text
+      .optional()
+      .describe('the ID of this execution in Temporal; the report of a drill, restore or failover is at /reports/{runId}'),
     status: text.describe('the status in Temporal, such as RUNNING, COMPLETED or FAILED'),
     input: z.record(text, z.unknown()).optional(),
     origin: z.object({ startedBy: text, reason: text, schedule: text, parent: text }).partial().optional(),

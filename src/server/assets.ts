@@ -1,13 +1,14 @@
 /** Serves the style sheet, scripts and icon of the web UI. */
 import { readFileSync } from 'node:fs'
 import type { FastifyInstance } from 'fastify'
+import { readReportStyles } from '../reports/render-html.ts'
 
 const readAsset = (name: string): string => readFileSync(new URL(`./assets/${name}`, import.meta.url), 'utf8')
 const readUplot = (name: string): string => readFileSync(new URL(import.meta.resolve(`uplot/dist/${name}`)), 'utf8')
 
 /** Returns all styles of the web UI as one style sheet. */
 export const readStyleSheet = (): string =>
-  readUplot('uPlot.min.css') + ['layout.css', 'components.css', 'views.css'].map(readAsset).join('')
+  readUplot('uPlot.min.css') + ['layout.css', 'components.css', 'views.css'].map(readAsset).join('') + readReportStyles()
 
 /** Registers a route for each asset. Assets need no authentication, because the sign-in page uses them. */
 export function addAssets(server: FastifyInstance): void {

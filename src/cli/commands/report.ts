@@ -20,7 +20,7 @@ interface ReportOptions {
 export function addReportCommand(program: CliCommand): void {
   program
     .command('report [run]')
-    .description('report what a run did, whether it met its objectives, and what to fix')
+    .description('report a drill, restore or failover by its run ID, workflow ID, drill name or "latest"')
     .option('--since <date>', 'report on a period instead, for an auditor: coverage, due tests and failures since this date')
     .option('--until <date>', 'last day of the period (default: now)')
     .option('--format <format>', 'html, markdown or json (default: by the file name, or markdown)', oneOf(['html', 'markdown', 'json']))
@@ -39,8 +39,11 @@ async function buildReportOnPeriod(context: CommandContext, options: ReportOptio
   return withServices(context, (services, config) => buildPeriodReport(services, config, period))
 }
 
-async function buildReport(_context: CommandContext, _options: ReportOptions): Promise<Report> {
-  throw errors.inputInvalid('Cannot make a report: no run is named', { object: 'run', next: 'holdfast report <run>' })
+async function buildReport(context: CommandContext, { run }: ReportOptions): Promise<Report> {
+  if (run === undefined)
+    throw errors.inputInvalid('Cannot make a report: no run is named', { object: 'run', next: 'holdfast report latest' })
+  const { readRunReport } = await import('../../reports/run-document.ts')
+  return withServices(context, (services, config) => readRunReport(services, config, run))
 }
 
 async function printReport({ options, output }: CommandContext, report: Report, { format, output: file }: ReportOptions): Promise<void> {

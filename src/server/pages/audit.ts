@@ -2,6 +2,7 @@
 import type { FastifyInstance } from 'fastify'
 import { html } from 'ghtml'
 import { z } from 'zod'
+import { REPORTED_WORKFLOWS } from '../../contract/run-trace.ts'
 import { messageOf } from '../../core/errors.ts'
 import { capitalize } from '../../core/format.ts'
 import type { AuditRecord } from '../../core/records.ts'
@@ -9,6 +10,7 @@ import type { AuditEntry } from '../../repository/catalog/audit-log.ts'
 import { isManualRun } from '../../status/failed-runs.ts'
 import { runName } from '../../temporal/runs/format.ts'
 import type { WebContext } from '../api.ts'
+import { reportPagePath } from '../urls.ts'
 import { badge, emptyState, notice, OUTCOME_BADGES, pageHeading, panel, renderTable } from './components.ts'
 import { renderPage, sendHtml } from './layout.ts'
 import { pageNumber, paginate, parseQuery, withQuery } from './lists.ts'
@@ -71,9 +73,10 @@ function renderRow({ writer, number, record, problem }: AuditEntry): string[] {
   const decisions = actions.map(
     ({ actor, action, refused }) => html` <small class="quiet">${action}: ${actor}${refused && ' (refused)'}</small>`,
   )
+  const name = html`<b>${runName({ type, subject, isInPlace: target === 'in-place' })}</b>`
   return [
-    // Not a link, because Temporal may have dropped the run, or a later run may have reused its ID.
-    html`<b>${runName({ type, subject, isInPlace: target === 'in-place' })}</b><small class="quiet">${details}</small>`,
+    // Never a link to the run, because Temporal may have dropped it, or a later run may have reused its ID.
+    html`!${REPORTED_WORKFLOWS.includes(type) ? html`<a href="${reportPagePath(record.runId)}">!${name}</a>` : name}<small class="quiet">${details}</small>`,
     outcomeBadge(record),
     html`<time datetime="${at}">${time}</time>`,
     html`!${requester}!${decisions}`,

@@ -11,6 +11,7 @@ const SECTIONS = {
   sources: { path: '/', label: 'Sources', icon: 'M4 6a8 3 0 0 0 16 0A8 3 0 0 0 4 6v12a8 3 0 0 0 16 0V6M4 12a8 3 0 0 0 16 0' },
   groups: { path: '/groups', label: 'Failover groups', icon: 'M4 8h16l-4-4M20 16H4l4 4' },
   runs: { path: '/runs', label: 'Runs', icon: 'M7 4.5v15L19 12z' },
+  reports: { path: '/reports', label: 'Reports', icon: 'M5 3h9l5 5v13H5zM9 14l2 2 4-4' },
   instances: { path: '/instances', label: 'Restored instances', icon: 'M9 9h11v11H9zM5 15H4V4h11v1' },
   repositories: { path: '/repositories', label: 'Repositories', icon: 'M3 4h18v5H3zM5 9v11h14V9M10 13h4' },
   audit: { path: '/audit', label: 'Audit log', icon: 'M5 3h14v18H5zM9 8h6M9 12h6M9 16h3' },

@@ -13,6 +13,7 @@ import { addAuditPage } from './audit.ts'
 import { addGroupPages } from './failover-group.ts'
 import { addInstancesPage } from './instances.ts'
 import { addOverviewPage } from './overview.ts'
+import { addReportPages } from './reports.ts'
 import { addRepositoriesPage } from './repositories.ts'
 import { addRestorePage, applyRestoreScope } from './restore.ts'
 import { addRunPage } from './run.ts'
@@ -30,6 +31,7 @@ export function addPageRoutes(server: FastifyInstance, context: WebContext): voi
   addRunPage(server, context)
   addInstancesPage(server, context)
   addRepositoriesPage(server, context)
+  addReportPages(server, context)
   addAuditPage(server, context)
   server.setNotFoundHandler(async ({ url }) => {
     throw errors.notFound(`There is no page ${url}`, { object: url, next: 'choose one on the start page' })

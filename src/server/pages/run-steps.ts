@@ -1,36 +1,10 @@
 /** Renders the progress of a run: a bar for each running activity, and the steps on a time axis. */
 import { html } from 'ghtml'
 import type { StepStatus, StepView } from '../../contract/updates-and-signals.ts'
-import { capitalize, formatDuration, formatLocalTime } from '../../core/format.ts'
+import { formatDuration, formatLocalTime } from '../../core/format.ts'
 import { formatAmount, type RunDescription } from '../../temporal/runs/describe.ts'
+import { getStepTitle } from '../../temporal/runs/step-titles.ts'
 import { badge, panel, progressBar, type Tone } from './components.ts'
-
-/** The titles of steps whose names are identifiers. Operators type these names, for example in `holdfast run retry-step`. */
-const STEP_TITLES = new Map(
-  Object.entries({
-    preview: 'Preview the changes',
-    preflight: 'Check the source',
-    snapshot: 'Take a snapshot',
-    dump: 'Read, encrypt and store the data',
-    upload: 'Encrypt and store the snapshot',
-    publish: 'Check and publish the recovery point',
-    retention: 'Prune expired recovery points',
-    discard: 'Remove the unfinished backup',
-    rollBackRestore: 'Remove the staged data',
-    verifyPoint: 'Verify the recovery point',
-    recoverToPoint: 'Restore and replay the WAL',
-    promoteReplica: 'Promote the standby',
-    updateDns: 'Update DNS',
-    checks: 'Test a write',
-    record: 'Write the audit record',
-  }),
-)
-
-function getStepTitle(name: string): string {
-  // Only the first word is an identifier. The rest may name a site or an application.
-  const words = name.replace(/^[a-z]+(?:[A-Z][a-z]+)+/, (word) => word.replace(/[A-Z]/g, (letter) => ` ${letter.toLowerCase()}`))
-  return STEP_TITLES.get(name) ?? capitalize(words)
-}
 
 const STEP_BADGES: Record<StepStatus, readonly [Tone, label: string]> = {
   waiting: ['neutral', 'Waiting'],

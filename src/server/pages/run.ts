@@ -2,6 +2,7 @@
 import type { FastifyInstance } from 'fastify'
 import { html } from 'ghtml'
 import { WORKFLOWS, type WorkflowType } from '../../contract/inputs.ts'
+import { REPORTED_WORKFLOWS } from '../../contract/run-trace.ts'
 import type { RunView } from '../../contract/updates-and-signals.ts'
 import { formatLocalTime, formatTimeSpan } from '../../core/format.ts'
 import { quoteShellArg } from '../../core/shell.ts'
@@ -10,12 +11,13 @@ import { describeRunNow, type RunDescription } from '../../temporal/runs/describ
 import { formatWorkflowResult, runName } from '../../temporal/runs/format.ts'
 import type { WebContext } from '../api.ts'
 import { hasRole } from '../roles.ts'
-import { runApiPath, runPagePath, temporalUiUrl } from '../urls.ts'
+import { reportPagePath, runApiPath, runPagePath, temporalUiUrl } from '../urls.ts'
 import {
   badge,
   bulletList,
   commandSnippet,
   figureList,
+  linkButton,
   notice,
   OUTCOME_BADGES,
   pageHeading,
@@ -57,7 +59,7 @@ export function runPage(run: RunDescription, context: FormContext, temporal?: { 
       parent: ['Runs', '/runs'],
       status: badge(...status),
       description,
-      actions: isWorking ? renderCancel(run, context) : '',
+      actions: isWorking ? renderCancel(run, context) : renderReportLink(run),
     }),
     decision,
     renderFailure(run, context),
@@ -115,6 +117,12 @@ function renderOrigin({ origin = {}, startedAt, endedAt }: RunDescription, now: 
     ['Started', formatLocalTime(startedAt, 'seconds')],
     [endedAt === undefined ? 'Running for' : 'Duration', formatTimeSpan(startedAt, endedAt ?? now)],
   ])
+}
+
+/** A run that was terminated or timed out could not write the audit record that a report needs. */
+function renderReportLink({ runId, type, status }: RunDescription): string {
+  const hasRecord = REPORTED_WORKFLOWS.includes(type) && ['COMPLETED', 'FAILED', 'CANCELLED'].includes(status)
+  return hasRecord && runId ? linkButton('Report', reportPagePath(runId)) : ''
 }
 
 function renderCancel({ workflowId, type, view }: RunDescription, { person }: FormContext): string {

@@ -38,6 +38,8 @@ export interface RunOrigin {
 
 /** The state of one run. Times are in ISO 8601 format. */
 export interface RunDescription extends Pick<RunListing, 'workflowId' | 'type' | 'startedAt' | 'endedAt'> {
+  /** Temporal's ID of this execution, which also identifies its report. */
+  runId?: string
   /** The Temporal status, such as RUNNING, COMPLETED or FAILED. */
   status: string
   /** The workflow input. */
@@ -80,7 +82,7 @@ export async function describeRun(client: Client, run: string): Promise<RunDescr
   const times = { startedAt: startTime.toISOString(), endedAt: closeTime?.toISOString() }
   const progress = pending.length > 0 ? pending : undefined
   const state = { ...start, ...times, ...end, progress, view: view && !isRunning ? toEndedView(view) : view, viewProblem }
-  return { workflowId: run, type, status: status.name, ...state }
+  return { workflowId: run, runId: description.runId, type, status: status.name, ...state }
 }
 
 /**

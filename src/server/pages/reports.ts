@@ -1,0 +1,70 @@
+/** The list of past drills and recoveries, and the report of each. Both come from the audit log, so they outlive Temporal's history. */
+import type { FastifyInstance } from 'fastify'
+import { html } from 'ghtml'
+import { z } from 'zod'
+import { type LocatedRecord, listRecoveryRecords, readAuditRecords } from '../../reports/audit-records.ts'
+import { toRecordedRun } from '../../reports/find-run.ts'
+import { REPORT_FORMATS } from '../../reports/formats.ts'
+import { renderArticle } from '../../reports/render-html.ts'
+import { readRunReport, VERDICT_LABELS } from '../../reports/run-document.ts'
+import { buildRunReport, formatSeconds } from '../../reports/run-report.ts'
+import type { WebContext } from '../api.ts'
+import { reportPagePath } from '../urls.ts'
+import { actionBar, badge, commandSnippet, emptyState, linkButton, notice, pageHeading, panel, renderTable } from './components.ts'
+import { renderPage, sendHtml } from './layout.ts'
+import { pageNumber, paginate, parseQuery, withQuery } from './lists.ts'
+
+const PAGE_SIZE = 25
+const DOWNLOADS = { html: 'HTML', markdown: 'Markdown', json: 'JSON' } as const
+
+/** Registers the routes of the list of reports and of one report. */
+export function addReportPages(server: FastifyInstance, { config, services }: WebContext): void {
+  server.get('/reports', async ({ query, person }, reply) => {
+    const { page, type } = parseQuery(z.object({ page: pageNumber, type: z.literal('drill').optional() }), query)
+    const { keys, unreachable } = await listRecoveryRecords(services, config, type)
+    const { items, pager } = paginate(keys, page, PAGE_SIZE, (page) => withQuery('/reports', { type, page }))
+    const rows = (await Array.fromAsync(readAuditRecords(services, items))).map(renderRow)
+    const notices = Object.entries(unreachable).map(([repository, message]) =>
+      notice('warn', `The records in ${repository} cannot be read`, html`<p>${message}</p>`),
+    )
+    const hint = html`To test a restore: !${commandSnippet('holdfast drill run --scope restore <source>')}`
+    const table = renderTable('Reports', ['Run', 'Verdict', 'Ended', 'Duration', 'Requested by'], rows)
+    const heading = pageHeading(type ? 'Reports of drills' : 'Reports', {
+      description: 'What each drill, restore and failover did, whether it met its objectives, and what to fix.',
+      actions: type ? linkButton('Show all', '/reports') : linkButton('Only drills', '/reports?type=drill'),
+    })
+    const main = html`!${heading}!${notices}!${panel(undefined, keys.length === 0 ? emptyState('No reports yet', hint) : table + pager)}`
+    return sendHtml(reply, renderPage({ section: 'reports', title: 'Reports', person }, main))
+  })
+
+  server.get<{ Params: { run: string } }>('/reports/:run', async ({ params, query, person }, reply) => {
+    const { format } = parseQuery(z.object({ format: z.enum(['html', 'markdown', 'json']).optional() }), query)
+    const report = await readRunReport(services, config, params.run)
+    const { runId, workflow, startedAt, title } = report.data
+    if (format) {
+      const { extension, mediaType, render } = REPORT_FORMATS[format]
+      const name = `${workflow}-${startedAt.slice(0, 10)}-${runId.slice(-12)}`.replace(/[^\w-]/g, '')
+      reply.header('content-disposition', `attachment; filename="${name}${extension}"`)
+      return reply.type(`${mediaType}; charset=utf-8`).send(render(report))
+    }
+    const links = Object.entries(DOWNLOADS).map(([format, label]) => linkButton(label, withQuery(reportPagePath(runId), { format })))
+    const downloads = actionBar([html`<span class="quiet">Download as</span>`, ...links])
+    const main = html`<div class="page-heading no-print"><a href="/reports">Reports</a>!${downloads}</div><div class="paper">!${renderArticle(report.document)}</div>`
+    return sendHtml(reply, renderPage({ section: 'reports', title, person }, main))
+  })
+}
+
+function renderRow({ record, problem, repository }: LocatedRecord): string[] {
+  // The content of an invalid record may be forged, so it is not shown.
+  if (!record) return [html`<b>Untrusted record</b><small class="quiet">${problem}</small>`, badge('bad', 'Invalid'), '', '', '']
+  const run = toRecordedRun(record, repository)
+  const { runId, title, verdict, drill, reason, endedAt, seconds, requestedBy, schedule } = buildRunReport(run)
+  const details = [drill?.name, run.trace.parentRunId && 'part of another run', reason].filter(Boolean).join(' · ')
+  return [
+    html`<a href="${reportPagePath(runId)}">${title}</a><small class="quiet">${details}</small>`,
+    badge(...VERDICT_LABELS[verdict]),
+    html`<time datetime="${endedAt}">${new Date(endedAt).toLocaleString('en-GB', { dateStyle: 'medium', timeStyle: 'short' })}</time>`,
+    formatSeconds(seconds),
+    schedule ? html`<span class="quiet">schedule</span>` : html`${requestedBy ?? ''}`,
+  ]
+}
