@@ -1,9 +1,10 @@
 /** The workflow that returns a failover group to its configured primary site. */
+import { createPhaseTimer } from './failover-steps/measure-switch.ts'
 import { createOperatorControl } from './failover-steps/operator-actions.ts'
 import { awaitApprovedPlan, buildReadyPlan, probeAndPlan } from './failover-steps/probe-and-plan.ts'
 import { rebuildSite } from './failover-steps/rewind-or-clone.ts'
 import { createStepRunner, EXPENSIVE_STEP } from './failover-steps/step-runner.ts'
-import { createPhaseTimer, rejoinAsStandby, switchOver } from './failover-steps/switch-over.ts'
+import { rejoinAsStandby, switchOver } from './failover-steps/switch-over.ts'
 import { control } from './lib/activity-options.ts'
 import { defineWorkflow, runChild } from './lib/define-workflow.ts'
 import { withLocks } from './lib/with-locks.ts'
@@ -14,10 +15,10 @@ import { withLocks } from './lib/with-locks.ts'
  */
 export const failback = defineWorkflow('failback', {
   kind: 'failback',
-  async execute({ group, requestedBy, reason }, run) {
+  async execute({ group, requestedBy, reason, scenario }, run) {
     const operator = createOperatorControl(run)
     const steps = createStepRunner(run, operator)
-    const { source, sources, slot, sites } = await control.describeGroup({ group })
+    const { source, sources, slot, sites, objectives } = await control.describeGroup({ group, scenario })
     const request = { group, sites, mode: 'planned', acceptLoss: false, requestedBy, reason } as const
     const lock = { operation: 'failover', description: `failback of ${group}` } as const
 
@@ -27,8 +28,8 @@ export const failback = defineWorkflow('failback', {
         const rebuilt = await rebuildSite({ run, steps, plan: await probeAndPlan(group, sites, 'failback') })
         run.phase('readiness')
         const plan = await awaitApprovedPlan(run, operator, request, await buildReadyPlan(request))
-        const job = { run, operator, steps, plan, mode: request.mode, acceptLoss: request.acceptLoss }
-        const result = await switchOver(job, createPhaseTimer(Date.now()))
+        const job = { run, operator, steps, plan, mode: request.mode, acceptLoss: request.acceptLoss, objectives }
+        const result = await switchOver(job, createPhaseTimer(run))
         return { group, from: plan.from, to: plan.to, ...rebuilt, switch: result, streaming: await rejoinAsStandby(job), slot }
       }),
     )

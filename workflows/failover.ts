@@ -1,8 +1,9 @@
 /** The workflow that moves the primary of a failover group to the standby site. */
+import { createPhaseTimer } from './failover-steps/measure-switch.ts'
 import { createOperatorControl } from './failover-steps/operator-actions.ts'
 import { awaitApprovedPlan, buildReadyPlan } from './failover-steps/probe-and-plan.ts'
 import { createStepRunner } from './failover-steps/step-runner.ts'
-import { createPhaseTimer, rejoinAsStandby, switchOver } from './failover-steps/switch-over.ts'
+import { rejoinAsStandby, switchOver } from './failover-steps/switch-over.ts'
 import { control } from './lib/activity-options.ts'
 import { defineWorkflow } from './lib/define-workflow.ts'
 import { withLocks } from './lib/with-locks.ts'
@@ -16,11 +17,11 @@ import { withLocks } from './lib/with-locks.ts'
  */
 export const failover = defineWorkflow('failover', {
   kind: ({ mode }) => mode,
-  async execute({ group, mode, acceptLoss, failedAt, requestedBy, reason }, run) {
+  async execute({ group, mode, acceptLoss, failedAt, requestedBy, reason, scenario }, run) {
     const operator = createOperatorControl(run)
     const steps = createStepRunner(run, operator)
-    const clock = createPhaseTimer(failedAt ? Date.parse(failedAt) : Date.now())
-    const { sources, sites } = await control.describeGroup({ group })
+    const clock = createPhaseTimer(run, failedAt)
+    const { sources, sites, objectives } = await control.describeGroup({ group, scenario })
     const request = { group, sites, mode, acceptLoss, requestedBy, reason }
     const lock = { operation: 'failover', description: `failover of ${group}` } as const
 
@@ -34,7 +35,7 @@ export const failover = defineWorkflow('failover', {
         clock.mark('detect')
         const plan = await awaitApprovedPlan(run, operator, request, firstPlan)
         clock.mark('approval')
-        const job = { run, operator, steps, plan, mode, acceptLoss }
+        const job = { run, operator, steps, plan, mode, acceptLoss, objectives }
         const result = await switchOver(job, clock)
         if (mode === 'planned') await rejoinAsStandby(job)
         run.phase('ended')

@@ -1,10 +1,10 @@
 /** The workflow that recovers a source to a point in time on a new instance. */
 import { workflowInfo } from '@temporalio/workflow'
 import type { ParsedInput } from '../src/contract/inputs.ts'
-import type { RecoveryReport } from '../src/contract/results.ts'
 import { cleanupWorker, findRepositoryWorker } from './lib/activity-options.ts'
 import { getStartedBy } from './lib/audit.ts'
 import { defineWorkflow } from './lib/define-workflow.ts'
+import { measureRestore, measureRestoreLoss } from './lib/measure-restore.ts'
 import { withReplicaFallback } from './lib/retry-on-replica.ts'
 import { requireReadable, withLocksAndRetrieval } from './lib/await-retrieval.ts'
 import type { Run } from './lib/run-state.ts'
@@ -25,11 +25,11 @@ export const pointInTimeRecovery = defineWorkflow('pointInTimeRecovery', {
 })
 
 /** Selects the base backup and runs the point-in-time recovery. Falls back to a replica if the backup is damaged or unavailable. */
-async function recover(run: Run, input: ParsedInput<'pointInTimeRecovery'>): Promise<RecoveryReport> {
+async function recover(run: Run, input: ParsedInput<'pointInTimeRecovery'>) {
   const { source, target } = input
   const { runId } = workflowInfo()
   const summary = JSON.stringify(target)
-  const { host, worker } = await findRepositoryWorker(source, 'restore')
+  const { host, worker, objectives } = await findRepositoryWorker(source, 'restore', input.scenario)
   const base = await worker.planRecovery({ source, target, repository: input.repository }, summary)
   await requireReadable({ source, ...base })
   run.warn(base.fallbackWarning)
@@ -47,5 +47,6 @@ async function recover(run: Run, input: ParsedInput<'pointInTimeRecovery'>): Pro
     })
   })
   run.warn(...(result.warnings ?? []))
-  return { ...result, repository, warnings: run.warnings }
+  const measurement = measureRestore(run, objectives, measureRestoreLoss(run, result.dataTime))
+  return { ...result, repository, measurement, warnings: run.warnings }
 }

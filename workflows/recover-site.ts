@@ -9,6 +9,7 @@ import { control, dataWorker } from './lib/activity-options.ts'
 import { awaitConfirmation } from './lib/await-decision.ts'
 import { defineWorkflow, runChild } from './lib/define-workflow.ts'
 import { explainMissingWorker, tolerate, workflowFailure } from './lib/failure.ts'
+import { measureSetRestore } from './lib/measure-restore.ts'
 import type { Run } from './lib/run-state.ts'
 import { withLocks } from './lib/with-locks.ts'
 
@@ -26,7 +27,7 @@ export const recoverSite = defineWorkflow('recoverSite', {
     run.phase('check')
     const record = await control.findSet({ set, recoverySet: input.recoverySet })
     const preview = async (): Promise<Preview> => {
-      const { targets, digest } = await identifyTargets(set, record)
+      const { targets, digest } = await identifyTargets(input, record)
       return {
         action: `Restore the recovery set ${record.id} over these systems`,
         loss: ['All data that these systems have now.', 'NO SAFETY BACKUP of this data is taken.'],
@@ -41,10 +42,11 @@ export const recoverSite = defineWorkflow('recoverSite', {
   },
 })
 
-async function restoreSet(run: Run, { set, confirm, requestedBy }: ParsedInput<'recoverSite'>, record: SetLookupResult) {
+async function restoreSet(run: Run, input: ParsedInput<'recoverSite'>, record: SetLookupResult) {
+  const { set, confirm, requestedBy, scenario } = input
   const started = Date.now()
   const { warnings = [] } = record
-  const { targets, digest, findPlanned } = await identifyTargets(set, record)
+  const { targets, digest, findPlanned, objectives } = await identifyTargets(input, record)
   if (confirm !== digest) {
     const list = targets.map(({ source, fingerprint }) => `${source}: ${fingerprint}`).join('; ')
     const message = [`The confirmation ${confirm} is not valid for restoring ${record.id} over ${list}`, ...warnings].join('; ')
@@ -58,7 +60,9 @@ async function restoreSet(run: Run, { set, confirm, requestedBy }: ParsedInput<'
     const fingerprint = targets.find(({ source }) => source === member.source)?.fingerprint
     // No safety backup is needed: the target systems are new, and the operator has confirmed their fingerprints.
     const inPlace = { target: 'in-place', safetyBackup: false, confirm: fingerprint, to: findPlanned(member.source)?.to } as const
-    members.push(await restoreMember(run, member, members, { requestedBy, ...(fingerprint !== NEW_INSTANCE_FINGERPRINT && inPlace) }))
+    members.push(
+      await restoreMember(run, member, members, { requestedBy, scenario, ...(fingerprint !== NEW_INSTANCE_FINGERPRINT && inPlace) }),
+    )
   }
 
   const failed = members.filter(({ problem }) => problem !== undefined)
@@ -71,17 +75,18 @@ async function restoreSet(run: Run, { set, confirm, requestedBy }: ParsedInput<'
       details: { members },
     })
   run.warn(...warnings, ...problems, ...members.flatMap((member) => member.warnings.map((warning) => `${member.source}: ${warning}`)))
-  return { set, recoverySet: record.id, members, seconds: (Date.now() - started) / 1000, warnings: run.warnings }
+  const measurement = measureSetRestore(run, objectives, members)
+  return { set, recoverySet: record.id, members, measurement, seconds: (Date.now() - started) / 1000, warnings: run.warnings }
 }
 
 /** Identifies the systems that restoring a recovery set would overwrite. `digest` is the fingerprint of the set and all these systems. */
-async function identifyTargets(set: string, record: SetLookupResult) {
-  const plan = await control.planSet({ set, restored: true })
+async function identifyTargets({ set, scenario }: ParsedInput<'recoverSite'>, record: SetLookupResult) {
+  const plan = await control.planSet({ set, restored: true, scenario })
   const findPlanned = (source: string) => plan.members.find(({ name }) => name === source)
   const backedUp = record.members.filter(({ id }) => id !== undefined)
   const targets = await Promise.all(backedUp.map(({ source }) => identifyTarget(source, findPlanned(source))))
   const { digest } = await control.computeConfirmationDigest({ recoverySet: record.id, targets })
-  return { targets, digest, findPlanned }
+  return { targets, digest, findPlanned, objectives: plan.objectives }
 }
 
 /**
@@ -114,7 +119,8 @@ async function restoreMember(
   const started = Date.now()
   const restore = async () => {
     const report = await runChild('restore', source, { source, recoveryPoint: id, ...input })
-    return { warnings: [...(report.warnings ?? []), ...(input.target === 'in-place' ? [] : await keepNewInstance(report))] }
+    const warnings = [...(report.warnings ?? []), ...(input.target === 'in-place' ? [] : await keepNewInstance(report))]
+    return { warnings, measurement: report.measurement }
   }
   const outcome = await run
     .step(source, restore, { detail: id, describe: () => id })

@@ -14,6 +14,7 @@ import { describeMissingRecord } from './lib/audit.ts'
 import { awaitConfirmation } from './lib/await-decision.ts'
 import { defineWorkflow, runChild } from './lib/define-workflow.ts'
 import { rootFailure, toErrorCode, tolerate, workflowFailure } from './lib/failure.ts'
+import { measureRestore, measureRestoreLoss } from './lib/measure-restore.ts'
 import { withLocks } from './lib/with-locks.ts'
 import { type PointLocation, withReplicaFallback } from './lib/retry-on-replica.ts'
 import { requireReadable, withLocksAndRetrieval, withRetrieval } from './lib/await-retrieval.ts'
@@ -42,18 +43,21 @@ interface RestoreJob extends ResolvedSource {
 export const restore = defineWorkflow('restore', {
   kind: ({ target }) => `restore ${target}`,
   async execute(request, run) {
-    const { source } = request
+    const { source, scenario } = request
     const inPlace = request.target === 'in-place'
     const { input, shown } = inPlace && !request.confirm ? await confirmRestore(run, request) : { input: request, shown: undefined }
     const lock = { operation: 'restore', wait: true, description: `restore of ${source}` } as const
     // A restore in place also locks the source, which blocks concurrent backups.
     const resources = inPlace ? [`points/${source}`, `source/${source}`] : [`points/${source}`]
     const report = await withLocksAndRetrieval(run, { ...lock, resources }, async (recoveryPoint = input.recoveryPoint) => {
-      const resolved = await control.resolveSource({ source, repositoryOnly: !inPlace, inPlace })
+      const resolved = await control.resolveSource({ source, repositoryOnly: !inPlace, inPlace, scenario })
       const job = { ...resolved, run, input: { ...input, recoveryPoint }, options: collectRestoreOptions(input), shown }
-      if (!inPlace) return restoreToNewInstance(job)
-      if (job.group === undefined) return restoreInPlace(job)
-      return withLocks(run, { ...lock, resources: [`group/${job.group}`] }, () => restoreInPlace(job))
+      const replace = () =>
+        job.group === undefined
+          ? restoreInPlace(job)
+          : withLocks(run, { ...lock, resources: [`group/${job.group}`] }, () => restoreInPlace(job))
+      const restored = await (inPlace ? replace() : restoreToNewInstance(job))
+      return { ...restored, measurement: measureRestore(run, job.objectives, measureRestoreLoss(run, restored.dataTime)) }
     }).catch((error: unknown) => {
       throw suggestPreview(error, input)
     })
@@ -63,11 +67,11 @@ export const restore = defineWorkflow('restore', {
 
 /** Waits until a person confirms a restore in place. Returns the input with the recovery point and the fingerprint that the person saw. */
 async function confirmRestore(run: Run, input: RestoreInput) {
-  const { source, safetyBackup, credentials } = input
+  const { source, safetyBackup, credentials, scenario } = input
   const options = collectRestoreOptions(input)
   let selected: ResolvedPoint | undefined
   const preview = async (retrievedId = input.recoveryPoint): Promise<Preview> => {
-    const { host } = await control.resolveSource({ source, repositoryOnly: false, inPlace: true })
+    const { host } = await control.resolveSource({ source, repositoryOnly: false, inPlace: true, scenario })
     const isRefresh = selected !== undefined
     // `latest` is resolved only once, so that a later backup of the broken data cannot become the recovery point.
     selected ??= await selectPoint(run, { ...input, recoveryPoint: retrievedId })

@@ -32,6 +32,8 @@ import {
 import { countStoredBytes, createPublishActivities } from './publish.ts'
 import { openSourceRepository, type Services, getSourceConfig } from '../runtime/services.ts'
 import { resolveSite } from '../failover/resolve-site.ts'
+import { resolveObjectives } from '../../src/config/objectives.ts'
+import type { RecoveryObjectives } from '../../src/core/measurement.ts'
 
 /** Where and how the activities of a source run. Without `host`, any data worker runs them. */
 export interface ResolvedSource {
@@ -44,6 +46,8 @@ export interface ResolvedSource {
   autoVerify?: boolean
   /** The repositories that receive a replica after each backup. Repositories with their own replication schedule are excluded. */
   replicas?: string[]
+  /** The objectives of a restore. Set only if `resolveSource` was called with `repositoryOnly` or `inPlace`. */
+  objectives?: RecoveryObjectives
 }
 
 /** Identifies a recovery point, which may not be published yet. */
@@ -75,12 +79,19 @@ export function createBackupActivities(services: Services) {
      * To get a host even while no primary is running, set `repositoryOnly` if the activities use only the repository, or `inPlace` if they
      * overwrite the database.
      */
-    async resolveSource(input: { source: string; repositoryOnly?: boolean; inPlace?: boolean }): Promise<ResolvedSource> {
+    async resolveSource(input: {
+      source: string
+      repositoryOnly?: boolean
+      inPlace?: boolean
+      scenario?: string
+    }): Promise<ResolvedSource> {
       const { source, repositoryOnly, inPlace } = input
       const configured = getSourceConfig(config, source)
       const { driver, autoVerify } = configured
-      if (repositoryOnly) return { driver, host: await resolveRepositoryHost(config, source) }
-      if (inPlace) return { driver, host: await resolveRestoreHost(config, source), group: findGroupOfPhysicalSource(config, source)?.[0] }
+      const objectives = resolveObjectives(config, configured.objectives, input.scenario)
+      if (repositoryOnly) return { driver, objectives, host: await resolveRepositoryHost(config, source) }
+      if (inPlace)
+        return { driver, objectives, host: await resolveRestoreHost(config, source), group: findGroupOfPhysicalSource(config, source)?.[0] }
       const replicas = listReplicaTargets(configured).flatMap(({ to, schedule }) => (schedule ? [] : [to]))
       return { driver, host: await resolveLiveHost(config, source), staged: await hasSnapshots(configured), autoVerify, replicas }
     },

@@ -11,6 +11,8 @@ import { withContext } from '../runtime/heartbeat-context.ts'
 import { resolveLiveHost, resolveRestoreHost } from './source-host.ts'
 import { type Services, getSourceConfig } from '../runtime/services.ts'
 import { withRepositoryTimeout } from '../../src/repository/select-readable-replica.ts'
+import { resolveObjectives } from '../../src/config/objectives.ts'
+import type { RecoveryObjectives } from '../../src/core/measurement.ts'
 
 /** A source in a recovery set. `after` names the members that must be restored before it. */
 export interface PlannedSetMember {
@@ -26,6 +28,7 @@ export interface SetPlan {
   /** The sources of the set, in restore order. */
   members: PlannedSetMember[]
   parallel: number
+  objectives: RecoveryObjectives
 }
 
 /**
@@ -60,15 +63,16 @@ export function createSetActivities(services: Services) {
      * Lists the sources of a recovery set (a group of sources backed up together), each with a host. The host is where the source is backed
      * up or, if `restored` is true, where the source is restored.
      */
-    async planSet({ set, restored }: { set: string; restored?: boolean }): Promise<SetPlan> {
+    async planSet({ set, restored, scenario }: { set: string; restored?: boolean; scenario?: string }): Promise<SetPlan> {
       const members = listSetMembers(config, set)
+      const objectives = resolveSetObjectives(config, members, scenario)
       const planned = members.map(async ({ name, required, after }) => {
         const host = await (restored ? resolveRestoreHost : resolveLiveHost)(config, name)
         // Replays all archived WAL, because after a total loss the archive is the only source of writes newer than the set.
         const archived = isCluster(getSourceConfig(config, name))
         return { name, required, after, host, to: archived ? 'latest' : undefined }
       })
-      return { members: await Promise.all(planned), parallel: getSetConfig(config, set).parallel }
+      return { members: await Promise.all(planned), parallel: getSetConfig(config, set).parallel, objectives }
     },
 
     /**
@@ -171,6 +175,14 @@ export function createSetActivities(services: Services) {
 export type SetActivities = ReturnType<typeof createSetActivities>
 
 const getSetConfig = (config: Config, set: string) => getConfigEntry('set', config.sets, set)
+
+/** Returns the objectives of a scenario. Unless the scenario sets an RTO, a set must be restored within the longest RTO of its sources. */
+function resolveSetObjectives(config: Config, members: readonly { name: string }[], scenario?: string): RecoveryObjectives {
+  const limits = members.flatMap(
+    ({ name }) => resolveObjectives(config, getSourceConfig(config, name).objectives, scenario).rtoSeconds ?? [],
+  )
+  return { ...resolveObjectives(config, undefined, scenario), rtoSeconds: limits.length > 0 ? Math.max(...limits) : undefined }
+}
 
 /** Returns the members of a set in restore order. */
 function listSetMembers(config: Config, set: string): { name: string; required: boolean; after: string[] }[] {

@@ -47,7 +47,7 @@ export async function buildPlan(config: Config, { group: name, mode, facts }: Pl
   const records = mode === 'rebuild' ? [] : await Promise.all(group.traffic.map((traffic) => inspectTraffic(traffic, signal)))
   checks.push(...records.flatMap((record) => record.checks))
 
-  const { maxLag, objectives, approvals } = group
+  const { maxLag, approvals } = group
   const plan: Omit<FailoverPlan, 'hash'> = {
     group: name,
     from,
@@ -70,7 +70,6 @@ export async function buildPlan(config: Config, { group: name, mode, facts }: Pl
       lag.text,
       ...listFindings(checks),
     ],
-    rtoObjectiveSeconds: objectives && parseDurationSeconds(objectives.rto),
     approvals: { count: approvals.count, withinMs: parseDurationSeconds(approvals.within) * 1000 },
   }
   return { ...plan, hash: blake3(JSON.stringify(plan)).toString('hex').slice(0, 12) }

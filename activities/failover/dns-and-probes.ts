@@ -13,6 +13,7 @@ import { withContext } from '../runtime/heartbeat-context.ts'
 import { buildPlan, type PlanRequest } from './build-plan.ts'
 import type { Services } from '../runtime/services.ts'
 import { createSiteActivities, getFailoverGroup, resolveSite, type SiteJob, type SiteRef } from './resolve-site.ts'
+import { resolveObjectives } from '../../src/config/objectives.ts'
 
 /** The failover activities that run on the control queue. */
 export type FailoverActivities = ReturnType<typeof createFailoverActivities>
@@ -25,14 +26,14 @@ export function createFailoverActivities(services: Services) {
 
     planSwitch: withContext((request: PlanRequest, { signal }) => buildPlan(config, request, signal)),
 
-    async describeGroup({ group }: { group: string }) {
-      const { source, database, primary, sites } = getFailoverGroup(config, group)
+    async describeGroup({ group, scenario }: { group: string; scenario?: string }) {
+      const { source, database, primary, sites, objectives } = getFailoverGroup(config, group)
       // All sources that follow the primary. Their backups are blocked during a failover.
       const sources = Object.entries(config.sources).flatMap(([name, other]) =>
         name === source || ('group' in other && other.group === group) ? [name] : [],
       )
       const hosts = Object.fromEntries(Object.entries(sites).map(([name, site]) => [name, site.host]))
-      return { source, sources, slot: database.slot, primary, sites: hosts }
+      return { source, sources, slot: database.slot, primary, sites: hosts, objectives: resolveObjectives(config, objectives, scenario) }
     },
 
     /**

@@ -18,12 +18,13 @@ import { fenceSite } from '../../src/failover/fence/block-restart.ts'
 import { awaitReplayPast, promoteStandby } from '../../src/failover/promote/promote.ts'
 import { readSlotFiles } from '../../src/failover/lag-and-slots.ts'
 import { revokePromotion, unfenceSite } from '../../src/failover/promote/abort.ts'
-import { inspectSite, querySite } from '../../src/failover/site.ts'
+import { inspectSite, querySite, siteConnectionString } from '../../src/failover/site.ts'
 import { isAccessiblePath } from '../../src/repository/stores/missing-files.ts'
 import { requireSiteDown, signsOfLife } from './dns-and-probes.ts'
 import { createRebuildActivities } from './rebuild-standby.ts'
 import type { Services } from '../runtime/services.ts'
 import { createSiteActivities, createWalCommands, getOtherSiteName, getStopTimeoutMs, type SiteJob } from './resolve-site.ts'
+import { readLastReplayedCommit } from '../../src/postgres/last-replayed-commit.ts'
 
 interface ReplayTarget {
   /** The old primary's final WAL position after a clean shutdown. Takes precedence over `mustPass`. */
@@ -109,7 +110,10 @@ const HOST_STEPS = {
   },
 
   async promoteReplica({ group, site, getSite }: SiteJob, { epoch, mustReach, attested }: PromotionOptions): Promise<PromoteSummary> {
-    const canary = await readCanary(site).catch(() => undefined)
+    const [canary, lastCommitAt] = await Promise.all([
+      readCanary(site).catch(() => undefined),
+      readLastReplayedCommit(siteConnectionString(site)),
+    ])
     const oldPrimary = getOtherSiteName(group, site.name)
     // The workflow recorded the point of no return before it scheduled this activity. A manual confirmation may be outdated by now, so the
     // old primary is probed again.
@@ -118,7 +122,7 @@ const HOST_STEPS = {
     }
     const report = await promoteStandby(site, { epoch, mustReach, recordNoReturn, canary: site.database.canary })
     const { timeline, forkLsn, alreadyPromoted, seconds } = report
-    return { timeline, forkLsn, alreadyPromoted, seconds, lastCanary: alreadyPromoted ? undefined : canary?.at }
+    return { timeline, forkLsn, alreadyPromoted, seconds, lastCommitAt, lastCanary: alreadyPromoted ? undefined : canary?.at }
   },
 
   /** Archives the WAL segments that the promoted site received from the old primary, if they are missing from the archive. */

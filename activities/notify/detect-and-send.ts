@@ -80,8 +80,9 @@ async function describeFinishedRuns(overview: Overview, client: Client, cache: M
 
 async function describeRunResult({ workflowId }: RunListing, client: Client): Promise<string> {
   try {
-    const { to, rtoSeconds, loss } = (await client.workflow.getHandle(workflowId).result()) as WorkflowResult<'failover'>
-    return `${to} is the primary now, after ${Math.round(rtoSeconds)} s; ${loss.text}`
+    const { to, measurement, loss } = (await client.workflow.getHandle(workflowId).result()) as WorkflowResult<'failover'>
+    const { seconds } = measurement.rto
+    return `${to} is the primary now${seconds === undefined ? '' : `, after ${Math.round(seconds)} s`}; ${loss.text}`
   } catch (error) {
     return toFailure(error).message
   }

@@ -84,7 +84,18 @@ async function recoverToPoint(services: Services, context: AttemptContext, input
     })
     const warnings = [...base.warnings, ...(restored.warnings ?? []), ...preview.warnings]
     const recovery = { source, base: base.id, target, stoppedAt, walSwitched: base.walSwitched, seconds: (Date.now() - started) / 1000 }
-    return { ...recovery, ...preview, instance, host, expiresAt, connection, database, notes, warnings }
+    return {
+      ...recovery,
+      ...preview,
+      dataTime: target.time ?? stoppedAt.time,
+      instance,
+      host,
+      expiresAt,
+      connection,
+      database,
+      notes,
+      warnings,
+    }
   })
 }
 

@@ -4,6 +4,7 @@ import { type Config, isPostgres, type SourceConfig } from '../../src/config/sch
 import type { ItemsAtRisk, Preview } from '../../src/contract/decisions.ts'
 import type { RestoreReport } from '../../src/contract/results.ts'
 import { amendError, errors, hasErrorCode } from '../../src/core/errors.ts'
+import type { Manifest } from '../../src/core/records.ts'
 import type { InPlaceCommitResult } from '../../src/drivers/driver.ts'
 import type { DriverRestoreOptions } from '../../src/drivers/job.ts'
 import { type SourceDependents, listSourceDependents } from './applications.ts'
@@ -82,7 +83,7 @@ export function createRestoreActivities(services: Services) {
           if (target === 'new-instance') return await restoreToNewInstance(services, step, request)
           const staged = await (await requireInPlaceSupport(services, step)).stage(request)
           await context.requireCurrent()
-          return { source, id, target, instance, ...staged }
+          return { source, id, target, instance, dataTime: getDataTime(request), ...staged }
         } catch (error) {
           const kind = target === 'new-instance' && Object.keys(request.options).length === 0 ? 'plain' : 'other'
           throw await markPointIfDamaged(services, context, error, { manifest: request.manifest, repository, kind })
@@ -168,6 +169,7 @@ async function restoreToNewInstance(
     const {
       target,
       bytes,
+      stoppedAt,
       notes,
       warnings = [],
     } = await driver.restore(context, manifest, artifacts, request).catch((error: unknown) => {
@@ -179,8 +181,18 @@ async function restoreToNewInstance(
     const destination = target.kind === 'new-instance' && options.into !== undefined ? connection : undefined
     const expiresAt = await recordInstance(services, target, { source, host, recoveryPoint: id, owner: step.owner, destination })
     const report = { ...preview, source, id, instance, host, expiresAt, destination, connection, connect, database, bytes, notes }
-    return { ...report, target: 'new-instance', tables: tables && preview.tables, warnings: [...warnings, ...preview.warnings] }
+    const dataTime = getDataTime({ manifest, options }, stoppedAt?.time)
+    return { ...report, dataTime, target: 'new-instance', tables: tables && preview.tables, warnings: [...warnings, ...preview.warnings] }
   })
+}
+
+/** Returns the time up to which a restore contains the writes of the source, or undefined if the restore stops at an unknown time. */
+function getDataTime(
+  { manifest, options }: { manifest: Manifest; options: DriverRestoreOptions },
+  lastCommit?: string,
+): string | undefined {
+  if (options.toSequence !== undefined) return undefined
+  return options.to === 'latest' ? lastCommit : (options.to ?? manifest.consistency.time)
 }
 
 function requireTableRestoreSupport(config: SourceConfig, source: string, target: RestoreTarget): void {

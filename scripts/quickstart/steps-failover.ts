@@ -57,7 +57,7 @@ export async function crashAndFailOver(session: QuickstartSession): Promise<stri
   const before = await readWriterLog(session.writerLog, 0, crashedAt + 10_000)
   const lost = findMissingIds(outcomes.acknowledged, await readWrittenIds(session.primary))
   session.report.failover = {
-    rtoSeconds: result.rtoSeconds,
+    rtoSeconds: result.measurement.rto.seconds ?? Number.NaN,
     phases: result.phases,
     acknowledged: before.acknowledged.size,
     lost: lost.length,
@@ -65,7 +65,7 @@ export async function crashAndFailOver(session: QuickstartSession): Promise<stri
     unknown: outcomes.unknown.size,
     fenceVerified: result.fenceVerified,
   }
-  return `RTO ${result.rtoSeconds.toFixed(1)} s, ${lost.length} acknowledged writes had not reached the standby, ${writesAgain} writes on the new primary`
+  return `RTO ${result.measurement.rto.seconds?.toFixed(1)} s, ${lost.length} acknowledged writes had not reached the standby, ${writesAgain} writes on the new primary`
 }
 
 /** Moves the WAL directory away and kills the server. Returns the time of the crash in milliseconds since the epoch. */

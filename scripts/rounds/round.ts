@@ -57,7 +57,7 @@ export async function runRound(session: QuickstartSession, { round, random, paus
   return {
     round,
     failureMode,
-    rtoSeconds: failover.rtoSeconds,
+    rtoSeconds: failover.measurement.rto.seconds ?? Number.NaN,
     lost: lost.length,
     failbackMethod: failback.method,
     failbackSeconds: failback.seconds,

@@ -167,6 +167,8 @@ export const DETACH_OPTION = ['--detach', 'print the ID of the run without waiti
 /** The `--retrieve` option. Retrieval from an archive storage class costs money, so the user must request it. */
 export const RETRIEVE_OPTION = ['--retrieve', 'retrieve data from an archive storage class first, which takes hours', false] as const
 
+/** The `--scenario` option, for recoveries that are measured against objectives. */
+export const SCENARIO_OPTION = ['--scenario <name>', 'measure the recovery against the objectives of this scenario'] as const
 /** The `--reason` option, for actions that the audit log records. */
 export const REASON_OPTION = ['--reason <text>', 'reason, for the audit log'] as const
 

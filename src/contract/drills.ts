@@ -1,5 +1,8 @@
 /** Results of drills, and the measurement of a recovery against its objectives. The audit log stores these values, so they must be small. */
 import { formatDuration } from '../core/format.ts'
+import type { RecoveryMeasurement } from '../core/measurement.ts'
+
+export type { ObjectiveResult, RecoveryMeasurement } from '../core/measurement.ts'
 
 /**
  * The kinds of drill.
@@ -11,25 +14,6 @@ import { formatDuration } from '../core/format.ts'
  */
 export const DRILL_SCOPES = ['restore', 'rehearsal', 'failover', 'tabletop'] as const
 export type DrillScope = (typeof DRILL_SCOPES)[number]
-
-/** A measured value and its objective, in seconds. `met` is absent if either is absent, and must then not be shown as met. */
-export interface ObjectiveResult {
-  seconds?: number
-  objectiveSeconds?: number
-  met?: boolean
-  /** How the value was measured, or why it could not be measured. */
-  basis: string
-}
-
-/** The recovery time (RTO) and data loss (RPO) of one restore, failover or drill. */
-export interface RecoveryMeasurement {
-  /** The scenario whose objectives apply. If absent, the objectives are those of the source or failover group. */
-  scenario?: string
-  /** `waitingSeconds` is the part of `seconds` that was spent waiting for people. */
-  rto: ObjectiveResult & { waitingSeconds: number }
-  /** `rows` is the number of lost rows, if they were counted. */
-  rpo: ObjectiveResult & { rows?: number }
-}
 
 /** One comparison that a run made. */
 export interface CheckOutcome {

@@ -2,6 +2,7 @@
  * Plans, step results and reports of failover and failback. These values are stored in the workflow history, so they must be small and
  * JSON-serializable.
  */
+import type { RecoveryMeasurement } from '../core/measurement.ts'
 
 /** The operation on a failover group. `rebuild` leaves the current primary running and makes the other site its standby. */
 export type FailoverMode = 'planned' | 'unplanned' | 'failback' | 'rebuild'
@@ -46,8 +47,6 @@ export interface FailoverPlan {
   text: string[]
   hash: string
   approvals: { count: number; withinMs: number }
-  /** The recovery time objective, if the group configures one. */
-  rtoObjectiveSeconds?: number
   /** The DNS records as they were when the plan was made. The DNS update expects to find these values, and a rollback restores them. */
   traffic: unknown[]
 }
@@ -82,6 +81,8 @@ export interface PromoteSummary {
   forkLsn: string
   alreadyPromoted: boolean
   lastCanary?: string
+  /** The commit time of the last transaction that the standby replayed before its promotion. */
+  lastCommitAt?: string
   seconds: number
 }
 /** The result of pointing the DNS records to the new primary. */
@@ -111,9 +112,7 @@ export interface SwitchReport {
   from: string
   to: string
   epoch: number
-  rtoSeconds: number
-  /** The group's recovery time objective, and whether the switch met it. Absent if no objective is configured. */
-  rtoObjective?: { seconds: number; met: boolean }
+  measurement: RecoveryMeasurement
   phases: PhaseDurations
   fence: FenceSummary
   fenceVerified: boolean

@@ -17,6 +17,11 @@ const repository = z
   .describe('the repository to read from; by default that of the source, or a replica if that is unavailable')
 const pointRef = z.string().min(1, 'use the id of a recovery point, like 20251018_214530_manual, or latest')
 const set = z.string().min(1, 'use the name of a set in holdfast.yaml, like everything')
+const scenario = z
+  .string()
+  .min(1, 'use the name of a scenario in holdfast.yaml, like region-failure')
+  .optional()
+  .describe('the scenario whose objectives apply; by default those of the source or failover group')
 const retrieve = z.boolean().default(false).describe('retrieve recovery points from an archive storage class first, which takes hours')
 /** The error message must not quote the value, which may be a password. See src/config/restore-credentials.ts for the allowed files. */
 const credentials = z
@@ -122,6 +127,7 @@ export const WORKFLOWS = {
       requestedBy: person,
       target: z.enum(['new-instance', 'in-place']).default('new-instance'),
       repository,
+      scenario,
       confirm: z.string().optional().describe('restore in place without a preview: the fingerprint of the live system that is replaced'),
       ...confirmable,
       credentials,
@@ -151,6 +157,7 @@ export const WORKFLOWS = {
       into: z.enum(['new-instance', 'scratch']).default('new-instance'),
       tables: z.array(z.string()).default([]),
       repository,
+      scenario,
       reason: reason.optional(),
     }),
     example: { source: 'orders', target: { time: '2026-01-15T12:00:00Z' } },
@@ -187,6 +194,7 @@ export const WORKFLOWS = {
         .describe('the id of a recovery set, like 20251018_214530_everything; by default the newest complete one'),
       requestedBy: person,
       confirm: z.string().optional().describe('restore without a preview: the fingerprint that an earlier preview showed'),
+      scenario,
       ...confirmable,
     }),
     example: { set: 'everything', requestedBy: 'ana' },
@@ -231,12 +239,13 @@ export const WORKFLOWS = {
       requestedBy: person,
       failedAt: time.optional().describe('when the outage began; the report measures the downtime from this time'),
       acceptLoss: z.boolean().default(false).describe('continue even if the standby is or may be missing writes'),
+      scenario,
     }),
     example: { group: 'orders', mode: 'unplanned', reason: 'east is down', requestedBy: 'ana' },
   },
   failback: {
     description: 'Move a failover group back to the site that failed',
-    schema: z.strictObject({ group, reason, requestedBy: person }),
+    schema: z.strictObject({ group, reason, requestedBy: person, scenario }),
     example: { group: 'orders', reason: 'east is back', requestedBy: 'ana' },
   },
   rebuildStandby: {

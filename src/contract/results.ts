@@ -1,5 +1,6 @@
 /** Result types of the workflows, shared by the CLI, parent workflows and readers of the workflow history. */
 import type { PointKind } from '../core/ids.ts'
+import type { RecoveryMeasurement } from '../core/measurement.ts'
 import type { Omission, VerificationDepth } from '../core/records.ts'
 import type { SetMember } from '../core/sets.ts'
 import type { TransitionPlan } from '../core/storage-classes.ts'
@@ -100,6 +101,8 @@ interface InstanceReport extends LostDependents {
   /** The folder that the user chose to restore into. It is not removed with the instance. */
   destination?: string
   database: string
+  /** The time up to which the restored data has the writes of the source (ISO 8601). Absent if it is unknown. */
+  dataTime?: string
   /** Information and follow-up actions for the operator. */
   notes?: string[]
   /** Warnings about data that was not restored exactly. A restore also warns if this recovery point or a newer one failed verification. */
@@ -185,6 +188,7 @@ export interface RecoveredMember {
   source: string
   recoveryPoint?: string
   seconds: number
+  measurement?: RecoveryMeasurement
   warnings: string[]
   problem?: string
 }
@@ -380,16 +384,19 @@ export interface RotationReport {
   toRetrieve?: { id: string; repository?: string; archived: string }[]
 }
 
+/** The completion of a restore, with its recovery time and data loss. */
+type RestoreCompletion = RunCompletion & { measurement: RecoveryMeasurement }
+
 /** The result type of each workflow, by workflow type. */
 export interface WorkflowResults {
   backup: BackupResult & RunCompletion
   backupWhenDue: { due: boolean; detail: string; backup?: string }
   backupSet: BackupSetResult & RunCompletion
   verifyRestore: VerificationResult & RunCompletion
-  restore: RestoreReport & RunCompletion
-  pointInTimeRecovery: RecoveryReport & RunCompletion
+  restore: RestoreReport & RestoreCompletion
+  pointInTimeRecovery: RecoveryReport & RestoreCompletion
   copyBack: CopyBackResult & RunCompletion
-  recoverSite: SiteRecoveryResult & RunCompletion
+  recoverSite: SiteRecoveryResult & RestoreCompletion
   rebuildProjection: ProjectionResult & RunCompletion
   migrate: MigrationResult & RunCompletion
   discardInstance: DiscardResult

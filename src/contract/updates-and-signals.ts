@@ -115,4 +115,6 @@ export interface RunCompletion {
   outcome: 'success' | 'degraded'
   /** The reason why the run's audit record could not be written. Absent if the record was written. */
   recordMissing?: string
+  /** The time that the run and its children waited for people. Absent if they did not wait. */
+  waitingSeconds?: number
 }

@@ -197,6 +197,8 @@ export interface StageResult<Staged> {
 /** The result of committing a restore in place. */
 export interface InPlaceCommitResult {
   database: string
+  /** The time of the last restored write (ISO 8601), if the commit replayed the WAL to its end. */
+  dataTime?: string
   /** The name of the database, collection or directory that keeps the old data after the restore has replaced that data. */
   keptAs?: string
   /** Information and follow-up actions for the operator. */

@@ -517,17 +517,18 @@ test.each([
   [3_600, true],
   [4, false],
 ])('reports whether a failover of 5 s met an RTO of %i s: %s', async (seconds, met) => {
-  await stage.play(failoverGroupFakes({ approvals: { count: 0, withinMs: 1 }, rtoObjectiveSeconds: seconds }), async () => {
+  const describeGroup = async () => ({ sources: ['shop'], sites: { east: 'db1', west: 'db2' }, objectives: { rtoSeconds: seconds } })
+  await stage.play(failoverGroupFakes({ approvals: { count: 0, withinMs: 1 } }, { describeGroup }), async () => {
     const report = (await (await start({ ...INPUT, failedAt: new Date(Date.now() - 5_000).toISOString() })).result()) as FailoverReport
-    expect(report.rtoObjective).toEqual({ seconds, met })
+    expect(report.measurement.rto).toMatchObject({ objectiveSeconds: seconds, met })
   })
 })
 
 test('the phases of the report add up to its recovery time', async () => {
   await stage.play(failoverGroupFakes({ approvals: { count: 0, withinMs: 1 } }), async () => {
     const report = (await (await start({ ...INPUT, failedAt: new Date(Date.now() - 5_000).toISOString() })).result()) as FailoverReport
-    expect(Object.values(report.phases).reduce((sum, seconds) => sum + seconds, 0)).toBeCloseTo(report.rtoSeconds, 3)
+    expect(Object.values(report.phases).reduce((sum, seconds) => sum + seconds, 0)).toBeCloseTo(report.measurement.rto.seconds as number, 3)
     expect(report.phases.detect).toBeGreaterThanOrEqual(5)
-    expect(report).not.toHaveProperty('rtoObjective')
+    expect(report.measurement.rto).not.toHaveProperty('met')
   })
 })

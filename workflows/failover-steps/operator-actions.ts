@@ -97,6 +97,7 @@ export function createOperatorControl(run: Run) {
       }
       state.approval = undefined
       view.decision = undefined
+      run.refresh()
       throwIfAborted()
       if (state.rejectedBy) throw workflowFailure('REJECTED', `Rejected by ${state.rejectedBy}`)
     },

@@ -1,6 +1,7 @@
 /** Runs the steps of a failover. A failed step parks the run until an automatic retry succeeds, or an operator retries or skips it. */
 import { CancellationScope, condition, isCancellation, sleep } from '@temporalio/workflow'
 import type { FailoverPlan } from '../../src/contract/failover.ts'
+import type { RecoveryObjectives } from '../../src/core/measurement.ts'
 import { rootFailure } from '../lib/failure.ts'
 import type { Run } from '../lib/run-state.ts'
 import type { OperatorControl } from './operator-actions.ts'
@@ -17,6 +18,7 @@ export interface SwitchJob extends GroupJob {
   operator: OperatorControl
   mode: 'planned' | 'unplanned'
   acceptLoss: boolean
+  objectives: RecoveryObjectives
 }
 
 /** Controls how a failed step is retried. */

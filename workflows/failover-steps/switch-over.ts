@@ -1,40 +1,14 @@
 /** The sequence that failover and failback share: fence, drain, promote, redirect clients and test a write. */
 import { CancellationScope } from '@temporalio/workflow'
-import {
-  type DrainSummary,
-  FAILOVER_PHASES,
-  type FenceSummary,
-  listFindings,
-  type PhaseDurations,
-  type SwitchReport,
-} from '../../src/contract/failover.ts'
+import { type DrainSummary, type FenceSummary, listFindings, type SwitchReport } from '../../src/contract/failover.ts'
+import { measureRecovery } from '../../src/core/measurement.ts'
 import { control, siteWorker } from '../lib/activity-options.ts'
 import { tolerate } from '../lib/failure.ts'
 import { unlessEmpty } from '../lib/run-state.ts'
 import { archiveInheritedWal, archiveRemainingWal, awaitStreamedWal, describeDataLoss, drainWal } from './drain-and-data-loss.ts'
 import { fenceOldPrimarySite, getPromotionRetryOptions, rollBackFence } from './fence-or-attest.ts'
+import { measureSwitchLoss, type PhaseTimer } from './measure-switch.ts'
 import type { GroupJob, SwitchJob } from './step-runner.ts'
-
-type PhaseTimer = ReturnType<typeof createPhaseTimer>
-
-/**
- * Creates a timer for the phases of a failover, in seconds. Each call to `mark` ends one phase and starts the next, so the phases add up to
- * the total.
- *
- * @param start - The start time in epoch milliseconds.
- */
-export function createPhaseTimer(start: number) {
-  const phases = Object.fromEntries(FAILOVER_PHASES.map((name) => [name, 0])) as PhaseDurations
-  let lastMark = start
-  return {
-    phases,
-    mark(phase: keyof PhaseDurations): void {
-      phases[phase] += (Date.now() - lastMark) / 1000
-      lastMark = Date.now()
-    },
-    total: () => (lastMark - start) / 1000,
-  }
-}
 
 /**
  * Executes an approved failover plan: fences (stops) the old primary, waits for its WAL, and promotes the standby. A failure or
@@ -45,6 +19,7 @@ export async function switchOver(job: SwitchJob, clock: PhaseTimer): Promise<Swi
   if (mode === 'planned') {
     await prepareStop(job)
     clock.mark('approval')
+    clock.startPlannedOutage()
   }
 
   run.phase('fence')
@@ -75,7 +50,7 @@ async function prepareStop({ run, plan: { group, from: site, fromHost } }: Switc
 
 async function completeSwitchOver(job: SwitchJob, clock: PhaseTimer, fence: FenceSummary, streamed?: DrainSummary): Promise<SwitchReport> {
   const { run, steps, plan, mode } = job
-  const { group, from, to, toHost, epoch, rtoObjectiveSeconds: objective } = plan
+  const { group, from, to, toHost, epoch } = plan
   const drained = streamed ?? (await drainWal(job, fence))
   clock.mark('drain')
 
@@ -107,22 +82,22 @@ async function completeSwitchOver(job: SwitchJob, clock: PhaseTimer, fence: Fenc
   )
   clock.mark('firstWrite')
 
-  const rtoSeconds = clock.total()
+  const recoveryTime = clock.measure(testWrite !== undefined)
   const drain = streamed ? await archiveRemainingWal(job, streamed) : await archiveInheritedWal(job, drained)
+  const loss = describeDataLoss(plan, fence, drain, promote)
   return {
     group,
     mode,
     from,
     to,
     epoch,
-    rtoSeconds,
-    rtoObjective: objective === undefined ? undefined : { seconds: objective, met: rtoSeconds <= objective },
+    measurement: measureRecovery(job.objectives, recoveryTime, measureSwitchLoss({ loss, drain, promote }, clock.getLastWriteBound(plan))),
     phases: clock.phases,
     fence,
     fenceVerified: fence.verified,
     drain,
     promote,
-    loss: describeDataLoss(plan, fence, drain, promote),
+    loss,
     firstWrite: testWrite ?? { at: '', site: to, checks: [] },
     notes: unlessEmpty(listFindings(plan.checks)),
   }

@@ -90,9 +90,9 @@ export const dataWorker = (host: string | undefined, work?: OperationKind, overr
 /**
  * Returns the host and the activity proxy for work that needs only a source's repository. Also works while a failover group has no primary.
  */
-export async function findRepositoryWorker(source: string, work: OperationKind): Promise<{ host?: string; worker: DataWorker }> {
-  const { host } = await control.resolveSource({ source, repositoryOnly: true })
-  return { host, worker: dataWorker(host, work) }
+export async function findRepositoryWorker(source: string, work: OperationKind, scenario?: string) {
+  const { host, objectives } = await control.resolveSource({ source, repositoryOnly: true, scenario })
+  return { host, objectives, worker: dataWorker(host, work) }
 }
 
 /**

@@ -37,7 +37,7 @@ export async function writeAuditRecord(run: Run, subject: AuditSubject, outcome:
   // The audit log is not encrypted, so it must not contain definitions from the database.
   const details = { recoveryPoint, ...known, ...report, dependentsSql: undefined, requestedBy, reason, actions: unlessEmpty(run.view.log) }
   const trace = REPORTED_WORKFLOWS.includes(subject.workflow) ? run.trace : undefined
-  const record = { ...identity, outcome, report: { ...details, trace } }
+  const record = { ...identity, outcome, report: { ...details, waitingSeconds: run.waitingSeconds || undefined, trace } }
   try {
     await CancellationScope.nonCancellable(() => activities.writeAuditRecord(record, `audit: ${outcome}`))
     return undefined
@@ -65,5 +65,5 @@ export async function withAuditRecord(run: Run, subject: AuditSubject, body: () 
   const recordMissing = await writeAuditRecord(run, subject, run.outcome, result)
   run.degradeIf(recordMissing !== undefined)
   run.showOutcome(run.outcome)
-  return { ...result, outcome: run.outcome, recordMissing }
+  return { ...result, outcome: run.outcome, recordMissing, waitingSeconds: run.waitingSeconds || undefined }
 }

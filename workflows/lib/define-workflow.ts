@@ -13,6 +13,9 @@ import { Run } from './run-state.ts'
 import { getStartedBy, withAuditRecord } from './audit.ts'
 import { traceChildRun } from './trace-recorder.ts'
 
+/** The run of this workflow execution. Each execution has its own copy of the module's state. */
+let currentRun: Run | undefined
+
 type WithoutCompletion<R> = R extends RunCompletion ? Omit<R, keyof RunCompletion> : R
 
 interface WorkflowDefinition<T extends WorkflowType> {
@@ -35,6 +38,7 @@ export function defineWorkflow<T extends WorkflowType>(workflow: T, { kind, isAu
     const input = parseInput(workflow, rawInput)
     const { source, group, set, recoveryPoint, actor, requestedBy = actor, reason } = input as Record<string, string | undefined>
     const run = new Run({ source, group: group ?? set, kind: typeof kind === 'function' ? kind(input) : kind })
+    currentRun = run
     const body = () => (lock ? withLocks(run, lock(input), () => execute(input, run)) : execute(input, run))
     const subject = { workflow, source, group, recoveryPoint, requestedBy, reason }
     const result = isAudited === false ? withOutcome(run, body) : withAuditRecord(run, subject, body)
@@ -73,5 +77,7 @@ export async function runChild<T extends WorkflowType>(type: T, name: string, in
     ...(startedBy && { memo: { startedBy } }),
   })
   traceChildRun(type, child.firstExecutionRunId)
-  return child.result()
+  const result = await child.result()
+  currentRun?.addWaitingTime(result as Partial<RunCompletion>)
+  return result
 }

@@ -43,11 +43,14 @@ export class Run {
   readonly notes: string[] = []
   /** The course of the run, for its report. */
   readonly trace: RunTrace
+  /** The start of the run, in epoch milliseconds. */
+  readonly startedAt = Date.now()
   readonly #scope = CancellationScope.current()
-  readonly #startedAt = Date.now()
   readonly #stepStarts = new Map<string, number>()
   readonly #rollbacks: RollbackAction[] = []
   #isDegraded = false
+  #waitedMs = 0
+  #waitingSince: number | undefined
 
   /** Creates the state of a run. Registers the handler of the progress query, and sets `labels` as search attributes. */
   constructor(labels: { source?: string; group?: string; kind?: string }) {
@@ -60,7 +63,22 @@ export class Run {
 
   /** Seconds since the start of the run. */
   get seconds(): number {
-    return (Date.now() - this.#startedAt) / 1000
+    return (Date.now() - this.startedAt) / 1000
+  }
+
+  /**
+   * Seconds that the run and its completed children have waited for people. The run counts as waiting while `view.awaiting` or
+   * `view.decision` is set.
+   */
+  get waitingSeconds(): number {
+    const currentMs = this.#waitingSince === undefined ? 0 : Date.now() - this.#waitingSince
+    // The waits of parallel children can overlap.
+    return Math.min(this.seconds, (this.#waitedMs + currentMs) / 1000)
+  }
+
+  /** Adds the waiting time of a child run. `runChild` calls this method. */
+  addWaitingTime({ waitingSeconds = 0 }: Pick<RunCompletion, 'waitingSeconds'>): void {
+    this.#waitedMs += waitingSeconds * 1000
   }
 
   /** True if the whole workflow was cancelled. False if only an inner scope was cancelled, for example because a failover took a lock. */
@@ -118,7 +136,10 @@ export class Run {
     this.refresh()
   }
 
+  /** Publishes the view in the Temporal UI, and starts or stops counting the waiting time. */
   refresh(): void {
+    if (this.#waitingSince !== undefined) this.#waitedMs += Date.now() - this.#waitingSince
+    this.#waitingSince = this.view.awaiting || this.view.decision ? Date.now() : undefined
     traceProgress(this.trace, this.view)
     setCurrentDetails(renderDetails(this.view))
   }

@@ -2,7 +2,7 @@
 import type { OptionValues } from 'commander'
 import { EXIT } from '../../core/errors.ts'
 import type { CliCommand } from '../global-options-and-errors.ts'
-import { byOption, type CommandContext, DETACH_OPTION, REASON_OPTION } from '../context.ts'
+import { byOption, type CommandContext, DETACH_OPTION, REASON_OPTION, SCENARIO_OPTION } from '../context.ts'
 import { runWorkflow } from '../follow.ts'
 
 /** Registers `failover`, `failback`, `standby check` and `standby rebuild`. */
@@ -14,6 +14,7 @@ export function addFailoverCommands(program: CliCommand): void {
     .option('--planned', 'switch without losing writes; both sites must be up', false)
     .option('--failed-at <time>', 'start of the outage, from which the report measures the recovery time')
     .option('--accept-loss', 'continue even if the standby lacks more writes than allowed', false)
+    .option(...SCENARIO_OPTION)
     .addOption(byOption())
     .option(...DETACH_OPTION)
     .startsWorkflow('failover', undefined, ({ planned, ...input }) => ({ ...input, mode: planned ? 'planned' : 'unplanned' }))
@@ -21,6 +22,7 @@ export function addFailoverCommands(program: CliCommand): void {
     .command('failback <group>')
     .description('rebuild the failed site, and make it the primary again')
     .requiredOption(...REASON_OPTION)
+    .option(...SCENARIO_OPTION)
     .addOption(byOption())
     .option(...DETACH_OPTION)
     .startsWorkflow('failback')

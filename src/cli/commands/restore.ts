@@ -7,7 +7,15 @@ import { validateWorkflowInput } from '../../temporal/runs/control.ts'
 import { formatProgress } from '../../temporal/runs/describe.ts'
 import { formatCopyBackResult, formatDiscardHint, formatWarnings, formatWorkflowResult } from '../../temporal/runs/format.ts'
 import type { CliCommand } from '../global-options-and-errors.ts'
-import { byOption, collectRepeated, type CommandContext, DETACH_OPTION, REASON_OPTION, withInterruptSignal } from '../context.ts'
+import {
+  byOption,
+  collectRepeated,
+  type CommandContext,
+  DETACH_OPTION,
+  REASON_OPTION,
+  SCENARIO_OPTION,
+  withInterruptSignal,
+} from '../context.ts'
 import { runWorkflow } from '../follow.ts'
 import { restoreOffline } from '../offline/restore.ts'
 import { addInstanceCommands, CREDENTIALS_OPTION } from './instances.ts'
@@ -17,6 +25,7 @@ interface RestoreCommandOptions {
   recoveryPoint?: string
   requestedBy: string
   reason?: string
+  scenario?: string
   repository?: string
   into?: string
   table?: string[]
@@ -58,6 +67,7 @@ export function addRestoreCommands(program: CliCommand): void {
     .option('--to-sequence <number>', 'omit the events after this one; if the driver supports it', Number)
     .option('--repository <name>', 'read from this repository; with --offline, a URL such as s3://bucket/prefix')
     .option(...CREDENTIALS_OPTION)
+    .option(...SCENARIO_OPTION)
     .option(...REASON_OPTION)
     .addOption(byOption())
     .optionsGroup('Point-in-time recovery to a new instance (choose one target):')
@@ -120,7 +130,7 @@ function validateRestoreFlags(used: ReadonlySet<string | undefined>, { recoveryP
   const copyBackHint = ': the restore prints the command that copies the table into the live database'
   if (table) refuseCombination('--table', [...DRIVER_FLAGS, '--in-place'], copyBackHint)
   if (used.has('--offline'))
-    refuseCombination('--offline, which restores the whole recovery point', [...DRIVER_FLAGS, '--table', ...TARGET_FLAGS])
+    refuseCombination('--offline, which restores the whole recovery point', [...DRIVER_FLAGS, '--table', '--scenario', ...TARGET_FLAGS])
   else if (repository?.includes(':'))
     throw refuse(
       '--repository',
@@ -147,16 +157,16 @@ function validateRestoreFlags(used: ReadonlySet<string | undefined>, { recoveryP
 
 /** Returns the workflow that performs the restore, and its input. */
 function selectRestoreWorkflow(options: RestoreCommandOptions) {
-  const { source, repository, table: tables, time, lsn, xid, restorePoint: name, sequence, endOfLog: latest, timeline } = options
+  const { source, repository, scenario, table: tables, time, lsn, xid, restorePoint: name, sequence, endOfLog: latest, timeline } = options
   const recoveryTarget = { time, lsn, xid, name, sequence, latest, timeline }
   if (Object.values(recoveryTarget).some((value) => value !== undefined))
-    return ['pointInTimeRecovery', { source, repository, tables, target: recoveryTarget }] as const
+    return ['pointInTimeRecovery', { source, repository, scenario, tables, target: recoveryTarget }] as const
 
   const { recoveryPoint = 'latest', requestedBy, reason, confirm, safetyBackup, part: parts, mode, to, toSequence } = options
   const target = options.inPlace ? 'in-place' : 'new-instance'
   const relatedTables = options.relatedTables && options.into === undefined
   const scope = tables ? { tables, relatedTables } : { parts, into: options.into, mode, to, toSequence, credentials: options.credentials }
-  return ['restore', { source, repository, recoveryPoint, requestedBy, reason, target, confirm, safetyBackup, ...scope }] as const
+  return ['restore', { source, repository, scenario, recoveryPoint, requestedBy, reason, target, confirm, safetyBackup, ...scope }] as const
 }
 
 /**

@@ -107,7 +107,10 @@ export const failoverGroup = z.strictObject({
   traffic: z.array(trafficSchema).default([]),
   checks: z.array(check).default([]),
   objectives: z
-    .strictObject({ rto: duration.describe('recovery time objective of a failover; the report shows whether it was met') })
+    .strictObject({
+      rto: duration.optional().describe('recovery time objective of a failover; the report shows whether it was met'),
+      rpo: duration.optional().describe('recovery point objective of a failover; 0s allows no loss'),
+    })
     .optional(),
   maxLag: z
     .string()

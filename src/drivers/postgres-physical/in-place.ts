@@ -14,6 +14,7 @@ import { withClient } from '../../postgres/client.ts'
 import { estimateLoss } from '../../postgres/estimate-loss.ts'
 import { findRunningInstance, stopInstance } from '../../postgres/isolated-instance.ts'
 import { listCollationWarnings } from '../../postgres/collations-and-extensions.ts'
+import { readLastReplayedCommit } from '../../postgres/last-replayed-commit.ts'
 import { parseMajorVersion, readDataDirVersion } from '../../postgres/programs.ts'
 import { signalAll } from '../../process/find-processes.ts'
 import { pathExists } from '../../repository/stores/missing-files.ts'
@@ -154,7 +155,8 @@ async function commit(
     'replication slots are not backed up, and old standbys cannot follow: create the slots, and clone each standby again that is not reported as streaming',
     ...(await describeReplicationEffects(keptAs, job.connection)),
   ].filter((note) => typeof note === 'string')
-  return { database: dataDir, keptAs, notes, warnings: warnings.length > 0 ? warnings : undefined }
+  const dataTime = started && 'lsn' in started && job.options.to === 'latest' && (await readLastReplayedCommit(job.connection))
+  return { database: dataDir, ...(dataTime && { dataTime }), keptAs, notes, warnings: warnings.length > 0 ? warnings : undefined }
 }
 
 /** Removes the recovery settings of the started server, checks the result of its recovery, and returns warnings. */

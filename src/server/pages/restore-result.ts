@@ -2,6 +2,7 @@
 import { html } from 'ghtml'
 import type { CopyBackResult, LostDependents, RecoveryReport, RestoreReport } from '../../contract/results.ts'
 import { plural } from '../../core/format.ts'
+import { formatMeasurement, type RecoveryMeasurement } from '../../core/measurement.ts'
 import { formatConnectCommand } from '../../core/shell.ts'
 import type { RunDescription } from '../../temporal/runs/describe.ts'
 import { describeCopiedObjects, formatStopPosition } from '../../temporal/runs/format.ts'
@@ -10,7 +11,7 @@ import { type FormContext, inputField, optionalCredentials, selectField, startFo
 import { renderConnectCommand, renderDestinationNote, renderInstanceActions } from './instances.ts'
 import { formatRowCount } from './restore-tables.ts'
 
-type InstanceReport = RestoreReport | RecoveryReport
+type InstanceReport = (RestoreReport | RecoveryReport) & { measurement?: RecoveryMeasurement }
 
 /** Renders the result of a run that created or used a restored instance. Returns undefined for all other runs. */
 export function renderRestoreResult({ type, input = {}, result }: RunDescription, context: FormContext): string | undefined {
@@ -25,7 +26,7 @@ const renderWarnings = (warnings: readonly string[] = [], title = 'Warnings'): s
   warnings.length === 0 ? '' : notice('warn', title, bulletList(warnings))
 
 function renderInstanceReport(report: InstanceReport, context: FormContext): string {
-  const { source, instance, host, repository, expiresAt, destination, notes = [] } = report
+  const { source, instance, host, repository, expiresAt, destination, measurement, notes = [] } = report
   const figures: [string, string][] = [
     ['Instance', html`<a href="/instances">${instance}</a>`],
     [
@@ -38,7 +39,7 @@ function renderInstanceReport(report: InstanceReport, context: FormContext): str
   return panel('Restored instance', [
     figureList(figures),
     renderConnectCommand(formatConnectCommand(report), host),
-    paragraphs(notes),
+    paragraphs([...notes, ...(measurement ? formatMeasurement(measurement) : [])]),
     renderDestinationNote(destination),
     renderInstanceActions({ source, instance, host, expiresAt, destination }, context),
   ])

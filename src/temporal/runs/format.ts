@@ -15,6 +15,7 @@ import type {
   WorkflowResults,
 } from '../../contract/results.ts'
 import { capitalize, formatBytes, formatDuration, plural } from '../../core/format.ts'
+import { formatMeasurement, type RecoveryMeasurement } from '../../core/measurement.ts'
 import { omissionLines } from '../../core/omissions.ts'
 import { formatConnectCommand, formatCopyBackCommand } from '../../core/shell.ts'
 import { formatDrillReport } from './format-drill.ts'
@@ -41,7 +42,9 @@ const RESULT_FORMATTERS: { [T in WorkflowType]?: (result: WorkflowResults[T]) =>
 /** Formats the result of a run. Returns an empty list if the result is undefined or the workflow type has no formatter. */
 export function formatWorkflowResult(type: string, result: unknown): string[] {
   const format = RESULT_FORMATTERS[type as WorkflowType] as ((result: unknown) => Lines) | undefined
-  return result === undefined || !format ? [] : format(result).filter((line) => line !== undefined)
+  if (result === undefined || !format) return []
+  const { measurement } = result as { measurement?: RecoveryMeasurement }
+  return [...format(result).filter((line) => line !== undefined), ...(measurement ? formatMeasurement(measurement) : [])]
 }
 
 /** Formats one line per warning. */
@@ -215,11 +218,9 @@ export function runName({ type, subject, isInPlace }: { type: string; subject?: 
 }
 
 function formatFailoverReport(report: FailoverReport): string[] {
-  const { rtoObjective: objective } = report
-  const objectiveNote = objective ? `, ${objective.met ? 'within' : 'OVER'} the objective of ${objective.seconds} s` : ''
   const phases = Object.entries(report.phases).map(([name, seconds]) => `${name} ${seconds.toFixed(1)} s`)
   return [
-    `${report.to} is the primary of ${report.group}; RTO ${report.rtoSeconds.toFixed(1)} s${objectiveNote} (${phases.join(', ')})`,
+    `${report.to} is the primary of ${report.group} (${phases.join(', ')})`,
     report.fenceVerified
       ? 'The old primary is fenced'
       : `The old primary is fenced according to ${report.fence.attestedBy}; Holdfast could not check it`,
@@ -264,6 +265,7 @@ function formatFailbackReport(report: FailbackReport): Lines {
     backup && `backup ${backup}`,
     ...formatFailoverNotes(report.switch),
     ...formatLostGuarantees(report),
+    ...formatMeasurement(report.switch.measurement),
   ]
 }
 

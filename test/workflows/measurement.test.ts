@@ -1,0 +1,68 @@
+/** Tests the recovery time, waiting time and data loss that restores and failovers report, with fake activities. */
+import { afterAll, beforeAll, expect, test } from 'vitest'
+import { confirmUpdate } from '../../src/contract/decisions.ts'
+import type { RecoveryMeasurement } from '../../src/core/measurement.ts'
+import { failoverGroupFakes, PLAN } from '../support/workflows/pair.ts'
+import { awaitDecision, sourceFakes } from '../support/workflows/source.ts'
+import { type Fakes, openStage, type Stage } from '../support/workflows/stage.ts'
+
+let stage: Stage
+beforeAll(async () => {
+  stage = await openStage()
+})
+afterAll(async () => stage?.close())
+
+let count = 0
+const start = (type: string, input: object) =>
+  stage.client.workflow.start(type, { taskQueue: 'holdfast', workflowId: `${type}-${++count}`, args: [{ requestedBy: 'ana', ...input }] })
+const secondsAgo = (seconds: number) => new Date(Date.now() - seconds * 1000).toISOString()
+
+test('a restore in place records its waiting time, and the age of the restored data against the scenario', async () => {
+  const audit: unknown[] = []
+  const dataTime = secondsAgo(7200)
+  const fakes = sourceFakes({
+    resolveSource: async ({ scenario }) => ({ driver: 'files', objectives: { scenario, rtoSeconds: 14_400, rpoSeconds: 3600 } }),
+    stageRestore: async ({ source, id }) => ({ source, id, bytes: 1, dataTime }),
+    writeAuditRecord: async (record) => audit.push(record),
+  })
+  await stage.play(fakes, async () => {
+    const run = await start('restore', { source: 'orders', recoveryPoint: 'latest', target: 'in-place', scenario: 'corruption' })
+    await awaitDecision(run)
+    await run.executeUpdate(confirmUpdate, { args: [{ actor: 'bo', preview: 1 }] })
+    const { measurement } = await run.result()
+    expect(measurement).toMatchObject({ scenario: 'corruption', rto: { met: true }, rpo: { met: false, objectiveSeconds: 3600 } })
+    expect(measurement.rpo.seconds).toBeGreaterThanOrEqual(7199)
+    expect(measurement.rto.waitingSeconds).toBeGreaterThan(0)
+    expect(measurement.rto.waitingSeconds).toBeLessThan(measurement.rto.seconds)
+    expect(audit.at(-1)).toMatchObject({ report: { measurement } })
+  })
+})
+
+/** Runs a failover that a second person approves. */
+const failOver = (input: object, own: Fakes = {}): Promise<{ measurement: RecoveryMeasurement; waitingSeconds: number }> =>
+  stage.play(failoverGroupFakes({}, own), async () => {
+    const run = await start('failover', { group: 'shop', reason: 'test', ...input })
+    await awaitDecision(run)
+    await run.executeUpdate('approve', { args: [{ actor: 'bo', reason: 'agreed', planHash: PLAN.hash }] })
+    return run.result()
+  })
+
+test('the approval of a planned switch is not part of its recovery time, because the old primary still serves', async () => {
+  const { measurement, waitingSeconds } = await failOver({ mode: 'planned' })
+  expect(waitingSeconds).toBeGreaterThan(0)
+  expect(measurement).toMatchObject({ rto: { waitingSeconds: 0 }, rpo: { seconds: 0, rows: 0 } })
+})
+
+test('after a crash, the loss runs from the last replayed commit to the failure, and its rows are not counted', async () => {
+  const failedAt = secondsAgo(60)
+  const lastCommitAt = new Date(Date.parse(failedAt) - 42_000).toISOString()
+  const { measurement, waitingSeconds } = await failOver(
+    { mode: 'unplanned', failedAt },
+    {
+      fenceOldPrimary: async () => ({ verified: true, method: 'command', clean: false }),
+      promoteReplica: async () => ({ timeline: 2, forkLsn: '0/2', lastCommitAt }),
+    },
+  )
+  expect(measurement).toMatchObject({ rto: { waitingSeconds }, rpo: { seconds: 42 } })
+  expect(measurement.rpo).not.toHaveProperty('rows')
+})
