@@ -18,7 +18,7 @@ export const renderHtml = (document: ReportDocument): string => html`<!doctype h
 export function renderArticle(document: ReportDocument): string {
   const { title, subtitle, summary } = document
   const sections = listVisibleSections(document).map(
-    ({ heading, blocks }) => html`\n<section><h2>${heading}</h2>!${blocks.map(renderBlock)}</section>`,
+    ({ heading, blocks }) => html`<section><h2>${heading}</h2>!${blocks.map(renderBlock)}</section>`,
   )
   return html`<article class="report"><h1>${title}</h1><p class="report-subtitle">${subtitle}</p>
 <p class="report-summary report-${summary.tone}"><strong>${summary.headline}</strong> !${renderText(summary.text)}</p>!${sections}</article>`
@@ -35,7 +35,7 @@ function renderBlock(block: ReportBlock): string {
   const { columns, rows } = block
   const renderCell = (cell: RichText, at: number) => html`<td data-label="${columns[at]}">!${renderText(cell)}</td>`
   const head = columns.map((column) => html`<th scope="col">${column}</th>`)
-  return html`<table><thead><tr>!${head}</tr></thead><tbody>!${rows.map((cells) => html`\n<tr>!${cells.map(renderCell)}</tr>`)}</tbody></table>`
+  return html`<table><thead><tr>!${head}</tr></thead><tbody>!${rows.map((cells) => html`<tr>!${cells.map(renderCell)}</tr>`)}</tbody></table>`
 }
 
 const renderText = (text: RichText): string => [text].flat().map(renderSpan).join('')

@@ -48,7 +48,7 @@ export function addReportPages(server: FastifyInstance, { config, services }: We
       return reply.type(`${mediaType}; charset=utf-8`).send(render(report))
     }
     const links = Object.entries(DOWNLOADS).map(([format, label]) => linkButton(label, withQuery(reportPagePath(runId), { format })))
-    const downloads = actionBar([html`<span class="quiet">Download as</span>`, ...links])
+    const downloads = actionBar([html`<span class="quiet">Download</span>`, ...links])
     const main = html`<div class="page-heading no-print"><a href="/reports">Reports</a>!${downloads}</div><div class="paper">!${renderArticle(report.document)}</div>`
     return sendHtml(reply, renderPage({ section: 'reports', title, person }, main))
   })

@@ -45,7 +45,7 @@ it('includes the steps and approvals of child runs, escapes recorded text, and d
   const { body } = await get('/reports/half-yearly')
   for (const text of ['Failover of shop: Promote the standby', 'bo at ', 'holdfast drill run half-yearly', 'Not measured'])
     expect(body).toContain(text)
-  expect(body).not.toMatch(/<script>rows|>Met</)
+  expect(body).not.toMatch(/<script>rows|>Met<|\\n/)
 })
 
 it('blames the wait for people if the objective would have been met without it', async () => {
