@@ -26,6 +26,8 @@ import { createRetentionActivities } from '../activities/retention/prune-and-hol
 import { createSetActivities } from '../activities/backup/sets.ts'
 import { StaleAttemptInterceptor } from '../activities/runtime/stale-attempt.ts'
 import { createHostActivities } from '../activities/failover/host-steps.ts'
+import { createRehearsalActivities } from '../activities/rehearsal/clone-group.ts'
+import { createScratchGroupActivities } from '../activities/rehearsal/scratch-steps.ts'
 import { WatchdogInterceptor } from '../activities/runtime/watchdog-interceptor.ts'
 import type { Config } from '../src/config/schema.ts'
 import { CONTROL_QUEUE, DATA_QUEUE, hostOfQueue, hostQueue } from '../src/contract/queues-and-roles.ts'
@@ -181,6 +183,7 @@ function createGeneration(services: WiredServices) {
     ...createRetentionActivities(services),
     ...createKeyActivities(services),
     ...createPitrActivities(services),
+    ...createRehearsalActivities(services),
     ...createRestoreActivities(services),
     ...createSetActivities(services),
   } satisfies Record<LongActivityName, unknown>
@@ -205,7 +208,7 @@ function createGeneration(services: WiredServices) {
     ...createFailoverActivities(services),
     ...createNotifyActivities(services),
   }
-  const host = { ...data, ...createHostActivities(services) }
+  const host = { ...data, ...createHostActivities(services), ...createScratchGroupActivities(services) }
   const activities: Record<TaskQueue['role'], ActivitiesByName> = { control, data, host }
   return { services, activities, watchdog, close: services.close }
 }

@@ -4,6 +4,7 @@ import type { DrillConfig } from '../activities/drills/resolve-drill.ts'
 import { type DrillFindings, type DrillIdentity, type DrillScope, type DrillVerdict, listDrillProblems } from '../src/contract/drills.ts'
 import type { WorkflowInput } from '../src/contract/inputs.ts'
 import type { WorkflowResult } from '../src/contract/results.ts'
+import { runRehearsalDrill } from './drill-scopes/rehearsal.ts'
 import { control } from './lib/activity-options.ts'
 import { withAuditRecord } from './lib/audit.ts'
 import { parseInput } from './lib/define-workflow.ts'
@@ -13,7 +14,9 @@ import { Run } from './lib/run-state.ts'
 type ScopeRunner<Settings> = (run: Run, drill: Settings, request: { requestedBy: string; reason: string }) => Promise<DrillFindings>
 
 /** The implementation of each scope. It throws only before it changes anything, and cleans up even after a cancellation. */
-const SCOPES: { [Scope in DrillScope]?: ScopeRunner<Extract<DrillConfig, { scope: Scope }>> } = {}
+const SCOPES: { [Scope in DrillScope]?: ScopeRunner<Extract<DrillConfig, { scope: Scope }>> } = {
+  rehearsal: runRehearsalDrill,
+}
 
 /**
  * Runs a drill. The result has the verdict `passed`, `failed` or `interrupted`. A refused or cancelled drill throws. In all these cases,

@@ -8,7 +8,7 @@ import type { AttemptContext } from '../runtime/heartbeat-context.ts'
 import { type Services, getSourceConfig } from '../runtime/services.ts'
 
 /** Matches the name of a restored instance, which is also the name of its directory. */
-export const INSTANCE_NAME = /^(pitr|restore|verify)-[0-9a-zA-Z-]+$/
+export const INSTANCE_NAME = /^(pitr|rehearsal|restore|verify)-[0-9a-zA-Z-]+$/
 
 /**
  * Returns the directory of an instance below the source's scratch directory.

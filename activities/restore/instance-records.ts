@@ -5,7 +5,7 @@
 import { constants } from 'node:fs'
 import { type FileHandle, open, readdir } from 'node:fs/promises'
 import { basename, join } from 'node:path'
-import { isPostgres } from '../../src/config/schema.ts'
+import { type FailoverGroupConfig, isPostgres } from '../../src/config/schema.ts'
 import { DEFAULT_INSTANCE_EXPIRY } from '../../src/config/schema/source-common.ts'
 import type { ListedInstance } from '../../src/contract/instances.ts'
 import { parseDurationSeconds } from '../../src/core/format.ts'
@@ -30,6 +30,8 @@ export interface InstanceRecord extends Omit<ListedInstance, 'state'> {
   postgres?: { connection: string; nextTransaction?: string }
   /** The ID of the run that is restoring the instance. Absent once the restore has finished. */
   unfinishedRunId?: string
+  /** For a rehearsal: the failover group that runs in `dir`, with its generated passwords. Such an instance always stays unfinished. */
+  scratchGroup?: FailoverGroupConfig
 }
 
 type InstanceOrigin = Pick<InstanceRecord, 'source' | 'host' | 'recoveryPoint' | 'recoveredTo' | 'owner' | 'destination'>

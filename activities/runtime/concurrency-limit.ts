@@ -13,6 +13,7 @@ const LONG_ACTIVITIES = [
   'importBackup',
   'replicateWalArchives',
   'replicatePoint',
+  'cloneGroup',
   'dump',
   'findBackups',
   'movePoints',

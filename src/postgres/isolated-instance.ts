@@ -45,7 +45,8 @@ export interface RunningPostmaster {
 
 export type PostgresInstance = Omit<RunningPostmaster, 'status'> & { logFile: string }
 
-const ISOLATION_SETTINGS = {
+/** The settings that keep a copy of a cluster from affecting other systems. */
+export const ISOLATION_SETTINGS = {
   listen_addresses: '',
   port: '5432',
   ssl: 'off',

@@ -34,7 +34,7 @@ async function expectInvalid(type: WorkflowType, args: unknown[], names: string)
 }
 
 test('every workflow that an operator starts has a schema and an example', () => {
-  expect(Object.keys(workflows).sort()).toEqual([...TYPES, 'listInstances', 'resourceLock', 'default'].sort())
+  expect(Object.keys(workflows).sort()).toEqual([...TYPES, 'listInstances', 'rehearseSwitch', 'resourceLock', 'default'].sort())
 })
 
 test.each(TYPES)('%s accepts its own example', (type) => {

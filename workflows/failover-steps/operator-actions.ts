@@ -12,6 +12,7 @@ import {
 } from '../../src/contract/updates-and-signals.ts'
 import type { ErrorCode } from '../../src/core/errors.ts'
 import { isSamePerson } from '../../src/core/person-names.ts'
+import { isRehearsal } from '../lib/activity-options.ts'
 import { openDecision } from '../lib/await-decision.ts'
 import { workflowFailure } from '../lib/failure.ts'
 import type { Run } from '../lib/run-state.ts'
@@ -47,6 +48,7 @@ export function createOperatorControl(run: Run) {
     if (state.abortedBy) throw workflowFailure('ABORTED', `Aborted by ${state.abortedBy}`)
   }
   const waitForOperator = async (subject: string, reason: string, actions: string[], isAnswered: () => boolean) => {
+    if (isRehearsal()) throw workflowFailure('CHECK_FAILED', `a real run would wait for an operator at ${subject}: ${reason}`)
     view.awaiting = { subject, reason, actions }
     run.showOutcome('awaiting-operator')
     await condition(() => isAnswered() || state.abortedBy !== undefined)

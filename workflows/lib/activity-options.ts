@@ -7,6 +7,8 @@ import type { DrillActivities } from '../../activities/drills/resolve-drill.ts'
 import type { FailoverActivities } from '../../activities/failover/dns-and-probes.ts'
 import type { HostActivities } from '../../activities/failover/host-steps.ts'
 import type { KeyActivities } from '../../activities/keys/check-and-rotate.ts'
+import type { RehearsalActivities } from '../../activities/rehearsal/clone-group.ts'
+import type { ScratchGroupRef, ScratchSteps } from '../../activities/rehearsal/scratch-steps.ts'
 import type { ReplicationActivities } from '../../activities/replicas/replicate.ts'
 import type { ApplicationActivities } from '../../activities/restore/applications.ts'
 import type { CopyBackActivities } from '../../activities/restore/copy-back.ts'
@@ -29,6 +31,7 @@ type DataActivities = ApplicationActivities &
   KeyActivities &
   MigrateActivities &
   PitrActivities &
+  RehearsalActivities &
   ReplicationActivities &
   RestoreActivities &
   RetentionActivities &
@@ -44,14 +47,34 @@ type ActivityProxy<A> = { [K in keyof A]: A[K] extends (...args: infer P) => inf
 /** The activities that a workflow can run on the shared data queue or on the task queue of a host. */
 export type DataWorker = ActivityProxy<DataActivities>
 
-function createProxy<A>(options: ActivityOptions): ActivityProxy<A> {
+/** The scratch group to which this run is confined, if the run is a switch of a rehearsal. */
+let confinement: ScratchGroupRef | undefined
+
+/** Sends all later activities of this run to the host of a scratch group, which runs them without the production configuration. */
+export function confineToScratchGroup(scratch: ScratchGroupRef): void {
+  confinement = scratch
+}
+
+/** Returns true if this run acts on the scratch group of a rehearsal. */
+export const isRehearsal = (): boolean => confinement !== undefined
+
+function createProxy<A>(options: ActivityOptions, scratchGroup?: ScratchGroupRef): ActivityProxy<A> {
   // Always set explicitly, because an unset cancellation type behaves like TRY_CANCEL.
   const cancellationType = ActivityCancellationType.WAIT_CANCELLATION_COMPLETED
   return new Proxy({} as ActivityProxy<A>, {
-    get: (_, name: string) => (input: unknown, summary?: string) =>
-      proxyActivities({ ...options, cancellationType, summary })[name]?.(input),
+    get: (_, name: string) => (input: unknown, summary?: string) => {
+      const scratch = scratchGroup ?? confinement
+      if (!scratch) return proxyActivities({ ...options, cancellationType, summary })[name]?.(input)
+      // The timeout gives the worker time to restart.
+      const routing = { taskQueue: hostQueue(scratch.host), scheduleToStartTimeout: '90s', summary: name } as const
+      return proxyActivities({ ...options, ...routing, cancellationType })['runOnScratchGroup']?.({ scratch, name, input })
+    },
   })
 }
+
+/** Returns a proxy for the activities that exist only for the scratch group of a rehearsal. */
+export const scratchWorker = (scratch: ScratchGroupRef) =>
+  createProxy<ScratchSteps>({ startToCloseTimeout: '48h', heartbeatTimeout: '10s', retry: CONTROL_RETRY }, scratch)
 
 /** The retry policy of activities on the control queue. */
 export const CONTROL_RETRY = { initialInterval: '500ms', backoffCoefficient: 2, maximumInterval: '20s', maximumAttempts: 6 } as const

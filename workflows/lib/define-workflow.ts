@@ -7,6 +7,7 @@ import { z } from 'zod'
 import { type ParsedInput, type WorkflowInput, WORKFLOWS, type WorkflowType } from '../../src/contract/inputs.ts'
 import type { RunCompletion } from '../../src/contract/updates-and-signals.ts'
 import type { WorkflowResult } from '../../src/contract/results.ts'
+import { isRehearsal } from './activity-options.ts'
 import { workflowFailure, getFailureOutcome } from './failure.ts'
 import { type LockOptions, withLocks } from './with-locks.ts'
 import { Run } from './run-state.ts'
@@ -70,6 +71,8 @@ async function withOutcome(run: Run, body: () => Promise<object>): Promise<objec
 
 /** Runs a child workflow with the id `<parent id>/<name>` and returns its result. Throws if the child fails. */
 export async function runChild<T extends WorkflowType>(type: T, name: string, input: WorkflowInput<T>): Promise<WorkflowResult<T>> {
+  // A child would not inherit the confinement to the scratch group, and could reach production.
+  if (isRehearsal()) throw workflowFailure('CHECK_FAILED', `A rehearsal cannot start the workflow ${type}`)
   const startedBy = getStartedBy()
   const child = await startChild<(input: WorkflowInput<T>) => Promise<WorkflowResult<T>>>(type, {
     workflowId: `${workflowInfo().workflowId}/${name}`,

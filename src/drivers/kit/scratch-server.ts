@@ -60,10 +60,11 @@ export async function ensureServer({ dir, signal }: ServerJob, server: ScratchSe
 }
 
 /** Starts a program in `job.dir` and in its own session, so that it outlives the worker. Its output is appended to the server's log. */
-export async function startDetached({ dir, signal }: ServerJob, program: string, args: readonly string[]): Promise<void> {
+export async function startDetached({ dir, signal }: ServerJob, program: string, args: readonly string[], user?: string): Promise<void> {
   const script = 'log=$1; shift; exec setsid --fork "$0" "$@" >>"$log" 2>&1 </dev/null'
   // The marker identifies the server even if it changes its working directory.
-  await run({ program: 'sh', args: ['-c', script, program, serverLogPath(dir), ...args], cwd: dir, env: markerEnv(dir) }, { signal })
+  const env = markerEnv(dir)
+  await run({ program: 'sh', args: ['-c', script, program, serverLogPath(dir), ...args], cwd: dir, env, user }, { signal })
 }
 
 /** Returns distinct TCP ports that are free now. Another process may take them before the server binds them. */

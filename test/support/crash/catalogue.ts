@@ -55,6 +55,7 @@ export const EXEMPT_WORKFLOWS: Readonly<Record<string, string>> = {
   drill: 'changes data only through its child workflows, or on scratch servers',
   keepInstance: 'replaces one file atomically',
   listInstances: 'changes nothing',
+  rehearseSwitch: 'runs the code of failover and failback, on scratch servers',
   notify: 'changes no data; test/workflows/notify.test.ts stops its worker during a delivery',
   resourceLock: 'runs no activity; every other scenario acquires and releases locks during its crashes',
 }

@@ -1,0 +1,156 @@
+/**
+ * Turns a restored cluster into a scratch failover group: a primary and a streaming standby on loopback addresses.
+ *
+ * The group's definition and the servers' configuration files are written from nothing, and take only the listed values from production.
+ * A setting that is added to failover groups later therefore cannot lead a rehearsal to a production system.
+ */
+import { randomBytes, randomInt } from 'node:crypto'
+import { rename } from 'node:fs/promises'
+import { join } from 'node:path'
+import { failoverGroup } from '../../config/schema/failover-groups.ts'
+import type { FailoverGroupConfig, SiteConfig } from '../../config/schema.ts'
+import { findFreePorts } from '../../drivers/kit/scratch-server.ts'
+import { formatSettings, getRequiredSettings, readControlData } from '../../drivers/postgres-physical/recovery-settings.ts'
+import { queryColumn, withClient } from '../../postgres/client.ts'
+import {
+  giveToPostgres,
+  ISOLATION_SETTINGS,
+  readPreloadLibraries,
+  resolvePostgresUser,
+  stopInstance,
+} from '../../postgres/isolated-instance.ts'
+import { quoteIdentifier, quoteLiteral } from '../../postgres/sql.ts'
+import { resolveRunAsUser } from '../../process/launch.ts'
+import { writeDurably } from '../../repository/stores/durable-files.ts'
+import { toSuperuserConnection } from '../../table-restore/sessions.ts'
+import { raiseEpoch } from '../epoch.ts'
+import { runSupervisorCommand } from '../fence/block-restart.ts'
+import { reclone } from '../rebuild/reclone.ts'
+import { awaitStreaming, createDataDirectory } from '../rebuild/standby.ts'
+import type { Site } from '../site.ts'
+import { startNameServer } from './name-server.ts'
+import { createWritesTable } from './writer.ts'
+
+/** Where and how the servers of a rehearsal run. */
+export interface ScratchLocation {
+  dir: string
+  host: string
+  binDir: string
+  osUser: string | undefined
+  signal: AbortSignal
+}
+
+/** Starts the name server of a rehearsal, and returns the definition of the scratch group. The definition contains generated passwords. */
+export async function defineScratchGroup(production: FailoverGroupConfig, location: ScratchLocation): Promise<FailoverGroupConfig> {
+  const { dir, host, binDir, osUser } = location
+  // A DNS record has no port, so the sites share a port and differ by address.
+  const network = `127.${randomInt(1, 255)}.${randomInt(256)}`
+  const addressOf = (site: string) => `${network}.${site === production.primary ? 1 : 2}`
+  const [port] = await findFreePorts(1, addressOf(production.primary))
+  const sites = Object.keys(production.sites).map((name) => {
+    const dataDir = join(dir, `site-${name}`)
+    return [name, { host, address: addressOf(name), port, dataDir, binDir, osUser, supervisor: buildSupervisor(dataDir, location) }]
+  })
+  const ttl = Math.max(1, ...production.traffic.map(({ ttl }) => ttl))
+  const { user, replicationUser, dbname, slot, canary } = production.database
+  const password = randomBytes(24).toString('hex')
+  return failoverGroup.parse({
+    database: { user, replicationUser, dbname, slot, canary, password, replicationPassword: password, sslmode: 'disable' },
+    primary: production.primary,
+    sites: Object.fromEntries(sites),
+    fence: [production.fence.find(({ type }) => type === 'stop-instance') ?? { type: 'stop-instance' }],
+    traffic: [await startNameServer({ ...location, primaryAddress: addressOf(production.primary), ttl })],
+    checks: production.checks.filter((check) => 'sql' in check),
+    maxLag: production.maxLag,
+    approvals: { count: 0 },
+  })
+}
+
+// `$0` is pg_ctl and `$1` the data directory. The unset variables would override the host in `primary_conninfo`.
+const SUPERVISOR_SCRIPTS = {
+  start: `cd / && unset PGHOSTADDR PGSERVICE
+if [ -e "$1.masked" ]; then echo 'the service is masked' >&2; exit 1; fi
+"$0" status -D "$1" >/dev/null || "$0" start -D "$1" -l "$1.log" -w -t 170 -s || { tail -n 3 "$1.log" >&2; exit 1; }`,
+  stop: 'cd / && ! "$0" status -D "$1" >/dev/null || "$0" stop -D "$1" -m fast -s',
+  mask: 'touch "$1.masked"',
+  unmask: 'rm -f "$1.masked"',
+}
+
+function buildSupervisor(dataDir: string, { binDir, osUser }: ScratchLocation): SiteConfig['supervisor'] {
+  const user = resolveRunAsUser(resolvePostgresUser(osUser))
+  const asUser = user ? ['setpriv', `--reuid=${user.uid}`, `--regid=${user.gid}`, '--init-groups'] : []
+  const build = (verb: keyof typeof SUPERVISOR_SCRIPTS) => [
+    ...asUser,
+    'sh',
+    '-c',
+    SUPERVISOR_SCRIPTS[verb],
+    join(binDir, 'pg_ctl'),
+    dataDir,
+  ]
+  return { start: build('start'), stop: build('stop'), mask: build('mask'), unmask: build('unmask') }
+}
+
+interface ScratchPair {
+  primary: Site
+  standby: Site
+  /** The running isolated instance that becomes the primary. */
+  restored: { dataDir: string; connection: string }
+  /** The server settings that are copied from the production primary. */
+  settings: Record<string, string>
+}
+
+const FIRST_EPOCH = 1
+
+/** Restarts a restored instance as the scratch primary, clones the standby from it, and waits until the standby streams. */
+export async function startScratchPair({ primary, standby, restored, settings }: ScratchPair): Promise<void> {
+  await prepareDatabase(primary, restored.connection)
+  await stopInstance(restored)
+  await rename(restored.dataDir, primary.dataDir)
+  await replaceConfigFiles(primary, settings)
+  await raiseEpoch(primary, FIRST_EPOCH)
+  await runSupervisorCommand(primary, FIRST_EPOCH, 'start')
+  await createDataDirectory(standby)
+  await reclone({ site: standby, primary, epoch: FIRST_EPOCH })
+  await awaitStreaming(primary, standby, { timeoutMs: 120_000, epoch: FIRST_EPOCH })
+}
+
+/** Gives the group's own roles the generated password, so that the rehearsal also tests their privileges. */
+async function prepareDatabase({ database, signal }: Site, connection: string): Promise<void> {
+  await withClient(await toSuperuserConnection(connection), { database: database.dbname, signal }, async (client) => {
+    await client.query("set default_transaction_read_only = off; set password_encryption = 'scram-sha-256'")
+    // An event trigger would run production code, which may call other systems, when a table is created.
+    for (const trigger of await queryColumn(client, 'select evtname::text from pg_event_trigger'))
+      await client.query(`alter event trigger ${quoteIdentifier(trigger)} disable`)
+    for (const role of [database.user, database.replicationUser])
+      await client.query(`alter role ${quoteIdentifier(role)} password ${quoteLiteral(database.password ?? '')}`)
+    await createWritesTable(client, database.user)
+  })
+}
+
+async function replaceConfigFiles({ dataDir, binDir, osUser, address, port, database }: Site, inherited: Record<string, string>) {
+  const settings = {
+    ...getRequiredSettings(await readControlData(dataDir, binDir, osUser)),
+    ...inherited,
+    ...ISOLATION_SETTINGS,
+    shared_preload_libraries: await readPreloadLibraries(dataDir),
+    listen_addresses: address,
+    port: String(port),
+    unix_socket_directories: '',
+    autovacuum: 'off',
+    // Without an archive, pg_rewind and the export of lost writes read all their WAL from pg_wal.
+    wal_keep_size: '256MB',
+  }
+  const roles = [database.user, database.replicationUser].map(quoteIdentifier).join()
+  const files = {
+    'postgresql.conf': formatSettings(settings),
+    'postgresql.auto.conf': '',
+    'pg_hba.conf': ['all', 'replication'].map((databases) => `host ${databases} ${roles} 127.0.0.0/8 scram-sha-256\n`).join(''),
+    'pg_ident.conf': '',
+  }
+  for (const [name, text] of Object.entries(files)) {
+    const path = join(dataDir, name)
+    // Replaces the file instead of writing to it, because a restored symbolic link could point to a file of the production server.
+    await writeDurably(path, text)
+    await giveToPostgres(path, osUser)
+  }
+}

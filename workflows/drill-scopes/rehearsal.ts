@@ -1,0 +1,175 @@
+/** The drill scope `rehearsal`: clones a failover group from its backup, and runs the real failover and failback on the clone. */
+import { CancellationScope, executeChild, workflowInfo } from '@temporalio/workflow'
+import type { RehearsalActivities } from '../../activities/rehearsal/clone-group.ts'
+import type { ScratchGroupRef, SwitchObservation } from '../../activities/rehearsal/scratch-steps.ts'
+import type { CheckOutcome, DrillFindings } from '../../src/contract/drills.ts'
+import type { FailbackReport, FailoverReport, SwitchReport } from '../../src/contract/failover.ts'
+import { plural } from '../../src/core/format.ts'
+import { measureRecovery, type RecoveryMeasurement } from '../../src/core/measurement.ts'
+import { cleanupWorker, control, dataWorker, scratchWorker } from '../lib/activity-options.ts'
+import { explainMissingWorker, rootFailure } from '../lib/failure.ts'
+import type { Run } from '../lib/run-state.ts'
+import type { RehearsedSwitch } from '../rehearse-switch.ts'
+
+type RehearsalPlan = Awaited<ReturnType<RehearsalActivities['planRehearsal']>>
+
+interface Rehearsal {
+  run: Run
+  plan: RehearsalPlan
+  request: { requestedBy: string; reason: string }
+  /** The findings so far. They are reported even if a later step fails. */
+  findings: DrillFindings
+}
+
+/**
+ * Rehearses the crash of the primary, the failover and the failback under a writer, on scratch servers. Always removes these servers.
+ *
+ * @throws NOT_FOUND, SPACE_SHORT, TOOL_MISSING or the errors of `planRehearsal`, before anything is created.
+ */
+export async function runRehearsalDrill(
+  run: Run,
+  drill: { group: string; host?: string; scenario?: string },
+  request: { requestedBy: string; reason: string },
+): Promise<DrillFindings> {
+  const { group, scenario } = drill
+  run.phase('check')
+  const plan = await control.planRehearsal({ group, scenario, host: drill.host }, group)
+  const { source, host, settings, skipped } = plan
+  const { id, repository } = await control.resolvePoint({ source, recoveryPoint: 'latest', readable: true })
+  const point = { source, id, repository }
+  const worker = dataWorker(host, 'verify')
+  await worker.checkRehearsalHost(point, host).catch((error: unknown) => {
+    throw explainMissingWorker(error, group, host)
+  })
+
+  const kind = plan.isSynchronous ? 'synchronous' : 'asynchronous'
+  const subject = `a clone of ${group} (${kind}, from the backup ${id})`
+  const summary = `Rehearsed a crash of the primary, the failover and the failback on ${subject}.`
+  const findings: DrillFindings = { summary, recoveries: [], checks: [], skipped, host }
+  const requested = { host, source, instance: `rehearsal-${workflowInfo().runId.slice(-12)}` }
+  try {
+    run.phase('restore')
+    const clone = () => worker.cloneGroup({ ...point, group, settings, instance: requested.instance }, id)
+    const { instance } = await run.step('clone the group', clone, { detail: id, describe: () => `from ${id}, on ${host}` })
+    await switchUnderWriter({ run, plan, request, findings }, { ...requested, instance })
+  } catch (error) {
+    const step = run.view.steps.findLast(({ status }) => status !== 'done')?.name ?? 'unknown'
+    findings.summary = `The rehearsal on ${subject} ended early, at the step "${step}".`
+    if (!run.isCancelled)
+      findings.checks.push({ name: `${step} completes`, ok: false, expected: 'no error', found: rootFailure(error).message })
+  }
+  return { ...findings, cleanup: await CancellationScope.nonCancellable(() => removeScratchGroup(run, requested)) }
+}
+
+async function switchUnderWriter(rehearsal: Rehearsal, scratch: ScratchGroupRef): Promise<void> {
+  const writerScope = new CancellationScope()
+  const write = () => scratchWorker(scratch).write({ group: scratch.instance, site: rehearsal.plan.primary })
+  // A writer that has failed is noticed by the steps that wait for its writes.
+  const writing = writerScope.run(write).catch(() => {})
+  try {
+    await failBack(rehearsal, scratch, await crashAndFailOver(rehearsal, scratch))
+  } finally {
+    writerScope.cancel()
+    await writing
+  }
+}
+
+async function crashAndFailOver(rehearsal: Rehearsal, scratch: ScratchGroupRef): Promise<SwitchObservation> {
+  const { run, plan, request, findings } = rehearsal
+  const { primary, standby, isSynchronous } = plan
+  const group = scratch.instance
+  run.phase('recover')
+  const { at } = await run.step(`crash ${primary}`, () => scratchWorker(scratch).crash({ group, site: primary }))
+  // A synchronous pair must show that nothing is lost, without anybody accepting a loss.
+  const failover = { ...request, group, mode: 'unplanned', failedAt: new Date(at).toISOString(), acceptLoss: !isSynchronous } as const
+  const report = await run.step('failover', () => runSwitch<FailoverReport>(scratch, { failover }), { describe: describePhases })
+  const seen = await run.step('check the failover', () => scratchWorker(scratch).observeSwitch({ group, site: standby, since: 0 }))
+  recordSwitch(rehearsal, 'failover', report, seen)
+  if (isSynchronous) findings.checks.push(checkNoLoss('failover', seen))
+  return seen
+}
+
+async function failBack(rehearsal: Rehearsal, scratch: ScratchGroupRef, afterCrash: SwitchObservation): Promise<void> {
+  const { run, plan, request, findings } = rehearsal
+  const group = scratch.instance
+  const report = await run.step('failback', () => runSwitch<FailbackReport>(scratch, { failback: { ...request, group } }), {
+    describe: (result) => `${result.method} of ${plan.primary}, then ${describePhases(result.switch)}`,
+  })
+  const observe = () => scratchWorker(scratch).observeSwitch({ group, site: plan.primary, since: afterCrash.resumedAt })
+  const seen = await run.step('check the failback', observe)
+  const exported = report.lostWrites.tables.find(({ name }) => name.endsWith('.holdfast_rehearsal.writes'))?.rows ?? 0
+  findings.checks.push({
+    name: 'failback: the writes that the crash lost are exported',
+    ok: report.lostWrites.known && exported >= afterCrash.lostRows,
+    expected: `at least the ${afterCrash.lostRows} missing of ${afterCrash.acknowledged} acknowledged writes`,
+    found: `${plural(exported, 'row')} exported`,
+  })
+  recordSwitch(rehearsal, 'failback', report.switch, seen)
+  findings.checks.push(checkNoLoss('failback', seen), {
+    name: `failback: ${plan.standby} streams again`,
+    ok: seen.isStreaming,
+    expected: 'streaming',
+    found: seen.isStreaming ? 'streaming' : 'not streaming',
+  })
+}
+
+function runSwitch<Report>(scratch: ScratchGroupRef, rehearsed: RehearsedSwitch): Promise<Report> {
+  const workflowId = `${workflowInfo().workflowId}/scratch-${'failover' in rehearsed ? 'failover' : 'failback'}`
+  return executeChild('rehearseSwitch', { workflowId, args: [{ scratch, ...rehearsed }] })
+}
+
+const describePhases = ({ phases: { fence, drain, promote, traffic } }: SwitchReport): string =>
+  Object.entries({ fence, drain, promote, DNS: traffic })
+    .map(([phase, seconds]) => `${phase} ${seconds.toFixed(1)} s`)
+    .join(', ')
+
+/** Adds the measurement and the checks that apply to both switches. */
+function recordSwitch({ plan, findings }: Rehearsal, name: string, report: SwitchReport, seen: SwitchObservation): void {
+  const { from, to, firstWrite } = report
+  const checks: CheckOutcome[] = [
+    {
+      name: `${from} refuses writes`,
+      ok: seen.oldPrimaryRefusal !== undefined,
+      expected: 'refused',
+      found: seen.oldPrimaryRefusal ? `refused: ${seen.oldPrimaryRefusal}` : 'a write was accepted',
+    },
+    { name: 'the DNS record points to the new primary', ok: seen.recordTarget === to, expected: to, found: seen.recordTarget },
+    ...firstWrite.checks.map(({ name, ok, detail }) => ({ name, ok, expected: 'true', found: detail })),
+  ]
+  findings.checks.push(...checks.map((check) => ({ ...check, name: `${name}: ${check.name}` })))
+  findings.recoveries.push({ name: `${name} from ${from} to ${to}`, measurement: measureAtClient(plan, seen) })
+}
+
+const checkNoLoss = (name: string, { acknowledged, lostRows }: SwitchObservation): CheckOutcome => ({
+  name: `${name}: no acknowledged write is lost`,
+  ok: lostRows === 0,
+  expected: plural(acknowledged, 'row'),
+  found: plural(acknowledged - lostRows, 'row'),
+})
+
+function measureAtClient({ objectives }: RehearsalPlan, seen: SwitchObservation): RecoveryMeasurement {
+  const { outageSeconds, acknowledged, lostRows, lostSeconds } = seen
+  const timeBasis = "from the client's last write on the old primary to its first write on the new primary, including its DNS cache"
+  const lossBasis = `${plural(acknowledged, 'acknowledged write')} of the client, compared with the rows on the new primary`
+  return measureRecovery(
+    objectives,
+    { seconds: outageSeconds, waitingSeconds: 0, basis: timeBasis },
+    { seconds: lostSeconds, rows: lostRows, basis: lossBasis },
+  )
+}
+
+/** Removes the scratch group, and then checks that it is gone. */
+async function removeScratchGroup(run: Run, { host, source, instance }: ScratchGroupRef): Promise<NonNullable<DrillFindings['cleanup']>> {
+  const worker = cleanupWorker(host, { scheduleToStartTimeout: '90s' })
+  const remove = async () => {
+    await worker.discardInstance({ source, instance }, instance)
+    return worker.findInstance({ source, instance }, instance)
+  }
+  const problem = await run.step('remove the clone', remove).then(
+    ({ found }) => (found ? 'its folder still exists' : undefined),
+    (error: unknown) => rootFailure(error).reason,
+  )
+  if (problem === undefined) return { ok: true, detail: `The servers and files of ${instance} were removed from ${host}.` }
+  const next = `The worker on ${host} removes it when it expires. To remove it now: holdfast instance discard ${source} ${instance} --host ${host}`
+  return { ok: false, detail: `Cannot remove ${instance}: ${problem}. ${next}` }
+}
