@@ -11,7 +11,7 @@ export const evaluateReadiness = defineWorkflow('evaluateReadiness', {
   isAudited: false,
   async execute({ group }, run) {
     const { sites } = await control.describeGroup({ group })
-    const plan = await probeAndPlan(group, sites, 'planned')
+    const plan = await probeAndPlan(group, sites, 'planned', { isReadinessCheck: true })
     const ready = plan.checks.every((check) => check.ok)
     run.degradeIf(!ready)
     return { ...plan, ready }

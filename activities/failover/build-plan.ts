@@ -11,6 +11,8 @@ import { checkMissingSlots, decideFailover, type FailoverDecision } from '../../
 import { isListening } from '../../src/failover/fence/connection-probes.ts'
 import { checkReplicationClients } from '../../src/failover/fence/replication-clients.ts'
 import { createDnsProvider } from '../../src/failover/dns/provider.ts'
+import { describeSteps, planSteps } from '../../src/failover/steps/registry.ts'
+import { checkClientConnection } from '../../src/failover/checks/client-connection.ts'
 import { createWalCommands, getFailoverGroup, resolveSite } from './resolve-site.ts'
 
 /** The state of each site, by site name. */
@@ -46,6 +48,8 @@ export async function buildPlan(config: Config, { group: name, mode, facts }: Pl
   // A rebuild does not change DNS. A failed DNS check must not cause a healthy standby to be rebuilt.
   const records = mode === 'rebuild' ? [] : await Promise.all(group.traffic.map((traffic) => inspectTraffic(traffic, signal)))
   checks.push(...records.flatMap((record) => record.checks))
+  if (mode === 'planned' && group.clientConnection) checks.push(await checkClientConnection(group.clientConnection, signal))
+  const steps = isSwitch ? planSteps({ config, group, from, to, mode }) : []
 
   const { maxLag, approvals } = group
   const plan: Omit<FailoverPlan, 'hash'> = {
@@ -62,11 +66,14 @@ export async function buildPlan(config: Config, { group: name, mode, facts }: Pl
     traffic: records.map(({ state }) => state),
     ...(/[smhd]$/.test(maxLag) ? { maxLagSeconds: parseDurationSeconds(maxLag) } : { maxLagBytes: parseSizeBytes(maxLag) }),
     checks,
+    ...(steps.length > 0 && { steps }),
     text: [
+      ...describeSteps(steps, 'before', mode),
       `fence ${from}`,
       `archive the remaining WAL of ${from}`,
       `promote ${to}`,
       ...group.traffic.map(({ record }) => `${record} to ${to}`),
+      ...describeSteps(steps, 'after', mode),
       lag.text,
       ...listFindings(checks),
     ],

@@ -1,9 +1,10 @@
 /** Failover activities that need only network access: DNS updates, test writes, fence commands and liveness probes. */
 import type { CommandFenceConfig } from '../../src/config/schema.ts'
+import { resolveSecret } from '../../src/config/secrets.ts'
 import type { FenceSummary, FirstWriteSummary, TrafficSummary } from '../../src/contract/failover.ts'
 import { errors, type HoldfastError } from '../../src/core/errors.ts'
 import { runServiceChecks } from '../../src/failover/checks/service-checks.ts'
-import { writeCanaryAsClient } from '../../src/failover/checks/canary.ts'
+import { writeCanaryAsClient, writeCanaryThrough } from '../../src/failover/checks/canary.ts'
 import type { DnsRecordState } from '../../src/failover/dns/records.ts'
 import { type Site, siteConnectionString } from '../../src/failover/site.ts'
 import { findSignsOfLife, isListening } from '../../src/failover/fence/connection-probes.ts'
@@ -11,6 +12,7 @@ import { fenceByCommand, releaseCommandFence } from '../../src/failover/fence/co
 import { createDnsProvider } from '../../src/failover/dns/provider.ts'
 import { withContext } from '../runtime/heartbeat-context.ts'
 import { buildPlan, type PlanRequest } from './build-plan.ts'
+import { createPlanStepActivities } from './plan-steps.ts'
 import type { Services } from '../runtime/services.ts'
 import { createSiteActivities, getFailoverGroup, resolveSite, type SiteJob, type SiteRef } from './resolve-site.ts'
 import { resolveObjectives } from '../../src/config/objectives.ts'
@@ -23,6 +25,7 @@ export function createFailoverActivities(services: Services) {
   const { config } = services
   return {
     ...createSiteActivities(services, { firstWrite, signsOfLife }),
+    ...createPlanStepActivities(services),
 
     planSwitch: withContext((request: PlanRequest, { signal }) => buildPlan(config, request, signal)),
 
@@ -88,13 +91,20 @@ export function createFailoverActivities(services: Services) {
   }
 }
 
+/** The longest wait for DNS caches before the write through `clientConnection`. It must fit into the timeout of the activity. */
+const MAX_CLIENT_WAIT_SECONDS = 80
+
 /**
- * Commits a test write on the new primary and runs the group's checks.
+ * Commits a test write on the new primary, and another through `clientConnection` if that is set. Then runs the group's checks.
  *
  * @throws CHECK_FAILED if a check fails.
  */
 async function firstWrite({ group, site, signal }: SiteJob, input: SiteRef & { epoch: number }): Promise<FirstWriteSummary> {
-  const { at } = await writeCanaryAsClient(site, { epoch: input.epoch, note: 'first successful write' })
+  let { at } = await writeCanaryAsClient(site, { epoch: input.epoch, note: 'first successful write' })
+  if (group.clientConnection) {
+    const timeoutMs = Math.min(MAX_CLIENT_WAIT_SECONDS, 20 + Math.max(0, ...group.traffic.map(({ ttl }) => ttl))) * 1000
+    at = (await writeCanaryThrough(await resolveSecret(group.clientConnection), site, input.epoch, { timeoutMs, signal })).at
+  }
   const checks = await runServiceChecks(group.checks, { connection: siteConnectionString(site) }, signal)
   const failures = checks.filter(({ ok }) => !ok).map(({ name, detail }) => `${name}: ${detail}`)
   if (failures.length > 0) throw errors.checkFailed(failures.join('; '), { object: input.group })

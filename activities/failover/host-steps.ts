@@ -21,6 +21,7 @@ import { revokePromotion, unfenceSite } from '../../src/failover/promote/abort.t
 import { inspectSite, querySite, siteConnectionString } from '../../src/failover/site.ts'
 import { isAccessiblePath } from '../../src/repository/stores/missing-files.ts'
 import { requireSiteDown, signsOfLife } from './dns-and-probes.ts'
+import { createPlanStepActivities } from './plan-steps.ts'
 import { createRebuildActivities } from './rebuild-standby.ts'
 import type { Services } from '../runtime/services.ts'
 import { createSiteActivities, createWalCommands, getOtherSiteName, getStopTimeoutMs, type SiteJob } from './resolve-site.ts'
@@ -147,6 +148,7 @@ const HOST_STEPS = {
 export const createHostActivities = (services: Services) => ({
   ...createSiteActivities(services, HOST_STEPS),
   ...createRebuildActivities(services),
+  ...createPlanStepActivities(services),
 })
 
 /** The failover activities that run on a site's host. */

@@ -11,6 +11,7 @@ import { RECORD, STANZA, ZONE } from './names.ts'
 export interface AdjustableConfig {
   repositories: Record<string, object>
   sources: Record<string, object>
+  failoverGroups: Record<string, object>
 }
 
 export interface QuickstartConfigInputs {

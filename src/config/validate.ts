@@ -41,6 +41,7 @@ export function validateSemantics(config: unknown, report: Report): void {
     for (const [index, fence] of asList(group.fence).entries())
       checkReference(['failoverGroups', key, 'fence', index, 'site'], asFields(fence).site, 'site', group.sites, report)
     checkReference(['failoverGroups', key, 'source'], group.source, 'source', sources, report)
+    checkPlanSteps(group, sections, prefixPaths(report, 'failoverGroups', key, 'steps'))
   }
   const { channels, severities } = asFields(notifications)
   for (const [severity, rule] of asEntries(severities))
@@ -105,6 +106,23 @@ function checkSet(path: ConfigPath, set: Fields, sources: unknown, report: Repor
     report([...path, 'sources'], messageOf(error))
   }
   checkSchedule([...path, 'schedule'], set.schedule, report)
+}
+
+/** Reports duplicate names, unknown references and misplaced PgBouncer steps among the steps of a failover group. */
+function checkPlanSteps(group: Fields, { applications }: Fields, report: Report): void {
+  const names = new Set<unknown>()
+  const check = (step: Fields, path: ConfigPath): void => {
+    for (const [index, inner] of asList(step.steps).entries()) check(asFields(inner), [...path, 'steps', index])
+    if (step.name !== undefined && names.has(step.name)) report([...path, 'name'], `another step is named "${step.name}"; rename one`)
+    names.add(step.name)
+    checkReference([...path, 'to'], step.to, 'site', group.sites, report)
+    checkReference([...path, 'application'], step.application, 'application', applications, report)
+    if (step.type !== 'pgbouncer') return
+    if (path[0] === 'after') report(path, 'move this step to "before": it resumes PgBouncer after the switch by itself')
+    if (!group.clientConnection) report(path, 'set clientConnection of the group: this step tests PgBouncer with its user and password')
+  }
+  for (const phase of ['before', 'after'])
+    for (const [index, step] of asList(asFields(group.steps)[phase]).entries()) check(asFields(step), [phase, index])
 }
 
 function checkSchedule(path: ConfigPath, schedule: unknown, report: Report): void {

@@ -49,6 +49,26 @@ export interface FailoverPlan {
   approvals: { count: number; withinMs: number }
   /** The DNS records as they were when the plan was made. The DNS update expects to find these values, and a rollback restores them. */
   traffic: unknown[]
+  /** The user's own steps for this direction, of both modes, in order. Absent if there are none. */
+  steps?: PlanStep[]
+}
+
+/** One of the user's own steps. Steps with the same `phase` and `stage` run in parallel. */
+export interface PlanStep {
+  name: string
+  phase: 'before' | 'after'
+  stage: number
+  /** If set, the step runs only in this mode. */
+  mode?: 'planned' | 'unplanned'
+  /** The step's line in the plan. */
+  text: string
+  /** The host whose worker runs the step. By default, a control worker runs it. */
+  host?: string
+  timeoutSeconds: number
+  /** True if the undo needs the state from before the step. */
+  hasState: boolean
+  /** Set if the step holds clients until the switch has finished: the longest time to hold them. */
+  maxPauseSeconds?: number
 }
 
 /** The result of fencing the old primary, so that it accepts no more writes. */

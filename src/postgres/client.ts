@@ -24,6 +24,8 @@ export interface ConnectOptions {
   /** Overrides the database of the connection string. */
   database?: string
   applicationName?: string
+  /** If true, the session may go through a pooler. It has none of the fixed settings, so its SQL must qualify every name. */
+  isPooled?: boolean
   timeoutMs?: number
   /** Signal that closes the session's socket when aborted, even during a query. */
   signal?: AbortSignal
@@ -57,7 +59,7 @@ export async function connect(connection: string, options: ConnectOptions = {}):
     try {
       options.signal?.throwIfAborted()
       await authenticate(client, params)
-      if (await beginSession(client, config.connectionTimeoutMillis)) return client
+      if (options.isPooled || (await beginSession(client, config.connectionTimeoutMillis))) return client
       throw new Error('the session options did not reach the server')
     } catch (error) {
       // Destroy the socket. `end()` would wait for the server, which may be unresponsive.
@@ -143,7 +145,7 @@ async function buildClientConfig(params: ConnectionParams, options: ConnectOptio
     user: params['user'],
     password,
     database: params['dbname'],
-    options: startupOptions(params),
+    options: options.isPooled ? undefined : startupOptions(params),
   } satisfies pg.ClientConfig
 }
 

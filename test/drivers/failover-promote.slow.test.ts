@@ -96,7 +96,15 @@ async function startSuspendedWorker(epoch: number) {
 
 async function planFor(mode: FailoverMode) {
   const sites = { east: pair.primary.config, west: pair.standby.config }
-  const group = { database: pair.database, sites, primary: 'east', traffic: [], maxLag: '16MB', approvals: { count: 0, within: '1m' } }
+  const group = {
+    database: pair.database,
+    sites,
+    primary: 'east',
+    traffic: [],
+    steps: { before: [], after: [] },
+    maxLag: '16MB',
+    approvals: { count: 0, within: '1m' },
+  }
   const config = { sources: {}, failoverGroups: { shop: group } } as unknown as Config
   const { planSwitch } = createFailoverActivities({ config } as Parameters<typeof createFailoverActivities>[0])
   const look = async (site: Site): Promise<SiteFacts> => ({

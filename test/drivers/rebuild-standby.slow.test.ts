@@ -55,6 +55,7 @@ function activities(): Fakes {
     source: 'orders',
     fence: [{ type: 'stop-instance', timeout: '60s' }],
     traffic: [],
+    steps: { before: [], after: [] },
     checks: [],
     maxLag: '16MB',
     approvals: { count: 0, within: '1m' },

@@ -7,6 +7,7 @@ import { control, siteWorker } from '../lib/activity-options.ts'
 import { tolerate, workflowFailure } from '../lib/failure.ts'
 import type { Run } from '../lib/run-state.ts'
 import type { OperatorControl } from './operator-actions.ts'
+import { addStepChecks } from './plan-steps.ts'
 
 /** Activity options for probing a site. A failed probe is retried once, because a crashed worker may already have been replaced. */
 const PROBE_OPTIONS = {
@@ -66,9 +67,15 @@ const areAllReachable = (all: SiteFacts[]): boolean => all.every(({ reachable })
 const hasReachableStandby = (all: SiteFacts[]): boolean => all.some(({ reachable, role }) => reachable && role === 'standby')
 
 /** Probes both sites of a failover group, and returns the plan for the operation that `mode` selects. */
-export async function probeAndPlan(group: string, sites: SiteHosts, mode: FailoverMode): Promise<FailoverPlan> {
+export async function probeAndPlan(
+  group: string,
+  sites: SiteHosts,
+  mode: FailoverMode,
+  { isReadinessCheck = false } = {},
+): Promise<FailoverPlan> {
   const facts = await probeAllSites(group, sites, mode === 'unplanned' ? hasReachableStandby : areAllReachable)
-  return control.planSwitch({ group, mode, facts }, `${group} ${mode}`)
+  const plan = await control.planSwitch({ group, mode, facts }, `${group} ${mode}`)
+  return mode === 'planned' || mode === 'unplanned' ? addStepChecks(plan, mode, isReadinessCheck) : plan
 }
 
 /**

@@ -8,6 +8,7 @@ import { unlessEmpty } from '../lib/run-state.ts'
 import { archiveInheritedWal, archiveRemainingWal, awaitStreamedWal, describeDataLoss, drainWal } from './drain-and-data-loss.ts'
 import { fenceOldPrimarySite, getPromotionRetryOptions, rollBackFence } from './fence-or-attest.ts'
 import { measureSwitchLoss, type PhaseTimer } from './measure-switch.ts'
+import { PlanSteps } from './plan-steps.ts'
 import type { GroupJob, SwitchJob } from './step-runner.ts'
 
 /**
@@ -23,6 +24,8 @@ export async function switchOver(job: SwitchJob, clock: PhaseTimer): Promise<Swi
   }
 
   run.phase('fence')
+  const ownSteps = new PlanSteps(job)
+  await ownSteps.run('before')
   run.onRollback('unfence', () => rollBackFence(plan), 'FENCE_UNVERIFIED')
   const fence = await fenceOldPrimarySite(job)
   clock.mark('fence')
@@ -35,7 +38,7 @@ export async function switchOver(job: SwitchJob, clock: PhaseTimer): Promise<Swi
   await operator.gate()
   run.passPointOfNoReturn()
   // A cancellation from here on would leave the old primary fenced and no site promoted.
-  return CancellationScope.nonCancellable(() => completeSwitchOver(job, clock, fence, streamed))
+  return CancellationScope.nonCancellable(() => completeSwitchOver({ ...job, ownSteps }, clock, fence, streamed))
 }
 
 /** Prepares the primary for a quick shutdown, to shorten a planned switchover. A failure is ignored, because it only costs time. */
@@ -48,7 +51,12 @@ async function prepareStop({ run, plan: { group, from: site, fromHost } }: Switc
     .catch(tolerate(() => undefined))
 }
 
-async function completeSwitchOver(job: SwitchJob, clock: PhaseTimer, fence: FenceSummary, streamed?: DrainSummary): Promise<SwitchReport> {
+async function completeSwitchOver(
+  job: SwitchJob & { ownSteps: PlanSteps },
+  clock: PhaseTimer,
+  fence: FenceSummary,
+  streamed?: DrainSummary,
+): Promise<SwitchReport> {
   const { run, steps, plan, mode } = job
   const { group, from, to, toHost, epoch } = plan
   const drained = streamed ?? (await drainWal(job, fence))
@@ -65,12 +73,14 @@ async function completeSwitchOver(job: SwitchJob, clock: PhaseTimer, fence: Fenc
   clock.mark('promote')
 
   run.phase('traffic')
-  await steps.skippable(
+  const traffic = await steps.skippable(
     'updateDns',
     'clients are not sent to the new primary',
     () => control.updateDns({ group, to, previous: plan.traffic }, `to ${to}`),
     ({ changed, confirmedBy }) => (changed ? `confirmed by ${confirmedBy.join(', ')}` : 'already up to date'),
   )
+  await job.ownSteps.releaseClients(traffic?.dnsCacheExpiresAt)
+  await job.ownSteps.run('after')
   clock.mark('traffic')
 
   run.phase('first successful write')

@@ -1,5 +1,6 @@
 /** Schema of `failoverGroups`: the two sites, how the old primary is fenced, and how clients are redirected. */
 import { z } from 'zod'
+import { planStepsSchema } from './plan-steps.ts'
 import { awsKey, binDir, command, duration, name, osUser, secret, taskHost } from './values.ts'
 
 const site = z.strictObject({
@@ -105,6 +106,10 @@ export const failoverGroup = z.strictObject({
   sites: z.record(name, site).refine((sites) => Object.keys(sites).length === 2, 'a failover group must have two sites'),
   fence: z.array(fence).min(1).describe('how to fence the old primary: stop-instance if its host is reachable, command otherwise'),
   traffic: z.array(trafficSchema).default([]),
+  clientConnection: secret
+    .optional()
+    .describe('libpq connection string that reaches the primary as clients do, such as through a pooler; the final test write uses it'),
+  steps: planStepsSchema.prefault({}),
   checks: z.array(check).default([]),
   objectives: z
     .strictObject({

@@ -4,8 +4,9 @@
  */
 import { setTimeout as delay } from 'node:timers/promises'
 import { errors, type HoldfastError } from '../../core/errors.ts'
-import { type Client, queryRows, queryValue } from '../../postgres/client.ts'
+import { type Client, queryRows, queryValue, withClient } from '../../postgres/client.ts'
 import { type Site, siteConnectionString, withSite } from '../site.ts'
+import { awaitPrimary, withClientSession } from './client-connection.ts'
 
 interface CanaryValues {
   epoch: number
@@ -50,6 +51,28 @@ export async function writeCanaryAsClient(site: Site, values: CanaryValues, time
 }
 
 /**
+ * Commits one test row through the connection that clients use, and confirms that the row is on `site`. Grants the role of that connection
+ * access to the table.
+ *
+ * @throws CHECK_FAILED if the connection does not lead to `site` within `timeoutMs`.
+ */
+export async function writeCanaryThrough(connection: string, site: Site, epoch: number, wait: { timeoutMs: number; signal: AbortSignal }) {
+  const { role, dbname } = await awaitPrimary(connection, wait)
+  return withClient(siteConnectionString(site, { dbname }), {}, async (direct) => {
+    await ensureCanaryTable(direct)
+    const grantee = direct.escapeIdentifier(role)
+    await direct.query(`grant usage on schema holdfast to ${grantee}; grant select, insert on holdfast.canary to ${grantee}`)
+    const note = `client write ${crypto.randomUUID()}`
+    const row = await withClientSession(connection, wait.signal, (client) => insert(client, { epoch, note }))
+    if ((await queryRows(direct, 'select from holdfast.canary where note = $1', note)).length > 0) return row
+    throw errors.checkFailed(`A write through clientConnection was committed on a server other than ${site.name}`, {
+      object: site.name,
+      next: 'find out where clientConnection leads, and stop that server if it is the old primary',
+    })
+  })
+}
+
+/**
  * Creates the table `holdfast.canary` if it is missing. Sets `synchronous_commit = local`, because a standby may not exist after a
  * failover.
  */
@@ -88,7 +111,7 @@ async function hasSafeCanaryTable(client: Client): Promise<boolean> {
 
 async function insert(client: Client, { epoch, note }: CanaryValues): Promise<CanaryRow> {
   // Lock the table before inspecting it, so that no trigger can be added between the check and the insert.
-  await client.query('begin; lock table holdfast.canary in row exclusive mode')
+  await client.query('begin; set local search_path = pg_catalog, pg_temp; lock table holdfast.canary in row exclusive mode')
   await hasSafeCanaryTable(client)
   const at = await queryValue<Date>(client, 'insert into holdfast.canary values (clock_timestamp(), $1, $2) returning at', epoch, note)
   await client.query('commit')

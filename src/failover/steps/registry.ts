@@ -1,0 +1,43 @@
+/** Lists the step types, and selects the steps of a switch from the configuration. */
+import type { FailoverGroupConfig, StepConfig } from '../../config/schema.ts'
+import type { PlanStep } from '../../contract/failover.ts'
+import { parseDurationSeconds } from '../../core/format.ts'
+import { pgbouncerStep } from './pgbouncer.ts'
+import type { StepType, SwitchContext } from './step-type.ts'
+
+const STEP_TYPES: { [Type in StepConfig['type']]: StepType<Extract<StepConfig, { type: Type }>> } = {
+  pgbouncer: pgbouncerStep,
+}
+
+/** Returns the implementation of a step. */
+export const getStepType = (step: StepConfig) => STEP_TYPES[step.type] as StepType<StepConfig>
+
+/** Returns all steps of a group in their order. Steps with the same `phase` and `stage` run in parallel. */
+export function listSteps({ steps }: FailoverGroupConfig): (Pick<PlanStep, 'phase' | 'stage'> & { step: StepConfig })[] {
+  return (['before', 'after'] as const).flatMap((phase) =>
+    steps[phase].flatMap((entry, stage) => (entry.type === 'parallel' ? entry.steps : [entry]).map((step) => ({ phase, stage, step }))),
+  )
+}
+
+/** Returns the steps for the direction of a switch, of both modes, in the form that the workflow needs. */
+export function planSteps(context: SwitchContext): PlanStep[] {
+  const applicable = listSteps(context.group).filter(({ step }) => (step.to ?? context.to) === context.to)
+  return applicable.map(({ phase, stage, step }) => ({
+    name: step.name,
+    phase,
+    stage,
+    mode: step.mode,
+    text: getStepType(step).describe(step, context),
+    host: step.host,
+    timeoutSeconds: parseDurationSeconds(step.timeout),
+    hasState: getStepType(step).inspect !== undefined,
+    maxPauseSeconds: step.type === 'pgbouncer' ? parseDurationSeconds(step.maxPause) : undefined,
+  }))
+}
+
+/** Returns the lines of a plan for the steps of one phase: one line per stage. */
+export function describeSteps(steps: PlanStep[], phase: PlanStep['phase'], mode: string): string[] {
+  const selected = steps.filter((step) => step.phase === phase && (step.mode ?? mode) === mode)
+  const stages = [...Map.groupBy(selected, ({ stage }) => stage).values()]
+  return stages.map((stage) => stage.map(({ name, text }) => `${name}: ${text}`).join('; at the same time, '))
+}
