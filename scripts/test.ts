@@ -16,6 +16,7 @@ import { runMarkerEnv, stopLeftovers } from './testing/leftovers.ts'
 import { type TestCounts, readTestCounts } from './testing/report.ts'
 import { ensureForFastTests, ensureForSlowTests } from './toolbox/ensure.ts'
 import { ensureMoto } from './toolbox/moto.ts'
+import { ensurePatroni } from './toolbox/patroni.ts'
 import { TEMPLATES_VARIABLE } from './toolbox/postgres-template.ts'
 
 const ROOT = join(import.meta.dirname, '..')
@@ -34,7 +35,7 @@ try {
   say(isSlow ? 'slow test suite' : 'fast test suite (npm run test:slow runs the other tests)')
   await (isSlow ? ensureForSlowTests : ensureForFastTests)({ progress: say, signal: stop.signal })
   // Installed now, so that the download does not count against the timeout of a test.
-  if (isSlow) await ensureMoto()
+  if (isSlow) await Promise.all([ensureMoto(), ensurePatroni()])
   if (!isSlow) say('checking types, style and imports')
   const checks = isSlow ? [] : await checkSources(ROOT, stop.signal)
   for (const { name, ok, output } of checks) say(`${ok ? 'ok  ' : 'FAIL'} ${name}${ok ? '' : `\n${output}`}`)

@@ -49,7 +49,7 @@ async function rebuildIfNeeded(job: GroupJob, discardOldData: boolean): Promise<
   const { group, from: primary, to: site, toHost, epoch, checks } = plan
   const fence = () =>
     steps.required(`fence ${site}`, () => siteWorker(toHost).fenceStandby({ group, site, epoch }, `${site}, epoch ${epoch}`))
-  if (checks.every(({ ok }) => ok)) return finishWithoutRebuild(job)
+  if (checks.every(({ ok }) => ok)) return finishWithoutRebuild(job, 'none')
   const unreachable = checks.find(({ name, ok }) => !ok && name === 'host answers')
   if (unreachable)
     throw workflowFailure('NOT_READY', `${group}: ${unreachable.detail}`, {
@@ -69,7 +69,7 @@ async function rebuildIfNeeded(job: GroupJob, discardOldData: boolean): Promise<
   // If an operator skipped the check, the data may exist nowhere else.
   const kind = data?.kind ?? 'own'
   if (kind === 'standby') {
-    if (await tryRestartStandby(job)) return finishWithoutRebuild(job)
+    if (await tryRestartStandby(job)) return finishWithoutRebuild(job, 'restart')
     await fence()
   }
   return rebuildSite(job, { isDisposable: kind !== 'own' })
@@ -78,6 +78,7 @@ async function rebuildIfNeeded(job: GroupJob, discardOldData: boolean): Promise<
 /** Starts a stopped standby, and returns true if it resumes streaming. A successful restart avoids a rebuild, which can take hours. */
 function tryRestartStandby({ run, plan: { group, from: primary, fromHost, to: site, toHost, epoch } }: GroupJob): Promise<boolean> {
   const restart = async () => {
+    await siteWorker(toHost).raiseStandbySettings({ group, site, primary }, site)
     await siteWorker(toHost).unfence({ group, site, epoch }, site)
     const primaryWorker = siteWorker(fromHost, { startToCloseTimeout: '1m' })
     await primaryWorker.awaitStreaming({ group, site, primary, epoch, timeoutMs: RESTART_TIMEOUT_MS }, site)
@@ -87,6 +88,6 @@ function tryRestartStandby({ run, plan: { group, from: primary, fromHost, to: si
 }
 
 /** Ends the workflow for a standby that needs no rebuild. Deletes any old data directory left by an interrupted rebuild. */
-async function finishWithoutRebuild(job: GroupJob): Promise<RebuildOutcome> {
-  return { method: 'none', lostWrites: NO_LOST_WRITES, keptDataDir: await removeOldData(job) }
+async function finishWithoutRebuild(job: GroupJob, method: 'none' | 'restart'): Promise<RebuildOutcome> {
+  return { method, lostWrites: NO_LOST_WRITES, keptDataDir: await removeOldData(job) }
 }

@@ -1,19 +1,25 @@
 /** Builds the plan of a failover, failback or standby rebuild: direction, readiness checks, replication lag and DNS state. */
 import { blake3 } from '@napi-rs/blake-hash'
 import type { Config, FailoverGroupConfig, TrafficConfig } from '../../src/config/schema.ts'
-import { type FailoverMode, type FailoverPlan, listFindings, type SiteFacts } from '../../src/contract/failover.ts'
+import { type FailoverMode, type FailoverPlan, listFindings, type ReadinessCheck, type SiteFacts } from '../../src/contract/failover.ts'
 import { formatDuration, parseDurationSeconds, parseSizeBytes } from '../../src/core/format.ts'
 import { messageOf } from '../../src/core/errors.ts'
+import { omittedNames } from '../../src/core/omissions.ts'
 import { type ReplicationLag, measureLag } from '../../src/failover/lag-and-slots.ts'
 import { checkServerHealth } from '../../src/failover/checks/archiver-and-slots.ts'
-import type { Site } from '../../src/failover/site.ts'
+import { checkStandbySettings } from '../../src/failover/checks/standby-settings.ts'
+import { type Site, siteConnectionString } from '../../src/failover/site.ts'
 import { checkMissingSlots, decideFailover, type FailoverDecision } from '../../src/failover/direction-and-preconditions.ts'
 import { isListening } from '../../src/failover/fence/connection-probes.ts'
 import { checkReplicationClients } from '../../src/failover/fence/replication-clients.ts'
 import { createDnsProvider } from '../../src/failover/dns/provider.ts'
 import { describeSteps, planSteps } from '../../src/failover/steps/registry.ts'
 import { checkClientConnection } from '../../src/failover/checks/client-connection.ts'
+import { listPhysicalOmissions } from '../../src/postgres/table-selection.ts'
 import { createWalCommands, getFailoverGroup, resolveSite } from './resolve-site.ts'
+
+/** Limits the search for unlogged tables, which connects to every database, possibly during an outage. */
+const UNLOGGED_TABLES_TIMEOUT_MS = 5_000
 
 /** The state of each site, by site name. */
 export type FactsBySite = Record<string, SiteFacts>
@@ -38,13 +44,18 @@ export async function buildPlan(config: Config, { group: name, mode, facts }: Pl
   const isSwitch = mode === 'planned' || mode === 'unplanned'
   if (isSwitch) checks.push(...checkMissingSlots({ from, to, facts, own: group.database.slot }))
   if (isSwitch && measured.known) checks.push(...(await checkReplicationClients(primary, standby)))
+  const readable = [primary, standby].find((site) => facts[site.name]?.role !== 'down')
+  if (isSwitch && readable) checks.push(...(await checkUnloggedTables(readable, to)))
   // Skipped in an unplanned failover, where these checks would prolong the outage without changing the decision.
   if (mode === 'planned') checks.push(...(await checkRunningServers([primary, standby], facts)))
   if ((mode === 'planned' || mode === 'rebuild') && !measured.streaming)
     checks.push({ name: 'standby streams', ok: false, blocking: true, detail: `${to} does not stream from ${from}` })
+  const settings = mode === 'failback' ? [] : checkStandbySettings(name, from, to, facts)
+  checks.push(...settings)
+  const replayProblem = explainHeldReplay(measured, settings)
   // Blocks a planned switchover: clients would have no service while the standby fails to catch up with the fenced primary.
-  if (isSwitch && measured.held)
-    checks.push({ name: 'standby replays', ok: false, blocking: mode === 'planned', detail: `${to}: ${measured.held}` })
+  if (isSwitch && replayProblem)
+    checks.push({ name: 'standby replays', ok: false, blocking: mode === 'planned', detail: `${to}: ${replayProblem}` })
   // A rebuild does not change DNS. A failed DNS check must not cause a healthy standby to be rebuilt.
   const records = mode === 'rebuild' ? [] : await Promise.all(group.traffic.map((traffic) => inspectTraffic(traffic, signal)))
   checks.push(...records.flatMap((record) => record.checks))
@@ -80,6 +91,24 @@ export async function buildPlan(config: Config, { group: name, mode, facts }: Pl
     approvals: { count: approvals.count, withinMs: parseDurationSeconds(approvals.within) * 1000 },
   }
   return { ...plan, hash: blake3(JSON.stringify(plan)).toString('hex').slice(0, 12) }
+}
+
+/** Explains why the standby does not replay. Advises resuming only if its settings are known to be high enough: otherwise it would shut down. */
+function explainHeldReplay({ isPaused, applyDelay }: ReplicationLag, [settings]: ReadinessCheck[]): string | undefined {
+  if (isPaused && settings?.ok) return 'its replay is paused: select pg_wal_replay_resume();'
+  if (isPaused)
+    return `its replay is paused. Do not resume it while a setting ${settings ? 'is' : 'may be'} too low, because the server would shut down`
+  return applyDelay && `its replay is delayed by ${applyDelay}: alter system set recovery_min_apply_delay = 0; select pg_reload_conf();`
+}
+
+/** Names the unlogged tables, whose rows are not replicated. A standby can list them too, because their definitions are replicated. */
+async function checkUnloggedTables(site: Site, to: string): Promise<ReadinessCheck[]> {
+  const names = await listPhysicalOmissions(siteConnectionString(site), AbortSignal.timeout(UNLOGGED_TABLES_TIMEOUT_MS)).then(
+    (omissions) => omissions.map(omittedNames),
+    (error: unknown) => [`cannot list them: ${messageOf(error)}`],
+  )
+  const describe = (tables: string) => `their rows are not replicated, so they are empty on ${to} after the switch: ${tables}`
+  return names.map((tables) => ({ name: 'unlogged tables', ok: true, blocking: false, isAdvice: true, detail: describe(tables) }))
 }
 
 async function checkRunningServers(sites: Site[], facts: FactsBySite): Promise<FailoverPlan['checks']> {

@@ -7,6 +7,8 @@ import type { FenceSummary, PromoteSummary, SiteFacts } from '../../src/contract
 import { errors } from '../../src/core/errors.ts'
 import { readArchiveCommand } from '../../src/failover/archive-status.ts'
 import { readCanary } from '../../src/failover/checks/canary.ts'
+import { findClusterManager } from '../../src/failover/checks/cluster-managers.ts'
+import { readSiteSettings } from '../../src/failover/checks/standby-settings.ts'
 import {
   archiveInheritedWal,
   awaitReplayEnd,
@@ -58,8 +60,12 @@ const HOST_STEPS = {
     const { running, role, isFenced, epoch, answer: reason, timeline, lsn, walLevel, synchronousStandbyNames } = await inspectSite(site)
     const walReadable = await isAccessiblePath(join(site.dataDir, 'pg_wal'))
     const slots = await readSlotFiles(site.dataDir)
+    const [settings, clusterManager] = await Promise.all([
+      readSiteSettings(site, role !== 'down'),
+      findClusterManager(site, role !== 'down'),
+    ])
     const server = { running, role, isFenced, epoch, reason, timeline, lsn, walLevel, synchronousStandbyNames }
-    return { ...server, reachable: true, walReadable, streaming: false, slots }
+    return { ...server, reachable: true, walReadable, streaming: false, slots, settings, clusterManager }
   },
 
   /** Prepares a running primary for a quick shutdown. Returns the number of WAL segments that are still not archived. */

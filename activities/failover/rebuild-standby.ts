@@ -4,6 +4,7 @@ import type { LostWrites, RebuildMethod } from '../../src/contract/failover.ts'
 import { errors, messageOf } from '../../src/core/errors.ts'
 import { formatKeyTimestamp } from '../../src/core/ids.ts'
 import { readArchiveCommand } from '../../src/failover/archive-status.ts'
+import { raiseStandbySettings } from '../../src/failover/checks/standby-settings.ts'
 import { archiveReadyFiles } from '../../src/failover/promote/drain.ts'
 import { fenceSite } from '../../src/failover/fence/block-restart.ts'
 import { findDivergence, tryFindDivergence, hasDiverged } from '../../src/failover/rebuild/divergence.ts'
@@ -97,6 +98,11 @@ const REBUILD_STEPS = {
   async recloneOldPrimary(job: SiteJob, input: RebuildInput): Promise<RebuildResult> {
     await reclone(await prepareRebuild(job, input))
     return { method: 'reclone', kept: await findOldDataDir(job.site) }
+  },
+
+  /** Raises the settings of a stopped standby that are lower than the primary's, so that it can start again. */
+  async raiseStandbySettings({ site, getSite }: SiteJob, { primary }: { primary: string }): Promise<void> {
+    await raiseStandbySettings(site, await getSite(primary))
   },
 
   /** Makes the old primary stream from the new primary after a clean switchover, which needs no rewind. */

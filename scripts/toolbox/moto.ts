@@ -1,12 +1,8 @@
 /** Starts moto, an AWS API emulator, for the Route 53 tests. It implements the API but does not answer DNS queries. */
-import { existsSync } from 'node:fs'
-import { rename } from 'node:fs/promises'
 import { join } from 'node:path'
-import { run } from '../../src/process/run.ts'
 import { cacheDir } from '../../src/process/command.ts'
-import { withLock } from '../../src/process/lock.mjs'
 import { freePort } from './ports.ts'
-import { installPython } from './python.ts'
+import { ensurePythonPackages } from './python.ts'
 import { type Server, createServerDir, startServer } from './server.ts'
 
 const VERSION = '5.2.5'
@@ -41,15 +37,4 @@ export async function startMoto(): Promise<MotoServer> {
 }
 
 /** Installs moto for the Python on PATH if it is missing. Returns the directory for `PYTHONPATH`. */
-export async function ensureMoto(): Promise<string> {
-  const { stdout } = await run({ program: 'python3', args: ['-c', 'import sys; print(sys.implementation.cache_tag)'] })
-  const folder = join(cacheDir(), `moto-${VERSION}-${stdout.trim()}`)
-  // The directory is created by a rename, so it is complete if it exists.
-  if (existsSync(folder)) return folder
-  return withLock(`moto ${cacheDir()}`, async () => {
-    if (existsSync(folder)) return folder
-    await installPython(`moto ${VERSION}`, `${folder}.new`, [`moto[server]==${VERSION}`])
-    await rename(`${folder}.new`, folder)
-    return folder
-  })
-}
+export const ensureMoto = (): Promise<string> => ensurePythonPackages(`moto-${VERSION}`, [`moto[server]==${VERSION}`], cacheDir())

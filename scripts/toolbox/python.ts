@@ -1,8 +1,25 @@
 /** Installs PyPI packages into separate directories, outside the system's Python environment. */
-import { rm } from 'node:fs/promises'
+import { existsSync } from 'node:fs'
+import { rename, rm } from 'node:fs/promises'
+import { join } from 'node:path'
 import { HoldfastError, messageOf } from '../../src/core/errors.ts'
+import { withLock } from '../../src/process/lock.mjs'
 import { run } from '../../src/process/run.ts'
 import { installDebian, canInstallDebian } from './debian.ts'
+
+/** Installs `requirements` for the Python on PATH into a directory of `cache`, unless it exists. Returns the directory for `PYTHONPATH`. */
+export async function ensurePythonPackages(name: string, requirements: readonly string[], cache: string): Promise<string> {
+  const { stdout } = await run({ program: 'python3', args: ['-c', 'import sys; print(sys.implementation.cache_tag)'] })
+  const folder = join(cache, `${name}-${stdout.trim()}`)
+  // The directory is created by a rename, so it is complete if it exists.
+  if (existsSync(folder)) return folder
+  return withLock(`python ${folder}`, async () => {
+    if (existsSync(folder)) return folder
+    await installPython(name, `${folder}.new`, requirements)
+    await rename(`${folder}.new`, folder)
+    return folder
+  })
+}
 
 /**
  * Runs `pip install` with `args` into `folder`.

@@ -24,10 +24,12 @@ export function canUnpackDebian(): boolean {
   return process.platform === 'linux' && ['apt-get', 'dpkg-deb'].every((name) => lookUpProgram(name))
 }
 
-/** Returns the directory that a package is unpacked into. Root uses /var/cache, because the user `postgres` cannot access root's home. */
+/** Returns the cache for programs that the user `postgres` runs. Root uses /var/cache, because other users cannot access its home. */
+export const sharedCacheDir = (): string => (process.getuid?.() === 0 && !process.env.HOLDFAST_CACHE ? '/var/cache/holdfast' : cacheDir())
+
+/** Returns the directory that a package is unpacked into. */
 function packageDir({ release, package: name }: ReleasePackage): string {
-  const cache = process.getuid?.() === 0 && !process.env.HOLDFAST_CACHE ? '/var/cache/holdfast' : cacheDir()
-  return join(cache, 'debian', release, name)
+  return join(sharedCacheDir(), 'debian', release, name)
 }
 
 /**

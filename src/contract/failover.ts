@@ -183,8 +183,8 @@ export interface FailbackReport extends Pick<StandbyReport, 'group' | 'methodRea
   guaranteesLost: string[]
 }
 
-/** The method that rebuilt a standby. `none` means that the standby was already streaming and was not changed. */
-export type RebuildMethod = 'none' | 'rewind' | 'reclone'
+/** The method that rebuilt a standby. `none`: it was already streaming and was not changed. `restart`: no data had to be copied. */
+export type RebuildMethod = 'none' | 'restart' | 'rewind' | 'reclone'
 
 /** The report of a standby rebuild. */
 export interface StandbyReport {
@@ -198,6 +198,15 @@ export interface StandbyReport {
   /** The path of the rebuilt site's old data directory. The directory is kept only if the lost writes could not be exported completely. */
   keptDataDir?: string
   seconds: number
+}
+
+/** Values of numeric PostgreSQL settings, by name. */
+export type SettingValues = Record<string, number>
+
+/** Evidence that another program, such as Patroni, manages a site, and what to do instead of a failover. */
+export interface ClusterManagerFinding {
+  detail: string
+  next: string
 }
 
 /** The state of one site, as reported by the worker on its host. `reachable` is false if that worker did not answer in time. */
@@ -219,6 +228,12 @@ export interface SiteFacts {
   streaming: boolean
   /** The replication slots on disk. Undefined if they could not be listed. */
   slots?: { name: string; kind: 'logical' | 'physical'; synced: boolean }[]
+  /**
+   * The limits that a standby must match. `actual` has the values of the running server, or those with which a stopped standby would start.
+   * `recorded` comes from the control file: on a standby, it has the primary's values at the replay position.
+   */
+  settings?: { actual?: SettingValues; recorded?: SettingValues }
+  clusterManager?: ClusterManagerFinding
   /** The `wal_level` from the control file. If the level is `logical`, the site may have logical replication consumers. */
   walLevel?: string
   /** The `host:port` at which the site's PostgreSQL server accepts connections. Only set if the site's Holdfast worker is unreachable. */

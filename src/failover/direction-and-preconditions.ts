@@ -28,12 +28,15 @@ export interface FailoverDecision {
  * reject commands from older runs.
  *
  * @throws NOT_READY if the primary cannot be determined, for example if both sites accept writes, or if a failback is requested while the
- *   configured primary site is already the primary.
+ *   configured primary site is already the primary. Also if another cluster manager, such as Patroni, manages a site.
  */
 export function decideFailover({ group, mode, home, facts }: FailoverPlanInput): FailoverDecision {
   const names = Object.keys(facts)
   const running = names.filter((name) => facts[name]?.role === 'primary')
   const notReady = (reason: string, next: string) => notReadyError(group, reason, next)
+  const manager = Object.values(facts).find(({ clusterManager }) => clusterManager)?.clusterManager
+  // Comes first, because the advice of the other errors is wrong for managed servers. A readiness check lists it with the other checks.
+  if (manager && (mode !== 'planned' || running.length !== 1)) throw notReady(manager.detail, manager.next)
   if (running.length > 1)
     throw notReady(`both ${running.join(' and ')} accept writes`, 'find out which one is the primary, and stop the other one now')
   const primary = running[0]
@@ -43,6 +46,7 @@ export function decideFailover({ group, mode, home, facts }: FailoverPlanInput):
   if (!to) throw notReady('the failover group has only one site', 'correct failoverGroups in holdfast.yaml')
   if (mode === 'failback' && from === home) throw notReady(`${home} is already the primary`, 'nothing: there is no failback to do')
   const checks = [...checkTargetSite(mode, to, facts[to]), ...checkOldPrimaryDown(from, facts[from])]
+  if (manager) checks.unshift({ name: 'no other cluster manager', ok: false, blocking: true, detail: `${manager.detail}: ${manager.next}` })
   const epochs = names.map((name) => facts[name]?.epoch ?? 0)
   return { from, to, epoch: Math.max(...epochs) + 1, checks }
 }

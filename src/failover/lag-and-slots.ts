@@ -24,8 +24,9 @@ export interface ReplicationLag {
   streaming: boolean
   timeline?: number
   reason?: string
-  /** Reason why replay is paused or delayed, with the SQL to fix it. */
-  held?: string
+  isPaused?: boolean
+  /** The standby's `recovery_min_apply_delay`, if it is set. */
+  applyDelay?: string
 }
 
 interface StandbyRow {
@@ -66,7 +67,8 @@ export async function measureLag(primary: Site | undefined, standby: Site): Prom
     timeline,
     receivedLsn: received ?? undefined,
     replayedLsn: replayed ?? undefined,
-    held: explainReplayDelay(row),
+    isPaused: row.paused,
+    applyDelay: (row.standby && row.delay) || undefined,
   }
   const unknown = (reason: string, primaryLsn?: string): ReplicationLag => ({ ...status, known: false, primaryLsn, reason })
   if (!row.standby) return unknown(`site ${standby.name} is not a standby`)
@@ -82,12 +84,6 @@ export async function measureLag(primary: Site | undefined, standby: Site): Prom
   } catch (error) {
     return unknown(`site ${primary.name} does not answer: ${messageOf(error)}`)
   }
-}
-
-function explainReplayDelay({ standby, paused, delay }: StandbyRow): string | undefined {
-  if (paused) return 'its replay is paused: select pg_wal_replay_resume();'
-  if (!standby || delay === null) return undefined
-  return `its replay is delayed by ${delay}: alter system set recovery_min_apply_delay = 0; select pg_reload_conf();`
 }
 
 export interface ReplicationSlot {

@@ -12,6 +12,8 @@ type Source = Pick<BasebackupSource, 'root' | 'cluster' | 'driver' | 'artifacts'
 /** The defaults of initdb. The slow suite uses smaller clusters. */
 const STOCK = { initdb: [], keepTemplates: true }
 
+const UNLOGGED_NOTE = expect.stringMatching(/^unlogged tables are empty .*: \w+\.public\.cache$/)
+
 const SOURCES: Record<string, () => Promise<Source>> = {
   pgbackrest: async () => {
     const source = await createPhysicalSource({ ...STOCK, live: true })
@@ -26,12 +28,13 @@ const SOURCES: Record<string, () => Promise<Source>> = {
 test.for(Object.entries(SOURCES))('%s backs up a cluster, verifies the backup and restores it in place', async ([, open]) => {
   const { root, cluster, driver, artifacts, backUp, destroy } = await open()
   onTestFinished(destroy)
-  await cluster.query('create table orders as select generate_series(1, 100) as id')
+  await cluster.query('create table orders as select generate_series(1, 100) as id; create unlogged table cache as select 1 as id')
   const manifest = await backUp()
 
   const dir = join(root, 'instance')
   try {
-    const { target } = await driver.restore(contextFor(), manifest, artifacts, { dir })
+    const { target, notes } = await driver.restore(contextFor(), manifest, artifacts, { dir })
+    expect(notes).toEqual([UNLOGGED_NOTE])
     const verificationChecks = [{ name: 'has all orders', sql: 'select count(*) = 100 from orders' }]
     const checks = await driver.verify(contextFor(), manifest, target, { depth: 'full', checks: verificationChecks })
     expect(checks.map(({ name }) => name)).toContain('amcheck')
@@ -44,7 +47,8 @@ test.for(Object.entries(SOURCES))('%s backs up a cluster, verifies the backup an
   const live = bindInPlace(driver, artifacts, dir)
   const fingerprint = await live.fingerprint()
   await live.check(manifest, fingerprint, {})
-  await live.commit(manifest, fingerprint, (await live.stage(manifest)).staged)
+  const committed = await live.commit(manifest, fingerprint, (await live.stage(manifest)).staged)
+  expect(committed.notes).toContainEqual(UNLOGGED_NOTE)
   await cluster.query('insert into orders values (101)')
   expect(await cluster.query('select count(*)::int as count from orders')).toEqual([{ count: 101 }])
 })

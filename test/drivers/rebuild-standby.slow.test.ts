@@ -174,9 +174,20 @@ test('starts a stopped standby without copying data, even if its slot was droppe
   await slotIsFree()
   await east.place.query(`select pg_drop_replication_slot('${pair.slot}')`)
   await east.place.query('insert into t values (0)')
-  expect(await runRebuild()).toMatchObject({ outcome: 'success', method: 'none' })
+  expect(await runRebuild()).toMatchObject({ outcome: 'success', method: 'restart' })
   await catchUp(east, west)
   expect(await ids(west)).toEqual([0])
+})
+
+test('raises a setting that has paused the replay of the standby, without copying data', async () => {
+  await east.place.query('alter system set max_connections = 150')
+  await east.place.supervise('stop')
+  await east.place.supervise('start')
+  const readState = () => west.place.query('select pg_get_wal_replay_pause_state() as state')
+  await expect.poll(readState, { timeout: 60_000 }).toEqual([{ state: 'paused' }])
+  expect(await runRebuild()).toMatchObject({ outcome: 'success', method: 'restart' })
+  await catchUp(east, west)
+  expect(await west.place.query('show max_connections')).toEqual([{ max_connections: '150' }])
 })
 
 test('reclones a standby that lacks required WAL or its data directory, and leaves no extra directories', async () => {

@@ -183,6 +183,7 @@ function manifestOf(id: string, kind: PointKind, createdAt: string, captured: Ca
     encryption: { recipients: [] },
     parents: [],
     warnings,
+    omissions: captured.omissions,
     workflowId: 'w',
     runId: 'r',
     ...(reference ? { reference } : {}),

@@ -21,6 +21,7 @@ import { run } from '../../process/run.ts'
 import { parseMajorVersion, findBinDir, readProgramVersion } from '../../postgres/programs.ts'
 import { checkSlotWalLimit } from '../../failover/lag-and-slots.ts'
 import { checkServerHealth } from '../../failover/checks/archiver-and-slots.ts'
+import { findClusterManager } from '../../failover/checks/cluster-managers.ts'
 import { siteConnectionString, resolveSiteBinDir, type Site } from '../../failover/site.ts'
 import { isAccessiblePath } from '../../repository/stores/missing-files.ts'
 import type { OpenedServices } from '../context.ts'
@@ -124,7 +125,7 @@ interface ServerTarget {
    * If true, the client programs must have the server's major version, because they work on its data files. Otherwise they may be newer.
    */
   sameVersion: boolean
-  /** Checks the server's WAL archiving and replication slots. */
+  /** Checks the server's WAL archiving and replication slots, and that no other cluster manager controls it. */
   state?(): Promise<HealthCheckResult[]>
   /** Checks the privileges of the database roles that Holdfast uses. Not called for a standby server. */
   roles(client: Client, recorder: DoctorRecorder): Promise<void>
@@ -193,7 +194,13 @@ async function resolveSiteServer(groupName: string, group: FailoverGroupConfig, 
     connection: siteConnectionString(site),
     binDir: config.binDir,
     sameVersion: true,
-    state: () => checkServerHealth(site),
+    async state() {
+      const manager = await findClusterManager(site, true)
+      return [
+        ...(await checkServerHealth(site)),
+        { name: 'cluster manager', ok: !manager, detail: 'no other cluster manager found', ...manager },
+      ]
+    },
     roles: async (client, recorder) => {
       recordGrants(recorder, groupName, 'fence', await fenceGrants(client, { canary: database.canary }))
       recordGrants(recorder, groupName, 'rewind', await findMissingRewindGrants(client, site))

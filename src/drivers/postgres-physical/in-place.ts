@@ -34,7 +34,7 @@ import {
   planInPlaceRecovery,
   removeRecoverySettings,
 } from './in-place-recovery.ts'
-import { requireSpace, restoreAndReplay } from './restore.ts'
+import { describeEmptyTables, requireSpace, restoreAndReplay } from './restore.ts'
 import { verify } from './verify.ts'
 
 type InPlaceJob = RestoreJob<PhysicalSourceConfig>
@@ -153,6 +153,7 @@ async function commit(
       `once the server accepts writes: rm -r ${quoteShellArg(stagingDir)}, and remove the recovery settings from ${dataDir}/postgresql.auto.conf`,
     started && 'unconfirmed' in started && "when the source's connection works again, run: holdfast doctor",
     'replication slots are not backed up, and old standbys cannot follow: create the slots, and clone each standby again that is not reported as streaming',
+    ...describeEmptyTables(job.manifest.omissions),
     ...(await describeReplicationEffects(keptAs, job.connection)),
   ].filter((note) => typeof note === 'string')
   const dataTime = started && 'lsn' in started && job.options.to === 'latest' && (await readLastReplayedCommit(job.connection))

@@ -2,8 +2,9 @@
 import { copyFile, stat, writeFile } from 'node:fs/promises'
 import { join } from 'node:path'
 import { errors, hasErrorCode } from '../../core/errors.ts'
+import { omittedNames } from '../../core/omissions.ts'
 import { choosePitrBase, describeTarget, parseRecoveryTarget } from '../../core/pitr-plan.ts'
-import type { Manifest } from '../../core/records.ts'
+import type { Manifest, Omission } from '../../core/records.ts'
 import { newestSegment, parseLsn, segmentName, segmentNumberBefore, timelineAt, type WalArchiveListing } from '../../core/wal-lsns.ts'
 import { formatConnection, withClient } from '../../postgres/client.ts'
 import {
@@ -16,6 +17,7 @@ import {
 } from '../../postgres/isolated-instance.ts'
 import { listCollationWarnings } from '../../postgres/collations-and-extensions.ts'
 import { findBinDir } from '../../postgres/programs.ts'
+import { listPhysicalOmissions } from '../../postgres/table-selection.ts'
 import type { DriverRestoreOptions, ReplayStopTarget, RestoredInstance, RestoreJob, RestoreOutput } from '../job.ts'
 import { requireFreeSpace } from '../kit/free-space.ts'
 import { downloadBundledWal, hasBundledWal, preferBundledWal } from './bundled-wal.ts'
@@ -65,8 +67,20 @@ export async function restore(engine: PhysicalEngine, job: PhysicalRestoreJob): 
   if (stopAt) parseRecoveryTarget(stopAt)
   const { target, stoppedAt } = await restoreAndReplay({ ...job, stopAt }, await engine.openBackup(job, stopAt !== undefined))
   const warnings = await withClient(target.connection, {}, listCollationWarnings)
-  return { target, stoppedAt, bytes: job.manifest.sizeBytes, warnings: warnings.length > 0 ? warnings : undefined }
+  // Asks the instance and not the manifest, because the replay may have created further tables.
+  const notes = describeEmptyTables(await listPhysicalOmissions(target.connection, job.signal))
+  return {
+    target,
+    stoppedAt,
+    bytes: job.manifest.sizeBytes,
+    notes: notes.length > 0 ? notes : undefined,
+    warnings: warnings.length > 0 ? warnings : undefined,
+  }
 }
+
+/** Returns a note that names the unlogged tables, which are the only omissions of a physical backup. Empty if there are none. */
+export const describeEmptyTables = (omissions: readonly Omission[] = []): string[] =>
+  omissions.map((omission) => `unlogged tables are empty after a physical restore: ${omittedNames(omission)}`)
 
 /** Converts the `to` option of a restore to a target. */
 export function toRestoreTarget({ to }: DriverRestoreOptions): ReplayStopTarget | undefined {

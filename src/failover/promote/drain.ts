@@ -9,6 +9,7 @@ import { run } from '../../process/run.ts'
 import { becomesTrue, until } from '../../process/wait.ts'
 import { ifMissing } from '../../repository/stores/missing-files.ts'
 import { type ArchivePush, listUnarchivedWal, markArchived } from '../archive-status.ts'
+import { adviseOnPausedReplay } from '../checks/standby-settings.ts'
 import { readSiteControlData, type SiteControlData, withControlFileDir } from '../control-data.ts'
 import { listSitePids, querySite, readPosition, type Site, siteUser, withSite } from '../site.ts'
 import {
@@ -189,8 +190,7 @@ async function readReplayPosition(standby: Site): Promise<ReplayEnd> {
     errors.standbyUnhealthy(`site ${standby.name}: ${reason}`, { object: standby.name, next })
   if (!row?.standby || !row.replayed)
     throw unhealthy('it is not a standby', 'read its server log; if it was promoted by hand, rebuild it: holdfast standby rebuild <group>')
-  if (row.paused !== 'not paused')
-    throw unhealthy(`its replay is ${row.paused}`, `run select pg_wal_replay_resume() on ${standby.address}:${standby.port}`)
+  if (row.paused !== 'not paused') throw unhealthy(`its replay is ${row.paused}`, await adviseOnPausedReplay(standby))
   return { replayedLsn: row.replayed, reached: false, receivedLsn: row.received ?? undefined }
 }
 

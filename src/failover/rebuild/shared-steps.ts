@@ -73,7 +73,7 @@ export async function runRebuild(
     await moveIntoPlace(request, paths, await markRebuildCopied(paths, await copyData(paths)))
   }
   await clearRebuildProgress(paths)
-  await startStandby(site, epoch)
+  await startStandby(site, primary, epoch)
   return { method: resumed && earlier ? earlier.method : method, timeline, resumed }
 }
 

@@ -10,6 +10,7 @@ import { syncFolder, writeDurably } from '../../repository/stores/durable-files.
 import { ifMissing, pathExists } from '../../repository/stores/missing-files.ts'
 import { expandCommandTemplate, markInheritedWalArchived, readSiteSetting } from '../archive-status.ts'
 import { hasCanary, writeCanary } from '../checks/canary.ts'
+import { raiseStandbySettings } from '../checks/standby-settings.ts'
 import { controlFile, isShutDownBefore, isStartBlocked, readSiteControlData, withControlFileDir } from '../control-data.ts'
 import { raiseEpoch } from '../epoch.ts'
 import { runSupervisorCommand, unblockStart } from '../fence/block-restart.ts'
@@ -21,8 +22,9 @@ import { findDivergence, hasDiverged } from './divergence.ts'
 import { findUnexportedCopy, standbySignalPath } from './old-data-dir.ts'
 import { getRebuildPaths } from './progress-file.ts'
 
-/** Re-enables (unmasks) and starts the PostgreSQL service of a site that is already configured as a standby. Idempotent. */
-export async function startStandby(site: Site, epoch: number): Promise<void> {
+/** Unmasks and starts a site that is already configured as a standby, after raising the settings that are too low. Idempotent. */
+export async function startStandby(site: Site, primary: Site, epoch: number): Promise<void> {
+  await raiseStandbySettings(site, primary)
   // Remove the intents of earlier promotions, so that a later abort does not mistake them for a pending promotion.
   await removePromotionIntents(site, epoch)
   for (const verb of ['unmask', 'start'] as const) {
@@ -87,7 +89,7 @@ export async function rejoinAsStandby({ site, primary, epoch }: { site: Site; pr
       next: 'fence it first',
     })
   }
-  await startStandby(site, epoch)
+  await startStandby(site, primary, epoch)
 }
 
 async function requireCleanStopBeforeDivergence(site: Site, primary: Site): Promise<void> {

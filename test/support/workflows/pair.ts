@@ -58,6 +58,7 @@ export function failoverGroupFakes(plan: Partial<FailoverPlan> = {}, own: Fakes 
     updateDns: async () => ({ changed: true, confirmedBy: ['ns'], dnsCacheExpiresAt: '', previous: [] }),
     firstWrite: async () => ({ at: new Date().toISOString(), site: 'west', checks: [] }),
     revokePromotion: async () => ({ promoted: false }),
+    raiseStandbySettings: async () => undefined,
     unfence: async () => undefined,
     rejoinStandby: async () => undefined,
     awaitStreaming: async () => ({ streaming: true, slot: 'slot' }),
