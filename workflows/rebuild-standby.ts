@@ -47,8 +47,9 @@ type RebuildOutcome = Pick<StandbyReport, 'method' | 'methodReason' | 'lostWrite
 async function rebuildIfNeeded(job: GroupJob, discardOldData: boolean): Promise<RebuildOutcome> {
   const { run, steps, plan } = job
   const { group, from: primary, to: site, toHost, epoch, checks } = plan
-  const fence = () =>
-    steps.required(`fence ${site}`, () => siteWorker(toHost).fenceStandby({ group, site, epoch }, `${site}, epoch ${epoch}`))
+  const fenceStandby = () => siteWorker(toHost).fenceStandby({ group, site, epoch }, `${site}, epoch ${epoch}`)
+  // The fence fails if the site has become a primary. An automatic retry could then fence that primary while it restarts.
+  const fence = () => steps.required(`fence ${site}`, fenceStandby, undefined, { needsOperator: true })
   if (checks.every(({ ok }) => ok)) return finishWithoutRebuild(job, 'none')
   const unreachable = checks.find(({ name, ok }) => !ok && name === 'host answers')
   if (unreachable)
