@@ -5,6 +5,7 @@ import { type DrillFindings, type DrillIdentity, type DrillScope, type DrillVerd
 import type { WorkflowInput } from '../src/contract/inputs.ts'
 import type { WorkflowResult } from '../src/contract/results.ts'
 import { runRehearsalDrill } from './drill-scopes/rehearsal.ts'
+import { runRestoreDrill } from './drill-scopes/restore.ts'
 import { control } from './lib/activity-options.ts'
 import { withAuditRecord } from './lib/audit.ts'
 import { parseInput } from './lib/define-workflow.ts'
@@ -15,6 +16,7 @@ type ScopeRunner<Settings> = (run: Run, drill: Settings, request: { requestedBy:
 
 /** The implementation of each scope. It throws only before it changes anything, and cleans up even after a cancellation. */
 const SCOPES: { [Scope in DrillScope]?: ScopeRunner<Extract<DrillConfig, { scope: Scope }>> } = {
+  restore: runRestoreDrill,
   rehearsal: runRehearsalDrill,
 }
 

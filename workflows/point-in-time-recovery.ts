@@ -30,7 +30,7 @@ async function recover(run: Run, input: ParsedInput<'pointInTimeRecovery'>) {
   const { runId } = workflowInfo()
   const summary = JSON.stringify(target)
   const { host, worker, objectives } = await findRepositoryWorker(source, 'restore', input.scenario)
-  const base = await worker.planRecovery({ source, target, repository: input.repository }, summary)
+  const base = await worker.planRecovery({ source, target, repository: input.repository, switchWal: input.switchWal }, summary)
   await requireReadable({ source, ...base })
   run.warn(base.fallbackWarning)
 

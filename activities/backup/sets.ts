@@ -177,7 +177,7 @@ export type SetActivities = ReturnType<typeof createSetActivities>
 const getSetConfig = (config: Config, set: string) => getConfigEntry('set', config.sets, set)
 
 /** Returns the objectives of a scenario. Unless the scenario sets an RTO, a set must be restored within the longest RTO of its sources. */
-function resolveSetObjectives(config: Config, members: readonly { name: string }[], scenario?: string): RecoveryObjectives {
+export function resolveSetObjectives(config: Config, members: readonly { name: string }[], scenario?: string): RecoveryObjectives {
   const limits = members.flatMap(
     ({ name }) => resolveObjectives(config, getSourceConfig(config, name).objectives, scenario).rtoSeconds ?? [],
   )
@@ -185,7 +185,7 @@ function resolveSetObjectives(config: Config, members: readonly { name: string }
 }
 
 /** Returns the members of a set in restore order. */
-function listSetMembers(config: Config, set: string): { name: string; required: boolean; after: string[] }[] {
+export function listSetMembers(config: Config, set: string): { name: string; required: boolean; after: string[] }[] {
   const { sources, order } = getSetConfig(config, set)
   const members = sources.map((entry) => (typeof entry === 'string' ? { name: entry, required: true, after: [] as string[] } : entry))
   if (order === 'dependency') return sortByDependencies(members)

@@ -6,6 +6,7 @@ import { type Config, type DrillConfig, drillSchema } from '../../src/config/sch
 import type { ParsedInput } from '../../src/contract/inputs.ts'
 import { errors } from '../../src/core/errors.ts'
 import type { Services } from '../runtime/services.ts'
+import { createRestoreDrillActivities } from './plan-restore-drill.ts'
 
 /** Workflows import this type from here, because they may not import the configuration. */
 export type { DrillConfig }
@@ -14,8 +15,11 @@ export type { DrillConfig }
 export type DrillSelection = Omit<ParsedInput<'drill'>, 'requestedBy' | 'reason'>
 
 /** Creates the activities of the workflow `drill`. */
-export function createDrillActivities({ config }: Services) {
+export function createDrillActivities(services: Services) {
+  const { config } = services
   return {
+    ...createRestoreDrillActivities(services),
+
     /**
      * Returns the settings of a drill, and the hash of the configuration that it tests.
      *

@@ -35,6 +35,16 @@ export function createPitrActivities(services: Services) {
     /** Selects the base backup and its repository. Prefers the source's own repository. */
     planRecovery: withContext((query: BaseBackupQuery, { host }) => findBaseBackup(services, query, host)),
 
+    /**
+     * Returns the ranges of archived WAL in which every moment can be restored, if `withWindows` is true. `liveServerHint` is set if a
+     * restore to a new instance writes to the live server.
+     */
+    inspectRestoreOptions: withContext(async ({ source, withWindows }: { source: string; withWindows: boolean }, { host }) => {
+      const { pointInTime, liveServerHint } = await services.repositoryDriver(source, host)
+      const archive = withWindows ? await pointInTime?.window?.() : undefined
+      return { liveServerHint, windows: archive?.windows.filter(({ isBackupOnly }) => !isBackupOnly) ?? [] }
+    }),
+
     recoverToPoint: withContext((input: RecoverToPointInput, context) => recoverToPoint(services, context, input)),
 
     /**
@@ -116,6 +126,8 @@ export interface BaseBackupQuery {
   target: PitrTarget
   /** The only repository to search. If set, replicas are not used as a fallback. */
   repository?: string | undefined
+  /** If false, the live server is not contacted. */
+  switchWal?: boolean
 }
 
 /** Error codes after which the search for a base backup continues in the next repository that has copies of the backups. */
@@ -152,7 +164,7 @@ export async function findBaseBackup(
       next: 'restore a recovery point instead: holdfast restore; the drivers postgres-physical, raft-cluster and postgres-logical with events support point-in-time recovery',
     })
   // Replay can only confirm that it reached the target if the WAL after the target is archived too.
-  const walSwitched = await trySwitchWal(services, source)
+  const walSwitched = query.switchWal !== false && (await trySwitchWal(services, source))
   return searchRepositories(services, {
     source,
     repository,

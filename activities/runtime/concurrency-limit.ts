@@ -18,6 +18,7 @@ const LONG_ACTIVITIES = [
   'findBackups',
   'movePoints',
   'verifyPoint',
+  'verifyInstance',
   'recoverToPoint',
   'stageRestore',
   'rotateKeys',

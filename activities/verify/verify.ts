@@ -1,11 +1,12 @@
 /** Verifies a recovery point by checking its objects or by restoring and comparing it, and records the result. */
-import { hostname } from 'node:os'
 import { mkdir, rm } from 'node:fs/promises'
+import { hostname } from 'node:os'
 import { basename, join } from 'node:path'
 import type { VerificationResult } from '../../src/contract/results.ts'
 import { hasErrorCode, HoldfastError } from '../../src/core/errors.ts'
 import type { VerificationCheck, VerificationDepth } from '../../src/core/records.ts'
 import { readAndDiscardArtifact } from '../../src/repository/stream/artifact-source.ts'
+import { instanceDir } from '../restore/instance-dirs.ts'
 import { recordInstance, recordUnfinishedInstance } from '../restore/instance-records.ts'
 import { createRetrievalActivities } from '../restore/retrieve-archived.ts'
 import { createPointSelectionActivities } from '../restore/resolve-point.ts'
@@ -22,6 +23,14 @@ interface VerifyPointInput extends RecoveryPointRef {
   runId: string
 }
 
+/** A restored instance of a recovery point. `isReplayed` is true if WAL from after the recovery point was replayed. */
+interface VerifyInstanceInput extends RecoveryPointRef {
+  instance: string
+  connection: string
+  database: string
+  isReplayed: boolean
+}
+
 interface VerificationJob extends VerifyPointInput, Awaited<ReturnType<typeof openRecoveryPoint>> {
   services: Services
   context: AttemptContext
@@ -31,6 +40,7 @@ type CheckResults = Pick<VerificationResult, 'connection' | 'instance' | 'notes'
 
 /** Maximum number of problems in the result. A lost disk can cause thousands. */
 const MAX_PROBLEMS_LISTED = 20
+const MAX_VALUE_LENGTH = 500
 
 /** The activities that select, retrieve and verify recovery points. */
 export type VerifyActivities = ReturnType<typeof createVerifyActivities>
@@ -41,17 +51,15 @@ export function createVerifyActivities(services: Services) {
     ...createPointSelectionActivities(services),
     ...createRetrievalActivities(services),
 
+    verifyInstance: withContext((input: VerifyInstanceInput, context) => verifyInstance(services, context, input)),
+
     /** Verifies a recovery point at the given depth. Failed checks are returned with `ok: false` instead of thrown. */
     verifyPoint: withContext(async (input: VerifyPointInput, context): Promise<VerificationResult> => {
       const { source, id, depth, workflowId, runId } = input
       const started = Date.now()
       const job = { ...input, ...(await openRecoveryPoint(services, input, context.signal)), services, context }
       const results = depth === 'list' || depth === 'read' ? await checkIntegrity(job) : await restoreAndCompare(job, depth)
-      // A verification without checks must not pass.
-      const checks =
-        results.checks.length > 0
-          ? results.checks
-          : [failedCheck('verifiable content', 'at least one check', 'none: it has neither artifacts nor a reference')]
+      const checks = requireAnyCheck(results.checks)
       const seconds = (Date.now() - started) / 1000
       await context.requireCurrent()
       const verification = { source, id, depth, seconds, manifestDigest: job.digest, checks, workflowId, runId }
@@ -75,6 +83,38 @@ export function createVerifyActivities(services: Services) {
 }
 
 const failedCheck = (name: string, expected: string, actual: string): VerificationCheck => ({ name, ok: false, expected, actual })
+
+/** Replaces an empty list with a failed check, because a verification without checks must not pass. */
+const requireAnyCheck = (checks: VerificationCheck[]): VerificationCheck[] =>
+  checks.length > 0 ? checks : [failedCheck('verifiable content', 'at least one check', 'none: it has neither artifacts nor a reference')]
+
+/**
+ * Runs the checks of a full verification on an instance that a restore has created. The result is small enough for an audit record: it
+ * lists the first failed and the first passed checks, and one more check that counts the others.
+ */
+async function verifyInstance(services: Services, context: AttemptContext, input: VerifyInstanceInput) {
+  const { source, instance, connection, database, isReplayed } = input
+  const { manifest } = await openRecoveryPoint(services, input, context.signal)
+  const driver = await services.repositoryDriver(source, context.host)
+  const target = {
+    kind: isReplayed ? 'new-instance' : 'scratch',
+    dir: instanceDir(services, source, instance),
+    connection,
+    database,
+  } as const
+  const userChecks = getSourceConfig(services.config, source).verify.checks.map(withDefaultName)
+  const all = requireAnyCheck(await driver.verify(context, manifest, target, { depth: 'full', checks: userChecks }))
+  const [failed, passed] = [all.filter(({ ok }) => !ok), all.filter(({ ok }) => ok)]
+  const listed = [...failed.slice(0, MAX_PROBLEMS_LISTED), ...passed.slice(0, MAX_PROBLEMS_LISTED)]
+  const total = { name: `all ${all.length} checks`, ok: failed.length === 0, expected: '0 failed', actual: `${failed.length} failed` }
+  const checks = [...listed, ...(listed.length < all.length ? [total] : [])].map(({ name, ok, expected, actual }) => ({
+    name,
+    ok,
+    expected: expected.slice(0, MAX_VALUE_LENGTH),
+    found: actual.slice(0, MAX_VALUE_LENGTH),
+  }))
+  return { checks, passed: passed.length, total: all.length, location: context.host ?? hostname() }
+}
 
 /** Restores a recovery point to a scratch instance, and compares the restored data with the manifest. */
 async function restoreAndCompare(job: VerificationJob, depth: 'restore' | 'full'): Promise<CheckResults> {

@@ -156,6 +156,10 @@ export const WORKFLOWS = {
       target: pitrTarget,
       into: z.enum(['new-instance', 'scratch']).default('new-instance'),
       tables: z.array(z.string()).default([]),
+      switchWal: z
+        .boolean()
+        .optional()
+        .describe('false: use only archived WAL, and do not make the live server archive its current segment'),
       repository,
       scenario,
       reason: reason.optional(),

@@ -62,6 +62,9 @@ export interface Driver<C> {
    */
   mark?(job: Job<C>, label: string): Promise<Record<string, string>>
 
+  /** Returns advice if a restore to a new instance writes to the source's live server, which a drill must not do. */
+  liveServerHint?(config: C): string | undefined
+
   inPlace?: InPlace<C, unknown>
   /** Advice to show if the operator requests a restore in place and the driver does not support that. */
   inPlaceHint?: string

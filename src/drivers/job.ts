@@ -188,6 +188,7 @@ export interface ReplayStopTarget {
  * JSON-serializable, because activities exchange this value.
  */
 export interface RestoredInstance {
+  /** A `new-instance` may differ from the recovery point, for example by replayed WAL, so a verification does not compare its contents. */
   kind: 'scratch' | 'new-instance'
   /** The directory that contains all files of the instance. */
   dir: string

@@ -90,6 +90,7 @@ export function openSource<C extends { driver: string }>(driver: Driver<C>, sour
     destroy,
     inPlace: driver.inPlace && openInPlace(source, driver, driver.inPlace),
     inPlaceHint: driver.inPlaceHint,
+    liveServerHint: driver.liveServerHint?.(source.config),
     snapshots: bindJobs(driver.snapshots),
     externalRepository: bindJobs(driver.externalRepository),
     importer: bindJobs(driver.importer),

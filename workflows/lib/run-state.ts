@@ -221,11 +221,12 @@ type RollbackFailure = Omit<RollbackAction, 'undo'> & { message: string }
 function addRollbackFailures(error: unknown, failures: RollbackFailure[]): ApplicationFailure {
   const { code, reason, next, details } = rootFailure(error)
   const failureCode = failures.find((failure) => failure.failureCode)?.failureCode
+  const parts = { ...details, isRollbackFailed: true }
   const list = failures.map(({ name, message }) => `${name}: ${message}`).join('; ')
   return ApplicationFailure.create({
     type: failureCode ?? code,
     nonRetryable: true,
-    ...asFailure(`${reason}. Rollback failed: ${list}`, { ...details, next: failureCode ? ERRORS[failureCode].next : next }),
+    ...asFailure(`${reason}. Rollback failed: ${list}`, { ...parts, next: failureCode ? ERRORS[failureCode].next : next }),
     cause: error instanceof Error ? error : undefined,
   })
 }

@@ -13,6 +13,7 @@ export const driver: Driver<QdrantSourceConfig> = {
   backup,
   restore,
   verify,
+  liveServerHint: ({ scratch }) => (scratch.url === undefined ? 'set scratch.url of the source to another Qdrant server' : undefined),
   cleanup,
   inPlace,
   restoreOptions: ['parts', 'mode'],

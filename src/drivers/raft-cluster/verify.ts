@@ -48,8 +48,10 @@ export async function verify(job: VerifyJob<RaftClusterConfig>): Promise<Verific
  */
 async function checkEntryCount(job: VerifyJob<RaftClusterConfig>, node: RaftNode): Promise<VerificationCheck> {
   const min = Number(getInventoryValue(job.manifest, 'snapshot', 'entries at least'))
-  const max = Number(getInventoryValue(job.manifest, 'snapshot', 'entries at most'))
-  const check = await runCheck(job, 'total_entries', min === max ? min : `${min} to ${max}`, async () => {
+  const isReplayed = job.instance.kind === 'new-instance'
+  const max = isReplayed ? Infinity : Number(getInventoryValue(job.manifest, 'snapshot', 'entries at most'))
+  const expected = isReplayed ? `at least ${min}` : min === max ? min : `${min} to ${max}`
+  const check = await runCheck(job, 'total_entries', expected, async () => {
     const output = await runAdminCommand(node, 'stats')
     const entries = /^total_entries[\s:=]+(\d+)\s*$/m.exec(output)?.[1]
     if (entries === undefined) throw errors.sourceUnfit(`stats printed no total_entries: ${output.slice(0, 300)}`)

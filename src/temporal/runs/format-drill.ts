@@ -8,7 +8,7 @@ export const formatDrillName = ({ drill, scope, target }: Pick<DrillIdentity, 'd
 
 /** Formats the verdict of a drill, its measurements, and the problems to fix. */
 export function formatDrillReport(report: DrillReport): string[] {
-  const { verdict, summary, recoveries, checks, cleanup, interruptedBy } = report
+  const { verdict, summary, recoveries, checks, skipped, cleanup, interruptedBy } = report
   const problems = listDrillProblems(report)
   return [
     `${formatDrillName(report)}: ${verdict === 'passed' ? verdict : verdict.toUpperCase()}${interruptedBy ? ` by ${interruptedBy}` : ''}`,
@@ -20,6 +20,7 @@ export function formatDrillReport(report: DrillReport): string[] {
     }),
     `  ${checks.filter(({ ok }) => ok).length} of ${plural(checks.length, 'check')} passed`,
     ...(cleanup?.ok ? [`  ${cleanup.detail}`] : []),
+    ...(skipped.length > 0 ? ['Skipped:', ...skipped.map((part) => `  ${part}`)] : []),
     ...(problems.length > 0 ? ['To fix:', ...problems.map((problem) => `  ${problem}`)] : []),
   ]
 }

@@ -1,0 +1,185 @@
+/** The drill scope `restore`: restores a source or a set to scratch instances, checks the instances, and removes them. */
+import { CancellationScope, isCancellation } from '@temporalio/workflow'
+import type { DrillChoice, RestoreDrillConfig } from '../../activities/drills/plan-restore-drill.ts'
+import type { CheckOutcome, DrillFindings } from '../../src/contract/drills.ts'
+import type { WorkflowResult } from '../../src/contract/results.ts'
+import { formatList, plural } from '../../src/core/format.ts'
+import { measureRecovery, type RecoveryMeasurement, type RecoveryObjectives } from '../../src/core/measurement.ts'
+import type { RecoveryWindow } from '../../src/core/pitr-plan.ts'
+import { cleanupWorker, control, dataWorker, findRepositoryWorker } from '../lib/activity-options.ts'
+import { runChild } from '../lib/define-workflow.ts'
+import { rootFailure, workflowFailure } from '../lib/failure.ts'
+import { measureSetRestore } from '../lib/measure-restore.ts'
+import type { Run } from '../lib/run-state.ts'
+import { withLocks } from '../lib/with-locks.ts'
+
+type RestoredSource = WorkflowResult<'restore' | 'pointInTimeRecovery'>
+
+/** The request of a drill, and its findings so far. */
+interface RestoreDrill {
+  run: Run
+  settings: RestoreDrillConfig
+  request: { requestedBy: string; reason: string }
+  checks: CheckOutcome[]
+  skipped: string[]
+  measurements: Map<string, RecoveryMeasurement>
+  hosts: Set<string>
+  removed: string[]
+  cleanupProblems: string[]
+}
+
+/**
+ * Tests the sources one after another, so that only one scratch instance needs disk space at a time. A failed source does not stop the
+ * others.
+ *
+ * @throws NOT_FOUND or TARGET_OUT_OF_RANGE if the drill has no state to restore.
+ * @throws SOURCE_UNFIT if no source can be restored without its live server.
+ */
+export async function runRestoreDrill(run: Run, settings: RestoreDrillConfig, request: RestoreDrill['request']): Promise<DrillFindings> {
+  const target = settings.source ?? settings.set ?? ''
+  run.phase('check')
+  const { sources, objectives } = await control.listDrillSources(settings)
+  const plan = await run.step('choose the state to restore', () => planDrill(settings, sources), { describe: (plan) => plan.description })
+
+  const findings = { checks: [], skipped: [...(plan.warnings ?? [])], removed: [], cleanupProblems: [] }
+  const drill: RestoreDrill = { run, settings, request, ...findings, measurements: new Map(), hosts: new Set() }
+  for (const choice of plan.choices) {
+    if (run.isCancelled) drill.skipped.push(`${choice.source} was not restored: the drill was cancelled`)
+    else await testSource(drill, choice, plan.liveServerHints.get(choice.source))
+  }
+
+  const { checks, skipped, measurements, hosts, removed, cleanupProblems } = drill
+  const removal =
+    removed.length > 0 ? `Removed ${plural(removed.length, 'scratch instance')}: ${removed.join(', ')}` : 'No instance remained'
+  return {
+    summary: `Tested the restore of ${target} from ${plan.description}; ${measurements.size} of ${plural(sources.length, 'source')} restored.`,
+    recoveries: listRecoveries(drill, sources, objectives),
+    checks,
+    skipped: [...skipped, 'No live data was replaced and no application was stopped or started: the drill uses scratch instances'],
+    host: hosts.size > 0 ? formatList([...hosts]) : undefined,
+    cleanup: { ok: cleanupProblems.length === 0, detail: cleanupProblems.join('; ') || removal },
+  }
+}
+
+async function planDrill(drill: RestoreDrillConfig, sources: string[]) {
+  const windows: Record<string, RecoveryWindow[]> = {}
+  const liveServerHints = new Map<string, string>()
+  for (const source of sources) {
+    const { worker } = await findRepositoryWorker(source, 'verify')
+    const found = await worker.inspectRestoreOptions({ source, withWindows: drill.from !== 'random' }, source)
+    if (found.windows.length > 0) windows[source] = found.windows
+    if (found.liveServerHint) liveServerHints.set(source, found.liveServerHint)
+  }
+  const target = drill.source ?? drill.set
+  if (liveServerHints.size === sources.length)
+    throw workflowFailure('SOURCE_UNFIT', `Cannot test the restore of ${target}: it would write to the live server`, {
+      object: target,
+      next: `${[...liveServerHints.values()][0]}; then run: holdfast drill run --scope restore ${target}`,
+    })
+  return { ...(await control.planRestoreDrill({ drill, sources, windows })), liveServerHints }
+}
+
+/** Restores, checks and removes one source. Records a failure or a cancellation instead of throwing it. */
+async function testSource(drill: RestoreDrill, choice: DrillChoice, liveServerHint?: string): Promise<void> {
+  const { run, checks, skipped } = drill
+  const { source, id, moment } = choice
+  if (id === undefined && !moment) return void skipped.push(`${source} was not restored: the recovery set has no recovery point of it`)
+  let attempted = { name: `${source}: restore`, expected: 'a complete restore' }
+  const test = async () => {
+    if (liveServerHint) {
+      skipped.push(`${source} was only read, because a restore would write to its live server: ${liveServerHint}`)
+      attempted = { name: `${source}: stored objects`, expected: 'intact' }
+      await run.step(`read ${source}`, () => runChild('verifyRestore', source, { source, recoveryPoint: id, depth: 'read' }))
+      return void checks.push({ ...attempted, ok: true, found: 'intact' })
+    }
+    run.phase('restore')
+    const restored = await run.step(`restore ${source}`, () => restoreSource(drill, choice), { describe: ({ instance }) => instance })
+    try {
+      drill.measurements.set(source, restored.measurement)
+      checks.push({ ...attempted, ok: true, found: attempted.expected })
+      attempted = { name: `${source}: checks`, expected: 'all checks run' }
+      await checkInstance(drill, choice, restored)
+    } finally {
+      await CancellationScope.nonCancellable(() => removeInstance(drill, restored))
+    }
+  }
+  // The lock keeps retention from pruning the recovery point between the restore and its checks.
+  const lock = { resources: [`points/${source}`], operation: 'verify' as const, wait: true, description: `restore drill of ${source}` }
+  await withLocks(run, lock, test).catch((error: unknown) => {
+    const { message, details } = rootFailure(error)
+    if (isCancellation(error)) skipped.push(`${source} was not tested completely: the drill was cancelled`)
+    else checks.push({ ...attempted, ok: false, found: message })
+    if ('isRollbackFailed' in details)
+      drill.cleanupProblems.push(`The failed restore of ${source} may have left files: holdfast instance list`)
+  })
+}
+
+/** Runs the restore workflow that an operator would run. It neither connects to the live server nor makes it archive its current WAL. */
+async function restoreSource(drill: RestoreDrill, { source, id = '', replaysWal, moment }: DrillChoice): Promise<RestoredSource> {
+  const { request, settings, skipped } = drill
+  const { scenario } = settings
+  if (!moment)
+    return runChild('restore', source, { ...request, source, scenario, recoveryPoint: id, to: replaysWal ? 'latest' : undefined })
+  const input = { source, scenario, reason: request.reason, switchWal: false }
+  try {
+    return await runChild('pointInTimeRecovery', source, { ...input, target: moment })
+  } catch (error) {
+    // PostgreSQL recognizes a target time only by a later commit, which the archive of a quiet database may not have.
+    if (rootFailure(error).code !== 'TARGET_NOT_REACHED') throw error
+    skipped.push(`${source} was restored to the end of its WAL archive, because replay found no commit after ${moment.time}`)
+    return runChild('pointInTimeRecovery', `${source}-latest`, { ...input, target: { latest: true, timeline: moment.timeline } })
+  }
+}
+
+/** Runs the checks of a full verification on the restored instance. */
+async function checkInstance({ run, checks, skipped, hosts }: RestoreDrill, choice: DrillChoice, restored: RestoredSource): Promise<void> {
+  const { source, instance, host, repository, connection = '', database } = restored
+  const isReplayed = choice.replaysWal === true || choice.moment !== undefined
+  const id = 'base' in restored ? restored.base : restored.id
+  if (isReplayed) skipped.push(`${source}: the contents were not compared with ${id}, because the replayed WAL has changed them`)
+  if ('base' in restored && restored.target.time && restored.stoppedAt.time) {
+    const [time, last] = [restored.target.time, restored.stoppedAt.time]
+    const ok = Date.parse(last) <= Date.parse(time)
+    checks.push({ name: `${source}: last restored write`, ok, expected: `at or before ${time}`, found: last })
+  }
+  run.phase('verification')
+  const verify = () =>
+    dataWorker(host, 'verify').verifyInstance({ source, id, repository, instance, connection, database, isReplayed }, instance)
+  const result = await run.step(`check ${source}`, verify, { describe: ({ passed, total }) => `${passed} of ${total} checks passed` })
+  checks.push(...result.checks.map((check) => ({ ...check, name: `${source}: ${check.name}` })))
+  hosts.add(result.location)
+}
+
+async function removeInstance({ run, removed, cleanupProblems }: RestoreDrill, { source, instance, host }: RestoredSource): Promise<void> {
+  const remove = async () => {
+    await cleanupWorker(host).discardInstance({ source, instance }, instance)
+    const { found } = await cleanupWorker(host).findInstance({ source, instance }, instance)
+    if (found) throw workflowFailure('PROCESS_FAILED', 'its directory still exists', { object: instance })
+  }
+  try {
+    await run.step(`remove ${source}`, remove)
+    removed.push(instance)
+  } catch (error) {
+    cleanupProblems.push(`${instance} was not removed: ${rootFailure(error).reason}. Run: holdfast instance discard ${source} ${instance}`)
+  }
+}
+
+/** Returns the measurement of each restored source and, for a set, of the whole set. */
+function listRecoveries({ run, settings, measurements }: RestoreDrill, sources: string[], objectives: RecoveryObjectives) {
+  const members = sources.map((source) => ({ source, measurement: measurements.get(source) }))
+  const recoveries = members.flatMap(({ source, measurement }) => (measurement ? [{ name: `restore of ${source}`, measurement }] : []))
+  const isComplete = measurements.size === sources.length
+  if (settings.set !== undefined || !isComplete) {
+    const seconds = isComplete ? recoveries.reduce((sum, { measurement }) => sum + (measurement.rto.seconds ?? 0), 0) : undefined
+    const basis = isComplete ? 'the sum of the restores, which run one after another' : 'a source was not restored'
+    const { rpo } = measureSetRestore(run, objectives, members)
+    const measurement = { ...measureRecovery(objectives, { seconds, waitingSeconds: 0, basis }, rpo), rpo }
+    recoveries.unshift({ name: `restore of ${settings.set ?? settings.source}`, measurement })
+  }
+  if (settings.from === 'newest') return recoveries
+  const basis = 'the drill restored an earlier state on purpose'
+  return recoveries.map(({ name, measurement }) => ({
+    name,
+    measurement: { ...measurement, rpo: { basis, objectiveSeconds: measurement.rpo.objectiveSeconds } },
+  }))
+}
