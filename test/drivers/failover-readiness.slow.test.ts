@@ -43,6 +43,7 @@ beforeAll(async () => {
     database: pair.database,
     fence: [{ type: 'stop-instance', timeout: '20s' }],
     traffic: [],
+    steps: { before: [], after: [] },
     maxLag: '16MB',
     approvals: { count: 0, within: '1m' },
   }

@@ -52,7 +52,7 @@ export function disconnectReplicationClients(primary: Site, standby: Site, epoch
     // Lists the clients again, because only now can none connect or reconnect.
     const [clients, serverPids] = await Promise.all([listOtherClients(session, standby), listSitePids(primary)])
     let remaining = clients.map(({ pid }) => pid).filter((pid) => serverPids.includes(pid))
-    // A signal needs no database privilege, unlike pg_terminate_backend. It is repeated, because after the first one a WAL sender blocks
+    // A signal needs no database privilege, unlike pg_terminate_backend. It is repeated, because after the first one a WAL sender can block
     // while it sends its error message to a client that does not read.
     const haveExited = async () => {
       remaining = remaining.filter(processExists)
