@@ -46,7 +46,7 @@ export function decideFailover({ group, mode, home, facts }: FailoverPlanInput):
   if (!to) throw notReady('the failover group has only one site', 'correct failoverGroups in holdfast.yaml')
   if (mode === 'failback' && from === home) throw notReady(`${home} is already the primary`, 'nothing: there is no failback to do')
   const checks = [...checkTargetSite(mode, to, facts[to]), ...checkOldPrimaryDown(from, facts[from])]
-  if (manager) checks.unshift({ name: 'no other cluster manager', ok: false, blocking: true, detail: `${manager.detail}: ${manager.next}` })
+  if (manager) checks.unshift({ name: 'cluster manager', ok: false, blocking: true, detail: `${manager.detail}: ${manager.next}` })
   const epochs = names.map((name) => facts[name]?.epoch ?? 0)
   return { from, to, epoch: Math.max(...epochs) + 1, checks }
 }

@@ -176,7 +176,7 @@ describe('settings that a standby must match', () => {
 })
 
 describe('another cluster manager', () => {
-  const CHECK = 'no other cluster manager'
+  const CHECK = 'cluster manager'
 
   // Stand-ins: the session of repmgrd and the file of pg_auto_failover are imitated.
   test('is recognized by the session of repmgr, unless its role is unprivileged', async () => {
