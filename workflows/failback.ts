@@ -2,9 +2,10 @@
 import { createPhaseTimer } from './failover-steps/measure-switch.ts'
 import { createOperatorControl } from './failover-steps/operator-actions.ts'
 import { awaitApprovedPlan, buildReadyPlan, probeAndPlan } from './failover-steps/probe-and-plan.ts'
+import { openOldSite } from './failover-steps/rejoin.ts'
 import { rebuildSite } from './failover-steps/rewind-or-clone.ts'
 import { createStepRunner, EXPENSIVE_STEP } from './failover-steps/step-runner.ts'
-import { rejoinAsStandby, switchOver } from './failover-steps/switch-over.ts'
+import { switchOver } from './failover-steps/switch-over.ts'
 import { control } from './lib/activity-options.ts'
 import { defineWorkflow, runChild } from './lib/define-workflow.ts'
 import { withLocks } from './lib/with-locks.ts'
@@ -23,16 +24,18 @@ export const failback = defineWorkflow('failback', {
     const lock = { operation: 'failover', description: `failback of ${group}` } as const
 
     // Does not wait for the group, because a failback must not start when another switch ends.
-    const report = await withLocks(run, { ...lock, resources: [`group/${group}`] }, () =>
+    const { job, ...report } = await withLocks(run, { ...lock, resources: [`group/${group}`] }, () =>
       withLocks(run, { ...lock, resources: sources.map((name) => `source/${name}`), wait: true }, async () => {
         const rebuilt = await rebuildSite({ run, steps, plan: await probeAndPlan(group, sites, 'failback') })
         run.phase('readiness')
         const plan = await awaitApprovedPlan(run, operator, request, await buildReadyPlan(request))
         const job = { run, operator, steps, plan, mode: request.mode, acceptLoss: request.acceptLoss, objectives }
         const result = await switchOver(job, createPhaseTimer(run))
-        return { group, from: plan.from, to: plan.to, ...rebuilt, switch: result, streaming: await rejoinAsStandby(job), slot }
+        return { job, group, from: plan.from, to: plan.to, ...rebuilt, switch: result, streaming: result.isStandbyStreaming, slot }
       }),
     )
+
+    await openOldSite(job, report.switch.dnsCacheExpiresAt)
 
     let backup: string | undefined
     if (source) {

@@ -2,8 +2,9 @@
 import { createPhaseTimer } from './failover-steps/measure-switch.ts'
 import { createOperatorControl } from './failover-steps/operator-actions.ts'
 import { awaitApprovedPlan, buildReadyPlan } from './failover-steps/probe-and-plan.ts'
+import { openOldSite } from './failover-steps/rejoin.ts'
 import { createStepRunner } from './failover-steps/step-runner.ts'
-import { rejoinAsStandby, switchOver } from './failover-steps/switch-over.ts'
+import { switchOver } from './failover-steps/switch-over.ts'
 import { control } from './lib/activity-options.ts'
 import { defineWorkflow } from './lib/define-workflow.ts'
 import { withLocks } from './lib/with-locks.ts'
@@ -26,7 +27,7 @@ export const failover = defineWorkflow('failover', {
     const lock = { operation: 'failover', description: `failover of ${group}` } as const
 
     // Does not wait for the group, because a second failover must not start when the first one ends.
-    return withLocks(run, { ...lock, resources: [`group/${group}`] }, async () => {
+    const { job, result } = await withLocks(run, { ...lock, resources: [`group/${group}`] }, async () => {
       run.phase('readiness')
       const firstPlan = await buildReadyPlan(request)
 
@@ -36,12 +37,13 @@ export const failover = defineWorkflow('failover', {
         const plan = await awaitApprovedPlan(run, operator, request, firstPlan)
         clock.mark('approval')
         const job = { run, operator, steps, plan, mode, acceptLoss, objectives }
-        const result = await switchOver(job, clock)
-        if (mode === 'planned') await rejoinAsStandby(job)
-        run.phase('ended')
-        run.degradeIf(!result.fenceVerified)
-        return { ...result, approvals: run.view.plan?.approvals ?? [], guaranteesLost: steps.guaranteesLost }
+        return { job, result: await switchOver(job, clock) }
       })
     })
+
+    if (mode === 'planned') await openOldSite(job, result.dnsCacheExpiresAt)
+    run.phase('ended')
+    run.degradeIf(!result.fenceVerified)
+    return { ...result, approvals: run.view.plan?.approvals ?? [], guaranteesLost: steps.guaranteesLost }
   },
 })

@@ -3,11 +3,13 @@ import { workflowInfo } from '@temporalio/workflow'
 import type { StandbyReport } from '../src/contract/failover.ts'
 import { createOperatorControl } from './failover-steps/operator-actions.ts'
 import { probeAndPlan } from './failover-steps/probe-and-plan.ts'
+import { awaitStreaming, liftSynchronous, recordEvidence } from './failover-steps/rejoin.ts'
 import { NO_LOST_WRITES, rebuildSite, removeOldData } from './failover-steps/rewind-or-clone.ts'
 import { createStepRunner, type GroupJob } from './failover-steps/step-runner.ts'
 import { control, siteWorker } from './lib/activity-options.ts'
 import { defineWorkflow } from './lib/define-workflow.ts'
 import { tolerate, workflowFailure } from './lib/failure.ts'
+import { unlessEmpty } from './lib/run-state.ts'
 import { withLocks } from './lib/with-locks.ts'
 
 const DATA_KIND_LABELS = { nothing: 'no data', standby: 'a standby', own: 'data that may exist nowhere else' }
@@ -31,7 +33,14 @@ export const rebuildStandby = defineWorkflow('rebuildStandby', {
       const rebuilt = await rebuildIfNeeded({ run, steps, plan }, discardOldData)
       run.phase('ended')
       run.degradeIf(!rebuilt.lostWrites.known)
-      return { group, primary: plan.from, standby: plan.to, ...rebuilt, seconds: run.seconds }
+      return {
+        group,
+        primary: plan.from,
+        standby: plan.to,
+        ...rebuilt,
+        guaranteesLost: unlessEmpty(steps.guaranteesLost),
+        seconds: run.seconds,
+      }
     })
   },
 })
@@ -46,11 +55,18 @@ type RebuildOutcome = Pick<StandbyReport, 'method' | 'methodReason' | 'lostWrite
  */
 async function rebuildIfNeeded(job: GroupJob, discardOldData: boolean): Promise<RebuildOutcome> {
   const { run, steps, plan } = job
-  const { group, from: primary, to: site, toHost, epoch, checks } = plan
+  const { group, from: primary, fromHost, to: site, toHost, epoch, checks } = plan
   const fenceStandby = () => siteWorker(toHost).fenceStandby({ group, site, epoch }, `${site}, epoch ${epoch}`)
-  // The fence fails if the site has become a primary. An automatic retry could then fence that primary while it restarts.
-  const fence = () => steps.required(`fence ${site}`, fenceStandby, undefined, { needsOperator: true })
-  if (checks.every(({ ok }) => ok)) return finishWithoutRebuild(job, 'none')
+  const fence = async () => {
+    // The fence fails if the site has become a primary. An automatic retry could then fence that primary while it restarts.
+    await steps.required(`fence ${site}`, fenceStandby, undefined, { needsOperator: true })
+    // Only after the stop, which invalidates the evidence that the standby confirms every commit.
+    await liftSynchronous(job, primary, fromHost)
+  }
+  if (checks.every(({ ok }) => ok)) {
+    if (plan.synchronous?.isLifted) await steps.required(`awaitStreaming ${site}`, () => awaitStreaming(job, { site, primary }, fromHost))
+    return finishWithoutRebuild(job, 'none')
+  }
   const unreachable = checks.find(({ name, ok }) => !ok && name === 'host answers')
   if (unreachable)
     throw workflowFailure('NOT_READY', `${group}: ${unreachable.detail}`, {
@@ -77,18 +93,19 @@ async function rebuildIfNeeded(job: GroupJob, discardOldData: boolean): Promise<
 }
 
 /** Starts a stopped standby, and returns true if it resumes streaming. A successful restart avoids a rebuild, which can take hours. */
-function tryRestartStandby({ run, plan: { group, from: primary, fromHost, to: site, toHost, epoch } }: GroupJob): Promise<boolean> {
+function tryRestartStandby(job: GroupJob): Promise<boolean> {
+  const { group, from: primary, fromHost, to: site, toHost, epoch } = job.plan
   const restart = async () => {
     await siteWorker(toHost).raiseStandbySettings({ group, site, primary }, site)
     await siteWorker(toHost).unfence({ group, site, epoch }, site)
-    const primaryWorker = siteWorker(fromHost, { startToCloseTimeout: '1m' })
-    await primaryWorker.awaitStreaming({ group, site, primary, epoch, timeoutMs: RESTART_TIMEOUT_MS }, site)
+    await awaitStreaming(job, { site, primary, timeoutMs: RESTART_TIMEOUT_MS }, fromHost)
     return true
   }
-  return run.step(`start ${site}`, restart, { describe: () => 'streaming' }).catch(tolerate(() => false))
+  return job.run.step(`start ${site}`, restart, { describe: () => 'streaming' }).catch(tolerate(() => false))
 }
 
 /** Ends the workflow for a standby that needs no rebuild. Deletes any old data directory left by an interrupted rebuild. */
 async function finishWithoutRebuild(job: GroupJob, method: 'none' | 'restart'): Promise<RebuildOutcome> {
+  await recordEvidence(job.plan, job.plan.to, job.plan.toHost)
   return { method, lostWrites: NO_LOST_WRITES, keptDataDir: await removeOldData(job) }
 }

@@ -16,6 +16,14 @@ import { createDnsProvider } from '../../src/failover/dns/provider.ts'
 import { describeSteps, planSteps } from '../../src/failover/steps/registry.ts'
 import { checkClientConnection } from '../../src/failover/checks/client-connection.ts'
 import { listPhysicalOmissions } from '../../src/postgres/table-selection.ts'
+import { FIRST_WRITE_NOTE, readCanary } from '../../src/failover/checks/canary.ts'
+import {
+  checkSynchronous,
+  describeSynchronousPlan,
+  planSynchronous,
+  assessCommitLoss,
+  type SynchronousInput,
+} from '../../src/failover/synchronous/assess.ts'
 import { createWalCommands, getFailoverGroup, resolveSite } from './resolve-site.ts'
 
 /** Limits the search for unlogged tables, which connects to every database, possibly during an outage. */
@@ -38,11 +46,12 @@ export async function buildPlan(config: Config, { group: name, mode, facts }: Pl
   const { from, to, epoch } = decision
   const [primary, standby] = [await resolveSite(group, from, signal), await resolveSite(group, to, signal)]
   const measured = await measureLag(facts[from]?.role === 'primary' ? primary : undefined, standby)
-  const lag = summarizeLag(measured, facts, decision, createWalCommands(config, group, primary) !== undefined)
+  const sites = { group: name, mode, from, to, facts }
+  const lag = addProof(summarizeLag(measured, facts, decision, createWalCommands(config, group, primary) !== undefined), sites)
 
   const checks = [...decision.checks]
   const isSwitch = mode === 'planned' || mode === 'unplanned'
-  if (isSwitch) checks.push(...checkMissingSlots({ from, to, facts, own: group.database.slot }))
+  if (isSwitch) checks.push(...checkMissingSlots({ from, to, facts, own: group.database.slot }), ...checkSynchronous(sites))
   if (isSwitch && measured.known) checks.push(...(await checkReplicationClients(primary, standby)))
   const readable = [primary, standby].find((site) => facts[site.name]?.role !== 'down')
   if (isSwitch && readable) checks.push(...(await checkUnloggedTables(readable, to)))
@@ -74,6 +83,8 @@ export async function buildPlan(config: Config, { group: name, mode, facts }: Pl
     fromReachable: facts[from]?.reachable ?? false,
     fromRunning: facts[from]?.running ?? false,
     lag,
+    synchronous: planSynchronous(sites),
+    dnsCacheExpiresAt: isSwitch || measured.streaming ? undefined : await estimateDnsExpiry(group, primary),
     traffic: records.map(({ state }) => state),
     ...(/[smhd]$/.test(maxLag) ? { maxLagSeconds: parseDurationSeconds(maxLag) } : { maxLagBytes: parseSizeBytes(maxLag) }),
     checks,
@@ -83,6 +94,7 @@ export async function buildPlan(config: Config, { group: name, mode, facts }: Pl
       `fence ${from}`,
       `archive the remaining WAL of ${from}`,
       `promote ${to}`,
+      ...describeSynchronousPlan(sites),
       ...group.traffic.map(({ record }) => `${record} to ${to}`),
       ...describeSteps(steps, 'after', mode),
       lag.text,
@@ -146,6 +158,21 @@ function summarizeLag(lag: ReplicationLag, facts: FactsBySite, { from, to }: Fai
   if (drainable && standby?.role === 'standby' && standby.timeline === old.timeline)
     return { ...positions, known: true, text: 'the old primary is down, but its WAL can be read, and is archived first' }
   return { ...positions, known: false, text: `unknown lag: ${lag.reason ?? 'no answer'}` }
+}
+
+/** In an unplanned failover of a synchronous group, adds the proof that no commit is lost, or the reason why there is none. */
+function addProof(lag: FailoverPlan['lag'], sites: SynchronousInput): FailoverPlan['lag'] {
+  if (sites.mode !== 'unplanned' || !planSynchronous(sites)) return lag
+  const { isConfirmed, text } = assessCommitLoss(sites)
+  return isConfirmed ? { ...lag, known: true, isConfirmed, text } : { ...lag, text: `${lag.text}. ${text}` }
+}
+
+/** Estimates when DNS caches forget the site that the last failover left, from the test write that followed its DNS change. */
+async function estimateDnsExpiry({ traffic }: FailoverGroupConfig, primary: Site): Promise<string | undefined> {
+  const write = traffic.length === 0 ? undefined : await readCanary(primary, FIRST_WRITE_NOTE).catch(() => undefined)
+  if (!write) return undefined
+  const changedAt = Math.min(Date.parse(write.at), Date.now())
+  return new Date(changedAt + 1000 * Math.max(...traffic.map(({ ttl }) => ttl))).toISOString()
 }
 
 /**

@@ -4,7 +4,7 @@ import { resolveSecret } from '../../src/config/secrets.ts'
 import type { FenceSummary, FirstWriteSummary, TrafficSummary } from '../../src/contract/failover.ts'
 import { errors, type HoldfastError } from '../../src/core/errors.ts'
 import { runServiceChecks } from '../../src/failover/checks/service-checks.ts'
-import { writeCanaryAsClient, writeCanaryThrough } from '../../src/failover/checks/canary.ts'
+import { FIRST_WRITE_NOTE, writeCanaryAsClient, writeCanaryThrough } from '../../src/failover/checks/canary.ts'
 import type { DnsRecordState } from '../../src/failover/dns/records.ts'
 import { type Site, siteConnectionString } from '../../src/failover/site.ts'
 import { findSignsOfLife, isListening } from '../../src/failover/fence/connection-probes.ts'
@@ -100,7 +100,7 @@ const MAX_CLIENT_WAIT_SECONDS = 80
  * @throws CHECK_FAILED if a check fails.
  */
 async function firstWrite({ group, site, signal }: SiteJob, input: SiteRef & { epoch: number }): Promise<FirstWriteSummary> {
-  let { at } = await writeCanaryAsClient(site, { epoch: input.epoch, note: 'first successful write' })
+  let { at } = await writeCanaryAsClient(site, { epoch: input.epoch, note: FIRST_WRITE_NOTE })
   if (group.clientConnection) {
     const timeoutMs = Math.min(MAX_CLIENT_WAIT_SECONDS, 20 + Math.max(0, ...group.traffic.map(({ ttl }) => ttl))) * 1000
     at = (await writeCanaryThrough(await resolveSecret(group.clientConnection), site, input.epoch, { timeoutMs, signal })).at

@@ -10,6 +10,7 @@ import { readCanary } from '../../src/failover/checks/canary.ts'
 import { findClusterManager } from '../../src/failover/checks/cluster-managers.ts'
 import { readSiteSettings } from '../../src/failover/checks/standby-settings.ts'
 import {
+  archiveAfterRejoin,
   archiveInheritedWal,
   awaitReplayEnd,
   drainArchive,
@@ -20,6 +21,8 @@ import { fenceSite } from '../../src/failover/fence/block-restart.ts'
 import { awaitReplayPast, promoteStandby } from '../../src/failover/promote/promote.ts'
 import { readSlotFiles } from '../../src/failover/lag-and-slots.ts'
 import { revokePromotion, unfenceSite } from '../../src/failover/promote/abort.ts'
+import { openToClients } from '../../src/failover/rebuild/close-to-clients.ts'
+import { inspectSynchronous, liftStandbyNames, recordEvidence } from '../../src/failover/synchronous/state.ts'
 import { inspectSite, querySite, siteConnectionString } from '../../src/failover/site.ts'
 import { isAccessiblePath } from '../../src/repository/stores/missing-files.ts'
 import { requireSiteDown, signsOfLife } from './dns-and-probes.ts'
@@ -57,14 +60,15 @@ const ARCHIVE_BACKLOG_TIMEOUT_MS = 60_000
 
 const HOST_STEPS = {
   async inspect({ site }: SiteJob): Promise<SiteFacts> {
-    const { running, role, isFenced, epoch, answer: reason, timeline, lsn, walLevel, synchronousStandbyNames } = await inspectSite(site)
+    const { running, role, isFenced, epoch, answer: reason, timeline, lsn, walLevel } = await inspectSite(site)
     const walReadable = await isAccessiblePath(join(site.dataDir, 'pg_wal'))
     const slots = await readSlotFiles(site.dataDir)
-    const [settings, clusterManager] = await Promise.all([
+    const [settings, clusterManager, synchronous] = await Promise.all([
       readSiteSettings(site, role !== 'down'),
       findClusterManager(site, role !== 'down'),
+      inspectSynchronous(site, role),
     ])
-    const server = { running, role, isFenced, epoch, reason, timeline, lsn, walLevel, synchronousStandbyNames }
+    const server = { running, role, isFenced, epoch, reason, timeline, lsn, walLevel, ...synchronous }
     return { ...server, reachable: true, walReadable, streaming: false, slots, settings, clusterManager }
   },
 
@@ -94,9 +98,13 @@ const HOST_STEPS = {
   },
 
   /** Copies the unarchived WAL segments of the old primary to the WAL archive, after the failover has stopped it from accepting writes. */
-  async drainArchive({ services, group, site }: SiteJob, options: DrainOptions) {
+  async drainArchive({ services, group, site }: SiteJob, options: DrainOptions & { rejoined?: { oldestUnarchived?: string } }) {
     const push = createWalCommands(services.config, group, site)?.push ?? (await readArchiveCommand(site))
     if (!push) return { reachable: false, segments: 0, detail: 'the failover group has no archive' }
+    if (options.rejoined) {
+      const { length } = await archiveAfterRejoin(site, push, options.rejoined.oldestUnarchived)
+      return { reachable: true, segments: length, detail: `${length} WAL segments archived` }
+    }
     const { reachable, segments, lastRecord, reason = 'its WAL cannot be read' } = await drainArchive(site, push, options)
     return { reachable, segments: segments.length, lastRecord, detail: reachable ? `${segments.length} WAL segments archived` : reason }
   },
@@ -121,6 +129,8 @@ const HOST_STEPS = {
       readCanary(site).catch(() => undefined),
       readLastReplayedCommit(siteConnectionString(site)),
     ])
+    // The site is still closed if the previous switch was recent, or its run was terminated.
+    await openToClients(site, epoch)
     const oldPrimary = getOtherSiteName(group, site.name)
     // The workflow recorded the point of no return before it scheduled this activity. A manual confirmation may be outdated by now, so the
     // old primary is probed again.
@@ -146,6 +156,12 @@ const HOST_STEPS = {
   async unfence({ site }: SiteJob, { epoch }: { epoch: number }): Promise<void> {
     await unfenceSite(site, epoch)
   },
+
+  liftSynchronous: async ({ site }: SiteJob) => ({ names: await liftStandbyNames(site) }),
+
+  recordEvidence: async ({ group, site, getSite }: SiteJob) => recordEvidence(site, await getSite(getOtherSiteName(group, site.name))),
+
+  openToClients: ({ site }: SiteJob, { epoch }: { epoch: number }) => openToClients(site, epoch),
 
   signsOfLife,
 }

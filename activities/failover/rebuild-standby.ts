@@ -1,9 +1,10 @@
 /** Activities that turn a fenced site into a standby. Writes that exist only on that site are exported before its data changes. */
+import { join } from 'node:path'
 import { listRecipients } from '../../src/config/keys.ts'
 import type { LostWrites, RebuildMethod } from '../../src/contract/failover.ts'
 import { errors, messageOf } from '../../src/core/errors.ts'
 import { formatKeyTimestamp } from '../../src/core/ids.ts'
-import { readArchiveCommand } from '../../src/failover/archive-status.ts'
+import { listUnarchivedWal, readArchiveCommand } from '../../src/failover/archive-status.ts'
 import { raiseStandbySettings } from '../../src/failover/checks/standby-settings.ts'
 import { archiveReadyFiles } from '../../src/failover/promote/drain.ts'
 import { fenceSite } from '../../src/failover/fence/block-restart.ts'
@@ -15,6 +16,7 @@ import { reclone } from '../../src/failover/rebuild/reclone.ts'
 import { awaitStreaming, classifySiteData, createDataDirectory, hasCluster, rejoinAsStandby } from '../../src/failover/rebuild/standby.ts'
 import { rewind } from '../../src/failover/rebuild/rewind.ts'
 import { inspectSite, listSitePids, type Site } from '../../src/failover/site.ts'
+import { restoreStandbyNames } from '../../src/failover/synchronous/state.ts'
 import { ensureSlot } from '../../src/failover/lag-and-slots.ts'
 import { pathExists } from '../../src/repository/stores/missing-files.ts'
 import { createArtifactSink } from '../../src/repository/stream/artifact-sink.ts'
@@ -106,17 +108,20 @@ const REBUILD_STEPS = {
   },
 
   /** Makes the old primary stream from the new primary after a clean switchover, which needs no rewind. */
-  async rejoinStandby({ site, getSite }: SiteJob, { primary, epoch }: RebuildInput): Promise<void> {
-    await rejoinAsStandby({ site, primary: await getSite(primary), epoch })
+  async rejoinStandby({ site, getSite }: SiteJob, { primary, epoch, isClosed }: RebuildInput & { isClosed: boolean }) {
+    const [oldestUnarchived] = await listUnarchivedWal(join(site.dataDir, 'pg_wal'))
+    return { ...(await rejoinAsStandby({ site, primary: await getSite(primary), epoch, isClosed })), oldestUnarchived }
   },
 
+  /** Runs on the primary's host. Restores a lifted `synchronous_standby_names`, or returns its value if too few standbys stream. */
   async awaitStreaming({ site, getSite }: SiteJob, input: RebuildInput & { timeoutMs?: number }) {
     const { epoch, timeoutMs = STREAMING_TIMEOUT_MS } = input
     const primary = await getSite(input.primary)
     // Recreates a slot that was dropped or invalidated. The standby needs no new clone as long as its WAL still exists.
     await ensureSlot(primary)
     const { streaming, slot } = await awaitStreaming(primary, site, { timeoutMs, epoch })
-    return { streaming, slot }
+    const { isLifted, names } = await restoreStandbyNames(primary)
+    return { streaming, slot, liftedNames: isLifted ? names : undefined }
   },
 
   /**

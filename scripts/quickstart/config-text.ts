@@ -6,7 +6,7 @@ import type { DnsServer } from '../toolbox/dns.ts'
 import type { Pair, PairSite } from '../toolbox/pair.ts'
 import type { S3Server } from '../toolbox/s3.ts'
 import type { TemporalServer } from '../toolbox/temporal.ts'
-import { RECORD, STANZA, ZONE } from './names.ts'
+import { FAILOVER_USER, RECORD, STANZA, ZONE } from './names.ts'
 
 export interface AdjustableConfig {
   repositories: Record<string, object>
@@ -85,7 +85,7 @@ export function renderQuickstartConfig(parts: QuickstartConfigInputs, adjust: (c
     },
     failoverGroups: {
       shop: {
-        database: pair.database,
+        database: { ...pair.database, user: FAILOVER_USER },
         source: 'shop',
         primary: 'east',
         sites: { east: site(pair.primary), west: site(pair.standby) },

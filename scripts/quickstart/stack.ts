@@ -18,7 +18,7 @@ import { type PostgresVersion, createAccessibleTempDir } from '../toolbox/postgr
 import { type S3Server, startS3 } from '../toolbox/s3.ts'
 import { startTemporal, type TemporalServer } from '../toolbox/temporal.ts'
 import { type AdjustableConfig, renderQuickstartConfig } from './config-text.ts'
-import { DATABASE, STANZA, ZONE } from './names.ts'
+import { DATABASE, FAILOVER_USER, STANZA, ZONE } from './names.ts'
 import { initRepositories } from '../toolbox/repositories.ts'
 
 export interface Stack {
@@ -71,6 +71,8 @@ export interface StackOptions {
   version?: PostgresVersion | undefined
   /** Directory for all data and logs. Defaults to a temporary directory. The cleanup removes it even if the caller supplied it. */
   dir?: string
+  /** If true, commits wait for the standby. */
+  synchronous?: boolean
   /** Sample sources to start in addition to the PostgreSQL sites. */
   samples?: readonly (readonly [name: string, open: () => Promise<OpenSample>])[]
   /** Whether to start a Holdfast worker. Defaults to true. If false, `workerEnded` never settles. */
@@ -106,6 +108,7 @@ export async function startStack(say: LogLine, cleanup: Cleanup, signal: AbortSi
       ...(options.version && { version: options.version }),
       dir: join(dir, 'pair'),
       dbname: DATABASE,
+      synchronous: options.synchronous,
       settings: {
         fsync: 'on',
         shared_buffers: '128MB',
@@ -118,6 +121,7 @@ export async function startStack(say: LogLine, cleanup: Cleanup, signal: AbortSi
       },
     }),
   )
+  await pair.primary.query(`create role ${FAILOVER_USER} login superuser`)
   for (const site of [pair.primary, pair.standby]) {
     await writePgbackrestConfig({
       dir: join(site.dir, 'backrest'),

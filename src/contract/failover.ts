@@ -38,7 +38,21 @@ export interface FailoverPlan {
   /** True if the worker on the old primary's host answered in time. */
   fromReachable: boolean
   fromRunning: boolean
-  lag: { known: boolean; bytes?: number; seconds?: number; receivedLsn?: string; replayedLsn?: string; primaryLsn?: string; text: string }
+  lag: {
+    known: boolean
+    /** True if the standby had to confirm every commit. `text` then states the assumptions, and the lag limit does not apply. */
+    isConfirmed?: boolean
+    bytes?: number
+    seconds?: number
+    receivedLsn?: string
+    replayedLsn?: string
+    primaryLsn?: string
+    text: string
+  }
+  /** The `synchronous_standby_names` of the site that is the primary after the operation. Absent in an asynchronous group. */
+  synchronous?: Pick<SynchronousState, 'names' | 'isLifted'>
+  /** In a failback or rebuild, the time until which DNS caches may still have the address of the site that is rebuilt. */
+  dnsCacheExpiresAt?: string
   /** The maximum replication lag that a failover accepts. Only one of `maxLagBytes` and `maxLagSeconds` is set. */
   maxLagBytes?: number
   maxLagSeconds?: number
@@ -146,6 +160,10 @@ export interface SwitchReport {
    */
   loss: { isZero: boolean; boundBytes?: number; lastCanary?: string; text: string }
   firstWrite: FirstWriteSummary
+  /** The time until which the old primary was kept closed to clients. Absent if DNS was not changed. */
+  dnsCacheExpiresAt?: string
+  /** True if the old primary streams from the new one, which only a planned switch attempts. */
+  isStandbyStreaming: boolean
   /** Warnings from the approved plan that may need action now, such as replication slots to recreate. */
   notes?: string[]
 }
@@ -197,6 +215,8 @@ export interface StandbyReport {
   lostWrites: LostWrites
   /** The path of the rebuilt site's old data directory. The directory is kept only if the lost writes could not be exported completely. */
   keptDataDir?: string
+  /** Guarantees that the rebuild did not restore, such as synchronous replication. */
+  guaranteesLost?: string[]
   seconds: number
 }
 
@@ -207,6 +227,31 @@ export type SettingValues = Record<string, number>
 export interface ClusterManagerFinding {
   detail: string
   next: string
+}
+
+/** The synchronous replication state of a running site. */
+export interface SynchronousState {
+  /** The configured `synchronous_standby_names`, also while it is lifted. Empty if commits do not wait for a standby. */
+  names: string
+  /** True while Holdfast overrides the setting, because no standby can confirm commits. */
+  isLifted: boolean
+  /** The application names under which this site may stream: its site name, the name in its `primary_conninfo`, and its `cluster_name`. */
+  ownNames: string[]
+  /** The connected replication clients. `isOtherSite` marks the client that uses the group's slot. */
+  standbys: { name: string; isStreaming: boolean; isOtherSite: boolean }[]
+  /** Describes each `synchronous_commit` of the server, a database or a role under which a commit may not wait for a standby's disk. */
+  exceptions: string[]
+  /** The start time of the server, in seconds since 1970. */
+  startedAt: string
+  /** The end of the WAL on the site's disk. */
+  flushedLsn: string
+}
+
+/** The state of a primary at the time `at` (ISO 8601), which is stored on the standby's host. */
+export interface SynchronousEvidence {
+  at: string
+  primary: SynchronousState
+  standbyStartedAt: string
 }
 
 /** The state of one site, as reported by the worker on its host. `reachable` is false if that worker did not answer in time. */
@@ -220,8 +265,12 @@ export interface SiteFacts {
   /** True if a fence blocks the start of the site's PostgreSQL server. */
   isFenced: boolean
   epoch: number
-  /** The value of `synchronous_standby_names`, if it is set. */
-  synchronousStandbyNames?: string
+  /** Set if the server answers. */
+  synchronous?: SynchronousState
+  /** The same settings from the configuration files. Set if the server does not answer, but its files can be read. */
+  storedSynchronous?: Pick<SynchronousState, 'names' | 'isLifted' | 'exceptions'>
+  /** On a standby, the last recorded state of its primary. */
+  evidence?: SynchronousEvidence
   /** True if the site's pg_wal directory is readable. False after a disk failure, for example. */
   walReadable: boolean
   /** True for a standby that is streaming. */

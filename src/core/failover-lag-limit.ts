@@ -2,7 +2,7 @@
 import { formatDuration } from './format.ts'
 
 export interface LagWithLimit {
-  lag: { known: boolean; bytes?: number; seconds?: number; text: string }
+  lag: { known: boolean; isConfirmed?: boolean; bytes?: number; seconds?: number; text: string }
   /** The maximum replication lag that a failover accepts. Only one of `maxLagBytes` and `maxLagSeconds` is set. */
   maxLagBytes?: number
   maxLagSeconds?: number
@@ -13,6 +13,7 @@ export interface LagWithLimit {
  * operator to accept the data loss.
  */
 export function checkLagLimit({ lag, maxLagBytes = Number.POSITIVE_INFINITY, maxLagSeconds }: LagWithLimit): string | undefined {
+  if (lag.isConfirmed) return undefined
   const { known, bytes = 0, seconds = Number.POSITIVE_INFINITY, text } = lag
   // A standby that has replayed all WAL is not behind, regardless of the age of the last transaction.
   const isLate = maxLagSeconds !== undefined && bytes > 0 && seconds > maxLagSeconds

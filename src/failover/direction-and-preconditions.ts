@@ -88,14 +88,6 @@ function checkStandby(to: string, target: SiteFacts | undefined): PlanChecks {
         ? `${to} is a standby on timeline ${target.timeline}`
         : `${to} is ${target?.role ?? 'unknown'}${target?.reason ? `: ${target.reason}` : ''}`,
     },
-    {
-      name: 'no synchronous standby',
-      ok: target?.synchronousStandbyNames === undefined,
-      blocking: false,
-      detail: target?.synchronousStandbyNames
-        ? `when ${to} is the primary, its commits wait for synchronous_standby_names = '${target.synchronousStandbyNames}': clear it, or clients hang until such a standby is back`
-        : `${to} does not wait for a standby`,
-    },
     { name: 'not fenced', ok: !target?.isFenced, blocking: true, detail: target?.isFenced ? `${to} is fenced` : `${to} is not fenced` },
   ]
 }

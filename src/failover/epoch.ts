@@ -160,7 +160,8 @@ function staleEpochError(site: EpochSite, epoch: number, now: number): HoldfastE
   })
 }
 
-async function ensureEpochFolder(site: EpochSite): Promise<void> {
+/** Creates `<dataDir>.holdfast`, which holds the epoch and other state of the site that a rebuild must not replace. */
+export async function ensureEpochFolder(site: EpochSite): Promise<void> {
   await stat(site.dataDir).catch((cause: unknown) => {
     throw errors.notFound(`site ${site.name} has no data directory ${site.dataDir}`, {
       object: site.dataDir,

@@ -37,8 +37,6 @@ export interface SiteState {
   timeline?: number
   /** The end of WAL on a primary, the replay position on a standby, or the latest checkpoint of a stopped cluster. */
   lsn?: string
-  /** The value of `synchronous_standby_names`, if set. Once this site is the primary, commits wait for those standbys. */
-  synchronousStandbyNames?: string
   controlState?: string
   walLevel?: string
   systemId?: string
@@ -99,17 +97,17 @@ function stateFromControlData(control: SiteControlData | undefined): Partial<Sit
   return { controlState: state, systemId, timeline, lsn: checkpointLsn, walLevel: raw['wal_level setting'] }
 }
 
-const POSITION_SQL = `select pg_is_in_recovery() as standby, nullif(current_setting('synchronous_standby_names'), '') as "synchronousStandbyNames",
+const POSITION_SQL = `select pg_is_in_recovery() as standby,
   case when pg_is_in_recovery() then pg_last_wal_replay_lsn() else pg_current_wal_lsn() end::text as lsn,
   case when pg_is_in_recovery()
     then (select greatest(min_recovery_end_timeline, (select timeline_id from pg_control_checkpoint()),
       (select received_tli from pg_stat_wal_receiver)) from pg_control_recovery())
     else ('x' || substr(pg_walfile_name(pg_current_wal_lsn()), 1, 8))::bit(32)::int end as timeline`
 
-async function queryRole(site: Site): Promise<Pick<SiteState, 'role' | 'answer' | 'synchronousStandbyNames' | 'lsn' | 'timeline'>> {
+async function queryRole(site: Site): Promise<Pick<SiteState, 'role' | 'answer' | 'lsn' | 'timeline'>> {
   try {
-    const { standby, lsn, timeline, synchronousStandbyNames: names } = await withSite(site, readPosition)
-    return { role: standby ? 'standby' : 'primary', lsn: lsn ?? undefined, timeline, synchronousStandbyNames: names ?? undefined }
+    const { standby, lsn, timeline } = await withSite(site, readPosition)
+    return { role: standby ? 'standby' : 'primary', lsn: lsn ?? undefined, timeline }
   } catch (error) {
     return { role: 'down', answer: messageOf(error) }
   }
@@ -117,7 +115,6 @@ async function queryRole(site: Site): Promise<Pick<SiteState, 'role' | 'answer' 
 
 export interface SitePosition {
   standby: boolean
-  synchronousStandbyNames: string | null
   lsn: string | null
   timeline: number
 }

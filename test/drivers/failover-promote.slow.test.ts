@@ -19,6 +19,7 @@ import { revokePromotion, unfenceSite } from '../../src/failover/promote/abort.t
 import { readPidFile } from '../../src/failover/fence/stop-server.ts'
 import { findSignsOfLife } from '../../src/failover/fence/connection-probes.ts'
 import { inspectSite, type Site } from '../../src/failover/site.ts'
+import { readSynchronousState } from '../../src/failover/synchronous/state.ts'
 import { awaitStreaming as awaitReplicated } from '../../src/failover/rebuild/standby.ts'
 import { parseLsn } from '../../src/core/wal-lsns.ts'
 import { segmentNameAt } from '../../src/failover/wal-files.ts'
@@ -231,7 +232,7 @@ describe('a failover group, from streaming to a planned switch', () => {
       expect(await first('alone')).toMatchObject({ epoch: 1, note: 'alone' })
       await pair.primary.query("alter system set synchronous_standby_names = 'nobody'")
       await pair.primary.query('select pg_reload_conf()')
-      await until(async () => (await inspectSite(east)).synchronousStandbyNames === 'nobody', { timeoutMs: 60_000, label: 'the setting' })
+      await until(async () => (await readSynchronousState(east)).names === 'nobody', { timeoutMs: 60_000, label: 'the setting' })
       // Commits wait only after the checkpointer has read the setting.
       await pair.primary.query('checkpoint')
       await expect(first('waits', 1_000)).rejects.toMatchObject({

@@ -3,6 +3,7 @@ import type { DrainSummary, FailoverPlan, FenceSummary, PromoteSummary, SwitchRe
 import { siteWorker } from '../lib/activity-options.ts'
 import { tolerate } from '../lib/failure.ts'
 import { getPromotionRetryOptions } from './fence-or-attest.ts'
+import type { RejoinOutcome } from './rejoin.ts'
 import type { SwitchJob } from './step-runner.ts'
 
 /** The timeout for the standby to replay the WAL that it has already received, for each failover mode. */
@@ -69,8 +70,9 @@ export async function drainWal(job: SwitchJob, fence: FenceSummary): Promise<Dra
  * Archives the remaining WAL of the old primary after the promotion. The standby has already received that WAL, but point-in-time recovery
  * needs it in the archive.
  */
-export async function archiveRemainingWal(job: SwitchJob, drain: DrainSummary): Promise<DrainSummary> {
-  const pushed = await pushRemainingWal(job, 'the last writes of the old primary may be missing from the archive', { arrived: true })
+export async function archiveRemainingWal(job: SwitchJob, drain: DrainSummary, rejoined?: RejoinOutcome): Promise<DrainSummary> {
+  const options = { arrived: true, rejoined: rejoined?.isStarted ? rejoined : undefined }
+  const pushed = await pushRemainingWal(job, 'the last writes of the old primary may be missing from the archive', options)
   return { ...drain, segments: pushed?.segments ?? 0, detail: `${drain.detail}; ${pushed?.detail ?? 'its remaining WAL was not archived'}` }
 }
 
@@ -89,7 +91,11 @@ export async function archiveInheritedWal({ steps, plan: { group, to, toHost } }
   return { ...drain, segments: drain.segments + (archived?.segments ?? 0) }
 }
 
-function pushRemainingWal({ steps, plan: { group, from, fromHost } }: SwitchJob, lostIfSkipped: string, options: { arrived?: true } = {}) {
+function pushRemainingWal(
+  { steps, plan: { group, from, fromHost } }: SwitchJob,
+  lostIfSkipped: string,
+  options: { arrived?: boolean; rejoined?: RejoinOutcome } = {},
+) {
   const push = () => siteWorker(fromHost).drainArchive({ group, site: from, ...options }, from)
   return steps.skippable('drainArchive', lostIfSkipped, push, ({ detail }) => detail)
 }
@@ -103,6 +109,7 @@ export function describeDataLoss(
 ): SwitchReport['loss'] {
   if (fence.clean && drain.reachable)
     return { isZero: true, lastCanary, text: 'nothing was lost: the old primary stopped cleanly, and the new primary has all its writes' }
+  if (lag.isConfirmed) return { isZero: true, lastCanary, text: `no acknowledged commit was lost: ${lag.text}` }
   if (drain.reachable) {
     const text = `only writes that were not in the WAL of the old primary when it failed: ${drain.segments} WAL segments were archived, and replayed up to ${drain.replayedLsn}`
     return { isZero: false, lastCanary, text }

@@ -131,6 +131,7 @@ function describeSwitch({ mode, acceptLoss }: SwitchRequest, plan: FailoverPlan)
 
 function describePossibleLoss(mode: SwitchRequest['mode'], { from, to, lag }: FailoverPlan): string {
   if (mode === 'planned') return `Nothing: ${to} is promoted only after it has received all writes of ${from} (now ${lag.text}).`
+  if (lag.isConfirmed) return `No acknowledged commit: ${lag.text}.`
   if (!lag.known) return `Every write that ${to} has not received from ${from}. The amount cannot be measured (${lag.text}).`
   if (lag.bytes === undefined) return `Probably nothing: ${lag.text}.`
   return `If the remaining WAL of ${from} cannot be fetched, the writes that ${to} lacks: now ${formatBytes(lag.bytes)} of WAL.`
@@ -138,4 +139,9 @@ function describePossibleLoss(mode: SwitchRequest['mode'], { from, to, lag }: Fa
 
 /** Serializes a failover plan, so that two plans can be compared. Omits volatile values, such as the replication lag. */
 const serializeStableParts = ({ lag, text, hash, checks, ...rest }: FailoverPlan): string =>
-  JSON.stringify({ ...rest, lagKnown: lag.known, checks: checks.map(({ name, ok, isAdvice }) => `${name} ${ok} ${isAdvice}`) })
+  JSON.stringify({
+    ...rest,
+    lagKnown: lag.known,
+    isConfirmed: lag.isConfirmed,
+    checks: checks.map(({ name, ok, isAdvice }) => `${name} ${ok} ${isAdvice}`),
+  })

@@ -5,6 +5,7 @@
 import type { LostWrites } from '../../src/contract/failover.ts'
 import { siteWorker } from '../lib/activity-options.ts'
 import { rootFailure, workflowFailure } from '../lib/failure.ts'
+import { awaitDnsExpiry, awaitStreaming, recordEvidence } from './rejoin.ts'
 import { EXPENSIVE_STEP, type GroupJob } from './step-runner.ts'
 
 /** Returns the activities that rebuild a site on `host`. The timeout is 12 hours, because an activity may copy a whole data directory. */
@@ -25,6 +26,7 @@ export async function rebuildSite(job: GroupJob, { isDisposable = false } = {}) 
   const { lost, isComplete } = isDisposable ? { lost: NO_LOST_WRITES, isComplete: true } : await exportLostWrites(job)
 
   run.phase('rebuild')
+  await awaitDnsExpiry(run, site, plan.dnsCacheExpiresAt)
   const input = { group, site, primary, epoch, isDisposable }
   // Outlives a retry by an operator: after a clone was started, the rewind may find the site already rebuilt.
   let methodReason: string | undefined
@@ -40,7 +42,8 @@ export async function rebuildSite(job: GroupJob, { isDisposable = false } = {}) 
   }
   const getMethod = (): 'rewind' | 'reclone' => (methodReason === undefined ? 'rewind' : 'reclone')
   const rebuilt = await steps.required('rebuildStandby', rewindOrClone, getMethod, EXPENSIVE_STEP)
-  await steps.required(`awaitStreaming ${site}`, () => rebuildWorker(fromHost).awaitStreaming({ group, site, primary, epoch }, site))
+  await steps.required(`awaitStreaming ${site}`, () => awaitStreaming(job, { site, primary }, fromHost))
+  await recordEvidence(plan, site, toHost)
 
   // Deletes the old data as soon as the site streams. If a later step ended the run first, the leftover would block the next rebuild.
   const kept = isComplete ? await removeOldData(job) : rebuilt?.kept

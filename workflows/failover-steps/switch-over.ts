@@ -9,11 +9,13 @@ import { archiveInheritedWal, archiveRemainingWal, awaitStreamedWal, describeDat
 import { fenceOldPrimarySite, getPromotionRetryOptions, rollBackFence } from './fence-or-attest.ts'
 import { measureSwitchLoss, type PhaseTimer } from './measure-switch.ts'
 import { PlanSteps } from './plan-steps.ts'
-import type { GroupJob, SwitchJob } from './step-runner.ts'
+import { beginRejoin, liftSynchronous, recordEvidence } from './rejoin.ts'
+import type { SwitchJob } from './step-runner.ts'
 
 /**
  * Executes an approved failover plan: fences (stops) the old primary, waits for its WAL, and promotes the standby. A failure or
  * cancellation before the first irreversible step restarts the old primary. From that step on, the run cannot be cancelled.
+ * A planned switch also makes the old primary a standby, which rejects clients until `openOldSite` is called.
  */
 export async function switchOver(job: SwitchJob, clock: PhaseTimer): Promise<SwitchReport> {
   const { run, operator, plan, mode } = job
@@ -63,6 +65,7 @@ async function completeSwitchOver(
   clock.mark('drain')
 
   run.phase('promote')
+  if (mode === 'unplanned') await liftSynchronous(job, to, toHost)
   const mustReach = streamed && fence.lsn && fence.timeline ? { lsn: fence.lsn, timeline: fence.timeline } : undefined
   const promote = await steps.required(
     'promoteReplica',
@@ -72,6 +75,9 @@ async function completeSwitchOver(
   )
   clock.mark('promote')
 
+  // Synchronous commits wait for the old primary, so it starts while the clients are redirected.
+  const finishRejoin = mode === 'planned' && plan.synchronous?.names ? beginRejoin(job) : undefined
+
   run.phase('traffic')
   const traffic = await steps.skippable(
     'updateDns',
@@ -80,6 +86,8 @@ async function completeSwitchOver(
     ({ changed, confirmedBy }) => (changed ? `confirmed by ${confirmedBy.join(', ')}` : 'already up to date'),
   )
   await job.ownSteps.releaseClients(traffic?.dnsCacheExpiresAt)
+  // The user's steps may write to the database, so they need the standby too.
+  let rejoined = await finishRejoin?.()
   await job.ownSteps.run('after')
   clock.mark('traffic')
 
@@ -93,7 +101,9 @@ async function completeSwitchOver(
   clock.mark('firstWrite')
 
   const recoveryTime = clock.measure(testWrite !== undefined)
-  const drain = streamed ? await archiveRemainingWal(job, streamed) : await archiveInheritedWal(job, drained)
+  const drain = streamed ? await archiveRemainingWal(job, streamed, rejoined) : await archiveInheritedWal(job, drained)
+  if (mode === 'planned') rejoined ??= await beginRejoin(job)()
+  if (rejoined?.isStreaming) await recordEvidence(plan, from, plan.fromHost)
   const loss = describeDataLoss(plan, fence, drain, promote)
   return {
     group,
@@ -109,23 +119,8 @@ async function completeSwitchOver(
     promote,
     loss,
     firstWrite: testWrite ?? { at: '', site: to, checks: [] },
+    dnsCacheExpiresAt: traffic?.dnsCacheExpiresAt || undefined,
+    isStandbyStreaming: rejoined?.isStreaming ?? false,
     notes: unlessEmpty(listFindings(plan.checks)),
   }
-}
-
-/** Starts the old primary as a standby after a clean switchover. No rewind is needed. Returns true if the new standby is streaming. */
-export async function rejoinAsStandby({ run, steps, plan }: GroupJob): Promise<boolean> {
-  const { group, from: site, fromHost, to: primary, toHost, epoch } = plan
-  const input = { group, site, primary, epoch }
-  const timeout = { startToCloseTimeout: '10m' } as const
-  const lostIfSkipped = 'the failover group has no standby'
-  run.phase('rejoin')
-  await steps.skippable(`rejoin ${site}`, lostIfSkipped, () => siteWorker(fromHost, timeout).rejoinStandby(input, site))
-  const result = await steps.skippable(
-    `awaitStreaming ${site}`,
-    lostIfSkipped,
-    () => siteWorker(toHost, timeout).awaitStreaming(input, site),
-    ({ slot }) => `slot ${slot}`,
-  )
-  return result?.streaming ?? false
 }

@@ -122,6 +122,8 @@ const MAX_ARCHIVE_FAILURES = 3
 export function switchWalAndAwaitArchive(job: DriverContext & { connection: string }, archive: WalArchive): Promise<string> {
   return withClient(job.connection, {}, async (client) => {
     const before = await readArchiverStats(client)
+    // The segment must be archived especially when a synchronous standby is down.
+    await client.query('set synchronous_commit = local')
     await client.query(`select pg_logical_emit_message(true, 'holdfast', 'mark')`)
     // The timeline is not read from the control file, which is out of date until the first checkpoint after a promotion.
     const wal = await queryValue(client, 'select pg_walfile_name(pg_switch_wal())')

@@ -10,13 +10,14 @@ import { errors, messageOf } from '../../core/errors.ts'
 import type { Manifest } from '../../core/records.ts'
 import { quoteShellArg } from '../../core/shell.ts'
 import { parseLsn, segmentName, segmentNumberAt } from '../../core/wal-lsns.ts'
-import { withClient } from '../../postgres/client.ts'
+import { queryValue, withClient } from '../../postgres/client.ts'
+import { editConfigFile, reloadConfigFiles } from '../../postgres/config-files.ts'
 import { estimateLoss } from '../../postgres/estimate-loss.ts'
-import { findRunningInstance, stopInstance } from '../../postgres/isolated-instance.ts'
+import { stopInstance } from '../../postgres/isolated-instance.ts'
 import { listCollationWarnings } from '../../postgres/collations-and-extensions.ts'
 import { readLastReplayedCommit } from '../../postgres/last-replayed-commit.ts'
 import { parseMajorVersion, readDataDirVersion } from '../../postgres/programs.ts'
-import { signalAll } from '../../process/find-processes.ts'
+import { addLiftLines } from '../../postgres/standby-names.ts'
 import { pathExists } from '../../repository/stores/missing-files.ts'
 import type { ConfirmedJob, InPlace, InPlaceCommitResult, LiveTarget } from '../driver.ts'
 import type { Job, RestoredInstance, RestoreJob } from '../job.ts'
@@ -164,8 +165,7 @@ async function commit(
 async function finishRecovery(job: InPlaceJob, archive: WalArchive, target: InPlaceRecoveryTarget, started: ServerStartResult) {
   const { dataDir, osUser } = getLiveCluster(job)
   await removeRecoverySettings(dataDir, osUser)
-  const running = await findRunningInstance(dataDir)
-  if (running) signalAll([{ pid: running.pid, cwd: dataDir, name: 'postgres' }], 'SIGHUP')
+  await reloadConfigFiles(dataDir)
   // Replay created new tablespaces inside the data directory, because their original paths still hold the files of the replaced cluster.
   const tablespaces = (await readdir(join(dataDir, 'pg_tblspc'))).map(
     (oid) =>
@@ -175,6 +175,7 @@ async function finishRecovery(job: InPlaceJob, archive: WalArchive, target: InPl
     const warning = `the server on ${dataDir} has finished its recovery, but Holdfast cannot tell whether it accepts writes and archives`
     return [`${warning}: ${started.unconfirmed}`, ...tablespaces]
   }
+  const lifted = await liftStandbyNames(job)
   const collations = await withClient(job.connection, {}, listCollationWarnings)
   const warnings = await checkReplayReachedEnd(dataDir, started.timeline, target)
   // Without a working archiver, the new writes are not recoverable.
@@ -182,7 +183,22 @@ async function finishRecovery(job: InPlaceJob, archive: WalArchive, target: InPl
     if (job.signal.aborted) throw error
     warnings.push(`WAL archiving does not work: ${messageOf(error)}`)
   })
-  return [...warnings, ...collations, ...tablespaces]
+  return [...lifted, ...warnings, ...collations, ...tablespaces]
+}
+
+/**
+ * Lifts `synchronous_standby_names`, because the old standbys cannot follow the restored server and every commit would hang. Returns a
+ * warning, except in a failover group, where the rebuild of the standby restores the setting.
+ */
+async function liftStandbyNames(job: InPlaceJob): Promise<string[]> {
+  const { dataDir, osUser } = getLiveCluster(job)
+  const names = await queryValue(job.connection, 'show synchronous_standby_names')
+  if (names === '') return []
+  await editConfigFile(join(dataDir, 'postgresql.auto.conf'), osUser, (text) => addLiftLines(text, names))
+  await reloadConfigFiles(dataDir)
+  if (job.config.group !== undefined) return []
+  const fix = `when they stream again, run: alter system set synchronous_standby_names = '${names.replaceAll("'", "''")}'; select pg_reload_conf()`
+  return [`synchronous_standby_names is lifted, so commits do not wait for standbys; ${fix}`]
 }
 
 /**

@@ -17,6 +17,9 @@ export interface CanaryRow extends CanaryValues {
   at: string
 }
 
+/** The note of the row that a failover writes after it has changed DNS. */
+export const FIRST_WRITE_NOTE = 'first successful write'
+
 const CREATE_TABLE_SQL = `create schema if not exists holdfast;
 create table if not exists holdfast.canary (at timestamptz not null, epoch bigint not null, note text not null)`
 
@@ -129,12 +132,12 @@ async function terminateBlockedWrite(site: Site, pid: number, timeoutMs: number)
   })
 }
 
-/** Returns the newest test row in `holdfast.canary`, or undefined if no row exists. Also works on a standby. */
-export async function readCanary(site: Site): Promise<CanaryRow | undefined> {
+/** Returns the newest test row in `holdfast.canary`, optionally with the given `note`, or undefined if none exists. Works on a standby. */
+export async function readCanary(site: Site, note?: string): Promise<CanaryRow | undefined> {
   return withSite(site, async (client) => {
     if (!(await hasSafeCanaryTable(client))) return undefined
-    const sql = 'select at, epoch, note from holdfast.canary order by at desc limit 1'
-    const [row] = await queryRows<{ at: Date; epoch: string; note: string }>(client, sql)
+    const sql = 'select at, epoch, note from holdfast.canary where note = coalesce($1, note) order by at desc limit 1'
+    const [row] = await queryRows<{ at: Date; epoch: string; note: string }>(client, sql, note ?? null)
     return row && { at: row.at.toISOString(), epoch: Number(row.epoch), note: row.note }
   })
 }

@@ -42,7 +42,7 @@ export interface DnsChangeReport extends DnsConfirmation {
   previous: DnsRecordState
   now: DnsRecordState
   seconds: number
-  /** Time (ISO 8601) until which DNS resolvers may still return the old address from their caches. The failover does not wait for it. */
+  /** Time (ISO 8601) until which DNS resolvers may still return the old address from their caches. */
   dnsCacheExpiresAt: string
 }
 

@@ -7,7 +7,7 @@ import { parseLsn } from '../../core/wal-lsns.ts'
 import { queryValue } from '../../postgres/client.ts'
 import { run } from '../../process/run.ts'
 import { becomesTrue, until } from '../../process/wait.ts'
-import { ifMissing } from '../../repository/stores/missing-files.ts'
+import { ifMissing, pathExists } from '../../repository/stores/missing-files.ts'
 import { type ArchivePush, listUnarchivedWal, markArchived } from '../archive-status.ts'
 import { adviseOnPausedReplay } from '../checks/standby-settings.ts'
 import { readSiteControlData, type SiteControlData, withControlFileDir } from '../control-data.ts'
@@ -84,6 +84,21 @@ export async function archiveReadyFiles(site: Site, push: ArchivePush): Promise<
   const names = await listUnarchivedWal(join(site.dataDir, 'pg_wal')).catch(ifMissing<string[]>([]))
   await archiveFiles(site, names, push)
   return names
+}
+
+/**
+ * Archives the finished files that a former primary had not archived before it started as a standby, and returns their names.
+ *
+ * @param oldest - The first of those files. A standby recycles WAL without archiving it, oldest first, after some minutes.
+ * @throws ARCHIVE_UNHEALTHY if that has already happened.
+ */
+export async function archiveAfterRejoin(site: Site, push: ArchivePush, oldest: string | undefined): Promise<string[]> {
+  if (oldest !== undefined && !(await pathExists(join(site.dataDir, 'pg_wal', oldest))))
+    throw errors.archiveUnhealthy(`site ${site.name} has recycled the WAL file ${oldest}, which may not be archived`, {
+      object: oldest,
+      next: 'skip this step, then take a backup: holdfast run skip-step <run> <step> --reason <text>',
+    })
+  return archiveReadyFiles(site, push)
 }
 
 /** Number of failed files after which archiving stops. So many failures indicate a fault of the archive rather than of single files. */

@@ -4,6 +4,7 @@ import { join } from 'node:path'
 import { errors, hasErrorCode, messageOf } from '../../core/errors.ts'
 import { secondsSince } from '../../core/format.ts'
 import { giveToPostgres, makePostgresFolder } from '../../postgres/isolated-instance.ts'
+import { listsStandby, removeLiftLines } from '../../postgres/standby-names.ts'
 import { run } from '../../process/run.ts'
 import { becomesTrue } from '../../process/wait.ts'
 import { syncFolder, writeDurably } from '../../repository/stores/durable-files.ts'
@@ -17,7 +18,9 @@ import { runSupervisorCommand, unblockStart } from '../fence/block-restart.ts'
 import { removePromotionIntents } from '../promote/promote.ts'
 import { ensureSlot, removeObsoleteSlots } from '../lag-and-slots.ts'
 import { formatSiteConnection, listSitePids, querySite, readPosition, type Site, siteUser, withSite } from '../site.ts'
+import { listOwnNames, readSynchronousState } from '../synchronous/state.ts'
 import { historyFileName } from '../wal-files.ts'
+import { closeToClients } from './close-to-clients.ts'
 import { findDivergence, hasDiverged } from './divergence.ts'
 import { findUnexportedCopy, standbySignalPath } from './old-data-dir.ts'
 import { getRebuildPaths } from './progress-file.ts'
@@ -71,16 +74,28 @@ export async function isStandby(dataDir: string): Promise<boolean> {
   return (await pathExists(standbySignalPath(dataDir))) && (await pathExists(controlFile({ dataDir })))
 }
 
+interface RejoinRequest {
+  site: Site
+  primary: Site
+  epoch: number
+  /** If true, the site rejects clients until `openToClients` is called. */
+  isClosed?: boolean
+}
+
 /**
  * Starts the old primary as a standby after a planned switchover. It was shut down cleanly, so pg_rewind is not needed. The standby
  * configuration is written before the server is allowed to start, so that it cannot come up as a second primary. Idempotent.
  *
+ * @returns The reason if the site could not be closed to clients. It starts anyway, because synchronous commits may wait for it.
  * @throws STANDBY_UNHEALTHY if the site runs as a primary, or has writes that the new primary lacks and must be rewound.
  */
-export async function rejoinAsStandby({ site, primary, epoch }: { site: Site; primary: Site; epoch: number }): Promise<void> {
+export async function rejoinAsStandby({ site, primary, epoch, isClosed }: RejoinRequest): Promise<{ notClosed?: string }> {
   await raiseEpoch(site, epoch)
+  let notClosed: string | undefined
   if ((await listSitePids(site)).length === 0) {
+    const closing = isClosed ? closeToClients(site, primary, epoch).then(() => undefined, messageOf) : undefined
     if (!(await isStandby(site.dataDir))) await requireCleanStopBeforeDivergence(site, primary)
+    notClosed = await closing
     await configureStandby(site, primary, site.dataDir, site.dataDir)
     await unblockStart(site, epoch)
   } else if (!(await pathExists(standbySignalPath(site.dataDir)))) {
@@ -90,6 +105,7 @@ export async function rejoinAsStandby({ site, primary, epoch }: { site: Site; pr
     })
   }
   await startStandby(site, primary, epoch)
+  return { notClosed }
 }
 
 async function requireCleanStopBeforeDivergence(site: Site, primary: Site): Promise<void> {
@@ -123,12 +139,12 @@ const OBSOLETE_SETTING = /^\s*(primary_conninfo|primary_slot_name|recovery_targe
 export async function configureStandby(site: Site, primary: Site, dir: string, configFrom: string | undefined): Promise<void> {
   if (configFrom && configFrom !== dir) await restoreSiteConfig(configFrom, dir)
   const passfile = await writePassfile(site, primary)
-  const addressLines = [formatSetting('listen_addresses', site.address), formatSetting('port', String(site.port))].join('\n')
-  const own = configFrom ? await readFile(join(configFrom, 'postgresql.auto.conf'), 'utf8').catch(ifMissing('')) : addressLines
+  const own = configFrom ? await readAutoConf(configFrom) : await buildAutoConf(site, dir)
   const retainedLines = own.split('\n').filter((line) => line !== '' && !OBSOLETE_SETTING.test(line))
   const { replicationUser, dbname, slot } = primary.database
   // Streaming replication ignores `dbname`, but PostgreSQL 17 needs it to synchronize slots.
-  const conninfo = formatSiteConnection(primary, { user: replicationUser, dbname, application_name: site.name, passfile })
+  const applicationName = await selectApplicationName({ ...site, dataDir: dir }, primary, own)
+  const conninfo = formatSiteConnection(primary, { user: replicationUser, dbname, application_name: applicationName, passfile })
   const lines = [...retainedLines, formatSetting('primary_conninfo', conninfo), formatSetting('primary_slot_name', slot)]
   const settings = join(dir, 'postgresql.auto.conf')
   await writeDurably(settings, `${lines.join('\n')}\n`)
@@ -143,6 +159,25 @@ export async function configureStandby(site: Site, primary: Site, dir: string, c
   await ensureSlot(primary)
   const changed = ['postgresql.auto.conf', 'standby.signal', 'pg_wal/archive_status', 'pg_replslot', '.']
   await Promise.all(changed.map((name) => syncFolder(join(dir, name))))
+}
+
+/** Reads postgresql.auto.conf. A `synchronous_standby_names` that was lifted while the data belonged to a primary applies again. */
+const readAutoConf = async (dir: string) => removeLiftLines(await readFile(join(dir, 'postgresql.auto.conf'), 'utf8').catch(ifMissing('')))
+
+/** Builds postgresql.auto.conf for a site that has lost its own. Of the primary's settings in `dir`, only the synchronous ones are kept. */
+async function buildAutoConf(site: Site, dir: string): Promise<string> {
+  const inherited = (await readAutoConf(dir)).split('\n').filter((line) => /^\s*synchronous_/.test(line))
+  return [formatSetting('listen_addresses', site.address), formatSetting('port', String(site.port)), ...inherited].join('\n')
+}
+
+/** Returns the name under which the site streams: its site name, unless the primary's `synchronous_standby_names` lists another of its names. */
+async function selectApplicationName(site: Site, primary: Site, autoConf: string): Promise<string> {
+  const { names } = await readSynchronousState(primary)
+  if (names === '' || listsStandby(names, site.name)) return site.name
+  const inAutoConf = [...autoConf.matchAll(/^\s*primary_conninfo\s*=?\s*'(.*)'/gm)].at(-1)?.[1]?.replaceAll("''", "'")
+  const conninfo = inAutoConf ?? (await readSiteSetting(site, 'primary_conninfo'))
+  const ownNames = listOwnNames(site.name, conninfo, await readSiteSetting(site, 'cluster_name'))
+  return ownNames.find((name) => listsStandby(names, name)) ?? site.name
 }
 
 /**
@@ -212,7 +247,7 @@ export async function awaitStreaming(primary: Site, standby: Site, { timeoutMs, 
       return answer === true
     }
     const remainingMs = Math.max(1_000, timeoutMs - (performance.now() - startedAt))
-    if (await becomesTrue(poll, { timeoutMs: remainingMs, everyMs: 100, label: 'the standby', signal: primary.signal })) return
+    if (await becomesTrue(poll, { timeoutMs: remainingMs, everyMs: 50, label: 'the standby', signal: primary.signal })) return
     throw errors.standbyUnhealthy(`${failure}: ${reason}`, { object: standby.name })
   }
 
@@ -225,8 +260,9 @@ export async function awaitStreaming(primary: Site, standby: Site, { timeoutMs, 
   return { streaming: true as const, slot, canaryAt: written.at, seconds: secondsSince(startedAt) }
 }
 
-const WAL_SENDERS_SQL = `select s.state, exists (select from pg_replication_slots where slot_name = $2 and active_pid = s.pid) as "ours"
-  from pg_stat_replication s where s.application_name = $1`
+const WAL_SENDERS_SQL = `select r.state, s.slot_name is not null as "ours"
+  from pg_stat_replication r left join pg_replication_slots s on s.slot_name = $2 and s.active_pid = r.pid
+  where r.application_name = $1 or s.slot_name is not null`
 
 async function checkStreaming(primary: Site, standby: Site): Promise<true | string> {
   const rows = await querySite<{ state: string; ours: boolean }>(primary, WAL_SENDERS_SQL, standby.name, primary.database.slot)

@@ -231,13 +231,15 @@ function formatFailoverReport(report: FailoverReport): string[] {
 }
 
 function formatStandbyReport(report: StandbyReport): Lines {
-  const { group, primary, standby, method, lostWrites, keptDataDir } = report
+  const { group, primary, standby, method, lostWrites, keptDataDir, guaranteesLost = [] } = report
+  const lost = formatLostGuarantees({ guaranteesLost })
   const streams = `${standby} streams from ${primary} in ${group}`
-  if (method === 'none') return [`${streams}: there was nothing to do`, formatOldDataDir(standby, keptDataDir)]
+  if (method === 'none') return [`${streams}: there was nothing to do`, formatOldDataDir(standby, keptDataDir), ...lost]
   return [
     `${streams} again, ${formatRebuildMethod(report)}`,
     ...(lostWrites.transactions === 0 && lostWrites.known ? [] : formatLostWrites(lostWrites)),
     formatOldDataDir(standby, keptDataDir),
+    ...lost,
   ]
 }
 

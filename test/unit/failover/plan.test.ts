@@ -112,13 +112,6 @@ describe('the target site', () => {
     expect(blocked('planned', facts('primary'), west)).toEqual(blocks)
   })
 
-  it('gets a non-blocking warning if it requires a synchronous standby', () => {
-    const { checks } = ask('planned', facts('primary'), facts('standby', { synchronousStandbyNames: 'ANY 1 (east)' }))
-    expect(checks.filter(({ ok }) => !ok)).toMatchObject([
-      { name: 'no synchronous standby', blocking: false, detail: expect.stringContaining("synchronous_standby_names = 'ANY 1 (east)'") },
-    ])
-  })
-
   it('of a rebuild is the site that accepts no writes, and only its host must respond', () => {
     const down = facts('down', { isFenced: true, epoch: 4 })
     expect(ask('rebuild', facts('primary'), down)).toMatchObject({ from: 'east', to: 'west', epoch: 5 })

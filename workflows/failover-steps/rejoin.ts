@@ -1,0 +1,110 @@
+/** Makes the old primary a standby after a switch, and lifts and restores synchronous replication while no standby can confirm commits. */
+import { CancellationScope, isCancellation, sleep } from '@temporalio/workflow'
+import type { FailoverPlan } from '../../src/contract/failover.ts'
+import { siteWorker } from '../lib/activity-options.ts'
+import { tolerate } from '../lib/failure.ts'
+import type { Run } from '../lib/run-state.ts'
+import type { GroupJob } from './step-runner.ts'
+
+const REJOIN_OPTIONS = { startToCloseTimeout: '10m' } as const
+
+/** The result of a rejoin. `oldestUnarchived` is the first WAL file that the site had not archived when it started as a standby. */
+export interface RejoinOutcome {
+  isStarted: boolean
+  isStreaming: boolean
+  oldestUnarchived?: string
+}
+
+/**
+ * Begins to start the old primary as a standby after a clean switchover, which needs no rewind. The site stays closed to clients until
+ * `openOldSite` is called.
+ *
+ * @returns A function that waits until the standby streams. A failure parks the run only there, so other steps can run in between.
+ */
+export function beginRejoin(job: GroupJob): () => Promise<RejoinOutcome> {
+  const { run, steps, plan } = job
+  const { group, from: site, fromHost, to: primary, toHost, epoch, synchronous, traffic } = plan
+  const input = { group, site, primary, epoch, isClosed: traffic.length > 0 }
+  const rejoin = () => siteWorker(fromHost, REJOIN_OPTIONS).rejoinStandby(input, site)
+  const firstAttempt = [rejoin()]
+  firstAttempt[0]?.catch(() => {})
+  const lostIfSkipped = `the failover group has no standby${synchronous?.names ? ', and synchronous replication is lifted' : ''}`
+
+  return async () => {
+    run.phase('rejoin')
+    const started = await steps.skippable(`rejoin ${site}`, lostIfSkipped, () => firstAttempt.pop() ?? rejoin())
+    if (started?.notClosed) steps.waive(`rejoin ${site}`, `clients with a cached address may connect to ${site}: ${started.notClosed}`)
+    // If the start was skipped, another wait would only keep the clients of a synchronous primary blocked.
+    const isPointless = started === undefined && Boolean(synchronous?.names)
+    const awaitStream = () => awaitStreaming(job, { site, primary }, toHost)
+    const stream = isPointless
+      ? undefined
+      : await steps.skippable(`awaitStreaming ${site}`, lostIfSkipped, awaitStream, ({ slot }) => `slot ${slot}`)
+    if (!stream) await liftSynchronous(job, primary, toHost)
+    return { isStarted: started !== undefined, isStreaming: stream !== undefined, oldestUnarchived: started?.oldestUnarchived }
+  }
+}
+
+/** Waits until `site` streams, and then restores synchronous replication on the primary if it was lifted. Degrades the run if it stays lifted. */
+export async function awaitStreaming(
+  { steps, plan }: GroupJob,
+  sites: { site: string; primary: string; timeoutMs?: number },
+  primaryHost: string,
+) {
+  const { group, epoch } = plan
+  const result = await siteWorker(primaryHost, REJOIN_OPTIONS).awaitStreaming({ group, epoch, ...sites }, sites.site)
+  if (result.liftedNames)
+    steps.waive(
+      `awaitStreaming ${sites.site}`,
+      `synchronous_standby_names = '${result.liftedNames}' stays lifted on ${sites.primary}, because too few of those standbys stream`,
+    )
+  return result
+}
+
+/** Stops the commits on `site` from waiting for the other site, which is down. Does nothing in an asynchronous group. */
+export async function liftSynchronous({ steps, plan: { group, synchronous } }: GroupJob, site: string, host: string): Promise<void> {
+  if (!synchronous?.names) return
+  await steps.skippable(
+    'liftSynchronous',
+    `commits on ${site} wait until a standby streams`,
+    () => siteWorker(host).liftSynchronous({ group, site }, site),
+    ({ names }) => (names ? `'${names}' is lifted on ${site} until its standby streams` : 'other standbys confirm the commits'),
+  )
+}
+
+/**
+ * Records the primary's synchronous replication settings on the standby's host, as evidence for a failover after a crash. A failure is
+ * ignored: without evidence, that failover asks to accept a loss.
+ */
+export async function recordEvidence({ group, synchronous }: FailoverPlan, standby: string, host: string): Promise<void> {
+  if (!synchronous) return
+  await siteWorker(host, { scheduleToStartTimeout: '6s' })
+    .recordEvidence({ group, site: standby }, standby)
+    .catch(tolerate(() => undefined))
+}
+
+/** Waits until DNS caches no longer have the address of the old primary `site`. `expiresAt` is an ISO 8601 time. */
+export async function awaitDnsExpiry(run: Run, site: string, expiresAt: string | undefined): Promise<void> {
+  const remainingMs = Date.parse(expiresAt ?? '') - Date.now()
+  if (remainingMs > 0)
+    await run.step('awaitDnsExpiry', () => sleep(remainingMs), { detail: `${site} is closed to clients until ${expiresAt}` })
+}
+
+/**
+ * Opens the rejoined site to clients when the DNS caches have expired. A cancellation ends the wait and opens the site at once. Call this
+ * function without holding locks, because the wait can be long.
+ */
+export async function openOldSite({ run, steps, plan }: GroupJob, expiresAt: string | undefined): Promise<void> {
+  const { group, from: site, fromHost, epoch, traffic } = plan
+  if (traffic.length === 0) return
+  await awaitDnsExpiry(run, site, expiresAt).catch((error: unknown) => {
+    if (!isCancellation(error)) throw error
+  })
+  // Waits for a worker that has crashed to come back.
+  const worker = siteWorker(fromHost, { scheduleToStartTimeout: '5m' })
+  await CancellationScope.nonCancellable(() => run.step(`open ${site}`, () => worker.openToClients({ group, site, epoch }, site))).catch(
+    tolerate(({ message }) =>
+      steps.waive(`open ${site}`, `it rejects clients until Holdfast's lines are removed from its pg_hba.conf: ${message}`),
+    ),
+  )
+}
