@@ -169,6 +169,7 @@ sets:
 
 applications:
   resonant-api: { type: systemd, unit: resonant-api, host: api-east }
+  resonant-api-west: { type: systemd, unit: resonant-api, host: api-west }
 
 failoverGroups:
   region:
@@ -226,6 +227,19 @@ failoverGroups:
         values:
           us-east-1: alb.us-east-1.elb.amazonaws.com
           us-west-2: dr-alb.us-west-2.elb.amazonaws.com
+    steps: # the rest of the region; holdfast plan region prints the whole plan
+      before: # planned only, because a failed region cannot stop anything
+        - { type: application, name: stop-api-east, application: resonant-api, action: stop, to: us-west-2, mode: planned }
+        - { type: application, name: stop-api-west, application: resonant-api-west, action: stop, to: us-east-1, mode: planned }
+      after:
+        - type: parallel
+          steps:
+            - { type: application, name: start-api-west, application: resonant-api-west, action: start, to: us-west-2 }
+            - { type: application, name: start-api-east, application: resonant-api, action: start, to: us-east-1 }
+        - type: manual
+          name: critical-paths
+          instructions: Sign in, start an agent, and open an uploaded file
+          timeout: 15m
     checks:
       - { http: "https://api.resonantgenesis.xyz/healthz" }
       - { sql: "select count(*) > 0 from agents" }

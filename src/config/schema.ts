@@ -16,6 +16,7 @@ export * from './schema/notifications.ts'
 export * from './schema/plan-steps.ts'
 export * from './schema/repositories.ts'
 export * from './schema/sources.ts'
+export * from './schema/traffic.ts'
 export { duration } from './schema/values.ts'
 
 /**

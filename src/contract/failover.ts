@@ -79,6 +79,10 @@ export interface PlanStep {
   /** The host whose worker runs the step. By default, a control worker runs it. */
   host?: string
   timeoutSeconds: number
+  /** True if a rollback undoes the step. */
+  hasUndo: boolean
+  /** Set if a person does the step. */
+  instructions?: string
   /** True if the undo needs the state from before the step. */
   hasState: boolean
   /** Set if the step holds clients until the switch has finished: the longest time to hold them. */

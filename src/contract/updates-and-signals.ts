@@ -26,6 +26,7 @@ export const pause = defineUpdate<UpdateResponse, [OperatorActionInput]>('pause'
 export const resume = defineUpdate<UpdateResponse, [OperatorActionInput]>('resume')
 export const retryStep = defineUpdate<UpdateResponse, [StepAction]>('retryStep')
 export const skipStep = defineUpdate<UpdateResponse, [StepAction]>('skipStep')
+export const completeStep = defineUpdate<UpdateResponse, [StepAction]>('completeStep')
 export const abort = defineUpdate<UpdateResponse, [OperatorActionInput]>('abort')
 export const attestFenced = defineUpdate<UpdateResponse, [Attestation]>('attestFenced')
 
@@ -37,6 +38,7 @@ export const UPDATES = {
   resume: { schema: actionInput, description: 'continue a paused run; also reopen an approval that expired' },
   retryStep: { schema: stepInput, description: 'retry a failed step' },
   skipStep: { schema: stepInput, description: 'skip a failed step; the audit log records the lost guarantees' },
+  completeStep: { schema: stepInput, description: 'report that a manual step of a failover plan is done' },
   abort: { schema: actionInput, description: 'stop a run and undo its steps; refused after the promotion' },
   attestFenced: { schema: attestInput, description: 'confirm with a second person that an unreachable host accepts no writes' },
 } as const

@@ -14,6 +14,7 @@ const updateBodySchemas: Partial<Record<UpdateName, z.ZodObject>> = {
   approve: reasonBodySchema.extend({ planHash: z.string().min(1).describe('the hash of the plan that was reviewed') }),
   retryStep: stepBodySchema,
   skipStep: stepBodySchema,
+  completeStep: stepBodySchema,
   attestFenced: reasonBodySchema.extend({ secondToken: z.string().describe('the token of the second person, who must enter it') }),
 }
 

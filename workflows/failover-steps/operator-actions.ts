@@ -1,5 +1,5 @@
 /** Lets operators control a running failover: approve its plan, pause or abort it, retry or skip a step, and confirm a fence. */
-import { condition, defineUpdate, setHandler } from '@temporalio/workflow'
+import { condition, defineUpdate, setHandler, workflowInfo } from '@temporalio/workflow'
 import { z } from 'zod'
 import type { Preview } from '../../src/contract/decisions.ts'
 import type { FailoverPlan } from '../../src/contract/failover.ts'
@@ -11,6 +11,7 @@ import {
   type UpdateResponse,
 } from '../../src/contract/updates-and-signals.ts'
 import type { ErrorCode } from '../../src/core/errors.ts'
+import { formatDuration } from '../../src/core/format.ts'
 import { isSamePerson } from '../../src/core/person-names.ts'
 import { isRehearsal } from '../lib/activity-options.ts'
 import { openDecision } from '../lib/await-decision.ts'
@@ -24,8 +25,10 @@ interface OperatorState {
   rejectedBy?: string
   abortedBy?: string
   approval?: FailoverPlan['approvals'] & { hash: string; requestedBy: string; approvers: string[]; deadline: number; isExpired: boolean }
-  waitingStep?: { name: string; actions: string[]; decision?: StepDecision; attestation?: Attestation }
+  waitingStep?: { name: string; actions: string[]; decision?: StepDecision; attestation?: Attestation; completedBy?: string }
 }
+
+type WaitingStep = NonNullable<OperatorState['waitingStep']>
 
 /** The facts that approvers see next to the plan. `refresh` computes the preview again from the current state of the sites. */
 interface ApprovalRequest {
@@ -47,11 +50,12 @@ export function createOperatorControl(run: Run) {
   const throwIfAborted = () => {
     if (state.abortedBy) throw workflowFailure('ABORTED', `Aborted by ${state.abortedBy}`)
   }
-  const waitForOperator = async (subject: string, reason: string, actions: string[], isAnswered: () => boolean) => {
+  const waitForOperator = async (subject: string, reason: string, actions: string[], isAnswered: () => boolean, timeoutMs?: number) => {
     if (isRehearsal()) throw workflowFailure('CHECK_FAILED', `a real run would wait for an operator at ${subject}: ${reason}`)
     view.awaiting = { subject, reason, actions }
     run.showOutcome('awaiting-operator')
-    await condition(() => isAnswered() || state.abortedBy !== undefined)
+    const isOver = () => isAnswered() || state.abortedBy !== undefined
+    await (timeoutMs === undefined ? condition(isOver) : condition(isOver, timeoutMs))
     view.awaiting = undefined
     run.showOutcome('running')
     throwIfAborted()
@@ -61,7 +65,7 @@ export function createOperatorControl(run: Run) {
    * confirmations that operators sent during an earlier call.
    */
   const waitAtStep = async (name: string, problem: string, actions: string[], isResolved = () => false) => {
-    const step: NonNullable<OperatorState['waitingStep']> = { name, actions }
+    const step: WaitingStep = { name, actions }
     state.waitingStep = step
     await waitForOperator(name, problem, actions, () => step.decision !== undefined || step.attestation !== undefined || isResolved())
     state.waitingStep = undefined
@@ -110,6 +114,23 @@ export function createOperatorControl(run: Run) {
       return (await waitAtStep(step, problem, actions, isResolved)).decision ?? 'retry'
     },
 
+    /**
+     * Waits until a person reports that a manual step is done, and returns that person's name.
+     *
+     * @throws PROCESS_TIMEOUT after `timeoutSeconds`.
+     */
+    async awaitCompletion(name: string, instructions: string, timeoutSeconds: number): Promise<string> {
+      const step: WaitingStep = { name, actions: ['completeStep', ...(view.isIrreversible ? [] : ['abort'])] }
+      const request = `${instructions.replace(/\.?\s*$/, '.')} Then run: holdfast run complete-step ${workflowInfo().workflowId} ${name} --reason <text>`
+      state.waitingStep = step
+      await waitForOperator(name, request, step.actions, () => step.completedBy !== undefined, timeoutSeconds * 1000)
+      state.waitingStep = undefined
+      if (step.completedBy !== undefined) return step.completedBy
+      throw workflowFailure('PROCESS_TIMEOUT', `Nobody completed ${name} within ${formatDuration(timeoutSeconds)}`, {
+        next: 'retry the step to ask again, or skip it',
+      })
+    },
+
     /** Waits until two people confirm that the old primary accepts no writes, or an operator retries the step. */
     async awaitAttestation(step: string, problem: string): Promise<Attestation | 'retry'> {
       return (await waitAtStep(step, problem, ['attestFenced', 'retryStep', 'abort'])).attestation ?? 'retry'
@@ -151,15 +172,24 @@ function registerUpdates(run: Run, state: OperatorState): void {
     state.abortedBy = `${actor}: ${reason}`
     return 'the run will roll back and end'
   })
-  const decide = (decision: StepDecision, { step }: StepAction, refuse: Refuse) => {
+  const getWaitingStep = (action: string, { step }: StepAction, refuse: Refuse): WaitingStep => {
     const { waitingStep } = state
     if (waitingStep?.name !== step) throw refuse(waitingStep ? `the waiting step is ${waitingStep.name}` : 'no step waits for an operator')
-    if (decision === 'skip' && !waitingStep.actions.includes('skipStep')) throw refuse(`${step} cannot be skipped: later steps need it`)
-    waitingStep.decision = decision
-    return step
+    if (waitingStep.actions.includes(action)) return waitingStep
+    if (waitingStep.actions.includes('completeStep')) throw refuse(`${step} waits for a person: use holdfast run complete-step`)
+    throw refuse(
+      action === 'skipStep' ? `${step} cannot be skipped: later steps need it` : `${step} has failed: use holdfast run retry-step`,
+    )
   }
-  handleUpdate(run, 'retryStep', (input, refuse) => decide('retry', input, refuse))
-  handleUpdate(run, 'skipStep', (input, refuse) => decide('skip', input, refuse))
+  for (const decision of ['retry', 'skip'] as const)
+    handleUpdate(run, `${decision}Step`, (input, refuse) => {
+      getWaitingStep(`${decision}Step`, input, refuse).decision = decision
+      return input.step
+    })
+  handleUpdate(run, 'completeStep', (input, refuse) => {
+    getWaitingStep('completeStep', input, refuse).completedBy = input.actor
+    return input.step
+  })
   handleUpdate(run, 'attestFenced', (attestation, refuse) => {
     if (!state.waitingStep?.actions.includes('attestFenced')) throw refuse('no fence waits for a confirmation')
     if (isSamePerson(attestation.actor, attestation.secondPerson)) throw refuse('two different people must confirm')

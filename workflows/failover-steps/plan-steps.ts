@@ -98,15 +98,16 @@ export class PlanSteps {
   }
 
   #createTask(step: PlanStep): StepTask {
-    const { run, plan, mode } = this.#job
+    const { run, operator, plan, mode } = this.#job
     const input = toStepRef(plan, step, mode)
-    let needsUndo = step.phase === 'before'
+    let needsUndo = step.hasUndo
     const action = async () => {
       if (needsUndo) {
         const state = step.hasState ? await stepWorker(step).inspectPlanStep(input, step.name) : undefined
         run.onRollback(step.name, () => this.#undo(step, state))
         needsUndo = false
       }
+      if (step.instructions) return `completed by ${await operator.awaitCompletion(step.name, step.instructions, step.timeoutSeconds)}`
       this.#holds.get(step)?.timer.cancel()
       const attempt = stepWorker(step).runPlanStep(input, step.name)
       // A failed attempt may have paused the pooler too.
@@ -128,13 +129,13 @@ export class PlanSteps {
   /** Starts the timer that resumes a pooler if the switch does not finish, for example because a step waits for an operator. */
   #limitHold(step: PlanStep, releaseAt = 0): void {
     const { name, maxPauseSeconds = 0 } = step
-    const { run } = this.#job
+    const { steps } = this.#job
     const timer = new CancellationScope()
     this.#holds.set(step, { releaseAt, timer })
     const resumeLater = async () => {
       await sleep(maxPauseSeconds * 1000)
-      run.warn(`${name}: clients were released after ${maxPauseSeconds} s, before the switch had finished, and may have seen errors`)
-      await this.#undo(step).catch(tolerate(({ message }) => run.warn(`${name} may still be paused: ${message}`)))
+      steps.waive(name, `clients were released after ${maxPauseSeconds} s, before the switch had finished, and may have seen errors`)
+      await this.#undo(step).catch(tolerate(({ message }) => steps.waive(name, `it may still be paused: ${message}`)))
     }
     // Only a cancellation rejects.
     timer.run(resumeLater).catch(() => {})

@@ -1,11 +1,13 @@
-/** Implements the commands for failover groups: `failover`, `failback` and `standby`. */
+/** Implements the commands for failover groups: `failover`, `failback`, `plan` and `standby`. */
 import type { OptionValues } from 'commander'
+import { loadConfig } from '../../config/load.ts'
+import { getConfigEntry } from '../../config/lookup.ts'
 import { EXIT } from '../../core/errors.ts'
 import type { CliCommand } from '../global-options-and-errors.ts'
 import { byOption, type CommandContext, DETACH_OPTION, REASON_OPTION, SCENARIO_OPTION } from '../context.ts'
 import { runWorkflow } from '../follow.ts'
 
-/** Registers `failover`, `failback`, `standby check` and `standby rebuild`. */
+/** Registers `failover`, `failback`, `plan`, `standby check` and `standby rebuild`. */
 export function addFailoverCommands(program: CliCommand): void {
   program
     .command('failover <group>')
@@ -26,6 +28,12 @@ export function addFailoverCommands(program: CliCommand): void {
     .addOption(byOption())
     .option(...DETACH_OPTION)
     .startsWorkflow('failback')
+  program
+    .command('plan <group>')
+    .description('print the steps of a planned and an unplanned failover; needs only the configuration')
+    .option('--to <site>', 'site that becomes the primary (default: the site that is normally the standby)')
+    .option('--runbook', 'print a Markdown runbook with the commands for a failover without Holdfast', false)
+    .handle(printPlan)
 
   const standby = program.command('standby').description('check or rebuild the standby site of a failover group')
   standby.command('check <group>').description('run the readiness checks of a failover, without changing anything').handle(checkReadiness)
@@ -44,4 +52,18 @@ async function checkReadiness(context: CommandContext, { group }: OptionValues):
     ...result.checks.map(({ ok, isAdvice, name, detail }) => `  ${ok ? (isAdvice ? 'note' : 'ok  ') : 'FAIL'} ${name}: ${detail}`),
   ])
   return result.ready ? EXIT.ok : EXIT.degraded
+}
+
+async function printPlan({ options, output }: CommandContext, { group: name, to: site, runbook }: OptionValues): Promise<void> {
+  const { buildProcedure } = await import('../../failover/runbook/procedure.ts')
+  const { renderPlan, renderRunbook } = await import('../../failover/runbook/render.ts')
+  const config = await loadConfig(options.config)
+  const group = getConfigEntry('failover group', config.failoverGroups, name)
+  const getOtherSite = (one: string) => Object.keys(group.sites).find((other) => other !== one) ?? ''
+  const to: string = site ?? getOtherSite(group.primary)
+  getConfigEntry('site', group.sites, to)
+  const from = getOtherSite(to)
+  const procedures = (['planned', 'unplanned'] as const).map((mode) => buildProcedure({ config, group, from, to, mode }))
+  const plan = { group: name, from, to, procedures }
+  output.result(plan, runbook ? renderRunbook(plan).split('\n') : renderPlan(plan))
 }

@@ -41,6 +41,7 @@ export function addRunCommands(program: CliCommand): void {
   for (const update of ['reject', 'pause', 'resume', 'abort'] as const) addUpdate(update, `${update} <run>`)
   addUpdate('retryStep', 'retry-step <run> <step>')
   addUpdate('skipStep', 'skip-step <run> <step>')
+  addUpdate('completeStep', 'complete-step <run> <step>')
   addUpdate('attestFenced', 'attest-fenced <run>').requiredOption('--second <name>', 'name of the second person')
 }
 

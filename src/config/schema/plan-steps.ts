@@ -1,5 +1,6 @@
 /** Schema of a failover group's `steps`: the user's own steps before the fence and after the promotion. */
 import { z } from 'zod'
+import { trafficSchema } from './traffic.ts'
 import { duration, name, secret, taskHost } from './values.ts'
 
 const BUILT_IN_STEP_NAMES = ['backup', 'checks', 'unfence']
@@ -11,7 +12,7 @@ const common = {
   to: name.optional().describe('run the step only in a switch to this site'),
   mode: z.enum(['planned', 'unplanned']).optional().describe('run the step only in this kind of switch; a failback is planned'),
   host: taskHost.optional(),
-  timeout: duration.default('2m').describe('timeout of one attempt'),
+  timeout: duration.default('5m').describe('timeout of one attempt'),
 }
 
 const pgbouncer = z.strictObject({
@@ -31,7 +32,65 @@ const pgbouncer = z.strictObject({
 })
 export type PgBouncerStepConfig = z.infer<typeof pgbouncer>
 
-const stepTypes = [pgbouncer] as const
+const application = z.strictObject({
+  type: z.literal('application'),
+  ...common,
+  application: name.describe('entry of applications; the step runs on its host by default'),
+  action: z.enum(['stop', 'start']),
+  replicas: z.number().int().min(1).default(1).describe('minimum number of replicas of a Kubernetes workload after a start'),
+})
+export type ApplicationStepConfig = z.infer<typeof application>
+
+const httpRequest = z.strictObject({
+  url: secret.describe('URL to call; it may be or contain a secret reference'),
+  method: z.enum(['GET', 'POST', 'PUT', 'PATCH', 'DELETE']).default('POST'),
+  body: z.record(z.string(), z.json()).optional().describe('JSON request body, without secrets'),
+  status: z.number().int().optional().describe('expected HTTP status; by default any 2xx'),
+})
+export type HttpStepRequest = z.infer<typeof httpRequest>
+const http = z.strictObject({
+  type: z.literal('http'),
+  ...common,
+  ...httpRequest.shape,
+  headers: z.record(z.string(), secret).default({}).describe('headers of all requests of the step; values may contain secret references'),
+  precheck: secret.optional().describe('URL that must answer a GET request with 2xx; by default, only the port of url is tested'),
+  undo: httpRequest.optional().describe('request that reverts the step in a rollback'),
+})
+export type HttpStepConfig = z.infer<typeof http>
+
+const redis = z.strictObject({
+  type: z.literal('redis'),
+  ...common,
+  addresses: z
+    .record(name, z.string().regex(/^\S+:\d+$/, 'write an address as host:port'))
+    .describe('host:port of the Redis server of each site, as INFO replication on the master lists it'),
+  username: z.string().optional().describe('ACL user'),
+  password: secret.optional(),
+  tls: z
+    .strictObject({ caFile: z.string().optional(), certFile: z.string().optional(), keyFile: z.string().optional() })
+    .optional()
+    .describe('enables TLS; the files are in PEM format'),
+})
+export type RedisStepConfig = z.infer<typeof redis>
+
+const dns = z.strictObject({
+  type: z.literal('dns'),
+  ...common,
+  traffic: trafficSchema.describe("the record and its provider, like an entry of the group's traffic"),
+  addresses: z.record(name, z.string()).optional().describe('value of the record for each site; by default the address of the site'),
+})
+export type DnsStepConfig = z.infer<typeof dns>
+
+const manual = z.strictObject({
+  type: z.literal('manual'),
+  ...common,
+  timeout: duration.default('1h').describe('time after which the step fails if nobody has completed it'),
+  instructions: z.string().min(1).describe('the task of the person, who then runs holdfast run complete-step'),
+  undo: z.string().optional().describe('instructions that a rollback shows'),
+})
+export type ManualStepConfig = z.infer<typeof manual>
+
+const stepTypes = [application, http, pgbouncer, redis, dns, manual] as const
 /** One of the user's steps. */
 export type StepConfig = z.infer<(typeof stepTypes)[number]>
 

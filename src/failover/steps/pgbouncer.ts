@@ -9,9 +9,11 @@ import type { PgBouncerStepConfig } from '../../config/schema.ts'
 import { resolveSecret } from '../../config/secrets.ts'
 import { errors, messageOf } from '../../core/errors.ts'
 import { parseDurationSeconds } from '../../core/format.ts'
+import { quoteShellArg } from '../../core/shell.ts'
 import { type Client, formatConnection, parseConnection, withClient } from '../../postgres/client.ts'
 import { becomesTrue } from '../../process/wait.ts'
 import { awaitPrimary, requirePrimary } from '../checks/client-connection.ts'
+import { formatPsql } from '../runbook/shell.ts'
 import type { StepJob, StepType } from './step-type.ts'
 
 type Step = PgBouncerStepConfig
@@ -67,6 +69,19 @@ export const pgbouncerStep: StepType<Step> = {
   },
 
   undo: (step) => resume(step),
+
+  runbook({ name, connection, database }, { mode }) {
+    const adminConsole = connection.includes('://') ? connection : `${connection} dbname=pgbouncer`
+    const admin = (command: string) => formatPsql(adminConsole, name, quoteShellArg(command))
+    const resumeCommand = admin(`RESUME "${database}"`)
+    const host = `$(${admin('SHOW DATABASES')} | awk -F'|' '$1 == "${database}" { print $2 }')`
+    const cacheSeconds = `$(${admin('SHOW DNS_HOSTS')} | awk -F'|' -v host="$host" '$1 == host { print $2 + 1 }')`
+    return {
+      run: [admin(`${mode === 'planned' ? 'PAUSE' : 'KILL'} "${database}"`)],
+      undo: [resumeCommand],
+      release: [`host=${host}`, `cached=${cacheSeconds}`, 'sleep "$((cached + 0))"', resumeCommand],
+    }
+  },
 
   async release(step, job, { releaseAt, dnsCacheExpiresAt }) {
     try {

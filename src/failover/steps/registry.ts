@@ -2,15 +2,29 @@
 import type { FailoverGroupConfig, StepConfig } from '../../config/schema.ts'
 import type { PlanStep } from '../../contract/failover.ts'
 import { parseDurationSeconds } from '../../core/format.ts'
+import { applicationStep } from './application.ts'
+import { dnsStep } from './dns.ts'
+import { httpStep } from './http.ts'
+import { manualStep } from './manual.ts'
 import { pgbouncerStep } from './pgbouncer.ts'
+import { redisStep } from './redis.ts'
 import type { StepType, SwitchContext } from './step-type.ts'
 
 const STEP_TYPES: { [Type in StepConfig['type']]: StepType<Extract<StepConfig, { type: Type }>> } = {
+  application: applicationStep,
+  dns: dnsStep,
+  http: httpStep,
+  manual: manualStep,
   pgbouncer: pgbouncerStep,
+  redis: redisStep,
 }
 
 /** Returns the implementation of a step. */
 export const getStepType = (step: StepConfig) => STEP_TYPES[step.type] as StepType<StepConfig>
+
+/** Returns the host whose worker runs a step, or undefined for a control worker. */
+export const getStepHost = (step: StepConfig, { config }: SwitchContext): string | undefined =>
+  step.host ?? (step.type === 'application' ? config.applications[step.application]?.host : undefined)
 
 /** Returns all steps of a group in their order. Steps with the same `phase` and `stage` run in parallel. */
 export function listSteps({ steps }: FailoverGroupConfig): (Pick<PlanStep, 'phase' | 'stage'> & { step: StepConfig })[] {
@@ -28,9 +42,11 @@ export function planSteps(context: SwitchContext): PlanStep[] {
     stage,
     mode: step.mode,
     text: getStepType(step).describe(step, context),
-    host: step.host,
+    host: getStepHost(step, context),
     timeoutSeconds: parseDurationSeconds(step.timeout),
     hasState: getStepType(step).inspect !== undefined,
+    hasUndo: phase === 'before' && (step.type === 'http' || step.type === 'manual' ? step.undo !== undefined : true),
+    instructions: step.type === 'manual' ? step.instructions : undefined,
     maxPauseSeconds: step.type === 'pgbouncer' ? parseDurationSeconds(step.maxPause) : undefined,
   }))
 }

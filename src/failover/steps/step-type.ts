@@ -25,6 +25,16 @@ export interface StepResult {
   releaseAt?: number
 }
 
+/** The shell commands that do the work of a step without Holdfast. They must not contain a secret; see runbook/shell.ts. */
+export interface StepCommands {
+  run: string[]
+  /** Empty if the step has no undo. */
+  undo: string[]
+  /** Instructions for an undo that has no commands. */
+  undoNote?: string
+  release?: string[]
+}
+
 /** A type of step. All methods must be idempotent. `State` is stored in the workflow history. */
 export interface StepType<Step extends StepConfig, State = unknown> {
   /** Returns the step's line in the plan, without secrets. */
@@ -36,6 +46,7 @@ export interface StepType<Step extends StepConfig, State = unknown> {
   run(step: Step, job: StepJob): Promise<StepResult>
   /** Reverts the step. Must be harmless if `run` failed or never started. */
   undo(step: Step, job: StepJob, state: State): Promise<void>
+  runbook(step: Step, context: SwitchContext): StepCommands
   /**
    * Releases the clients that `run` holds, directly after the DNS change.
    *

@@ -52,6 +52,7 @@ const BUTTONS: Partial<Record<UpdateName, string>> = {
   abort: 'Abort and roll back',
   retryStep: 'Retry the step',
   skipStep: 'Skip the step',
+  completeStep: 'The step is done',
   attestFenced: 'Attest that the old primary site accepts no writes',
 }
 
