@@ -1,15 +1,25 @@
-/** The workflow that runs the real `failover` or `failback` on the scratch group of a rehearsal. */
+/** The workflow that runs the real `failover`, `failback` or readiness check on the scratch group of a rehearsal. */
 import type { ScratchGroupRef } from '../activities/rehearsal/scratch-steps.ts'
-import type { WorkflowInput } from '../src/contract/inputs.ts'
+import { evaluateReadiness } from './evaluate-readiness.ts'
 import { failback } from './failback.ts'
 import { failover } from './failover.ts'
 import { confineToScratchGroup } from './lib/activity-options.ts'
 
-/** A workflow to rehearse, with its input. */
-export type RehearsedSwitch = { failover: WorkflowInput<'failover'> } | { failback: WorkflowInput<'failback'> }
+const REHEARSED = { evaluateReadiness, failover, failback }
+
+/** The workflow types that can run on a scratch group. */
+export type RehearsedWorkflow = keyof typeof REHEARSED
 
 /** Internal. The separate workflow type keeps these runs out of status, metrics and notifications, which select runs by type. */
-export function rehearseSwitch({ scratch, ...rehearsed }: RehearsedSwitch & { scratch: ScratchGroupRef }) {
+export function rehearseSwitch({
+  scratch,
+  type,
+  input,
+}: {
+  scratch: ScratchGroupRef
+  type: RehearsedWorkflow
+  input: never
+}): Promise<object> {
   confineToScratchGroup(scratch)
-  return 'failover' in rehearsed ? failover(rehearsed.failover) : failback(rehearsed.failback)
+  return REHEARSED[type](input)
 }

@@ -1,13 +1,18 @@
 /** Activities that plan a rehearsal and clone a failover group from its backup. They only read from production. */
 import { join } from 'node:path'
+import { setTimeout as delay } from 'node:timers/promises'
 import { resolveObjectives } from '../../src/config/objectives.ts'
 import { type FailoverGroupConfig, usesPgbackrest } from '../../src/config/schema.ts'
+import { SEARCH_ATTRIBUTES } from '../../src/contract/search-attributes.ts'
 import { errors } from '../../src/core/errors.ts'
 import type { Manifest } from '../../src/core/records.ts'
 import { requireSpace, resolveServerBinDir } from '../../src/drivers/postgres-physical/restore.ts'
 import { locateNamed } from '../../src/failover/rehearsal/name-server.ts'
 import { defineScratchGroup, startScratchPair } from '../../src/failover/rehearsal/scratch-group.ts'
 import { querySite, type Site } from '../../src/failover/site.ts'
+import { listSteps, planSteps } from '../../src/failover/steps/registry.ts'
+import { findUnconfirmedCommits } from '../../src/failover/synchronous/assess.ts'
+import { readSynchronousState } from '../../src/failover/synchronous/state.ts'
 import { makeScratchFolder } from '../../src/postgres/isolated-instance.ts'
 import { quoteIdentifier } from '../../src/postgres/sql.ts'
 import { findProgram } from '../../src/process/command.ts'
@@ -56,16 +61,24 @@ export function createRehearsalActivities(services: Services) {
         })
       const current = await resolveSite(group, await findPrimarySite(group), signal)
       await refuseTablespaces(name, current)
-      const settings = await readInheritedSettings(group, current)
+      const direction = { group: name, from: current.name, to: getOtherSiteName(group, current.name) }
+      const { settings, isSynchronous, lossReason } = await readReplication(current, direction.to)
+      const skippedProof = lossReason
+        ? [`The proof that no commit is lost: a real failover may need --accept-loss, because ${lossReason}.`]
+        : []
       return {
         source,
-        host: host ?? sites[getOtherSiteName(group, current.name)]?.host ?? current.host,
+        host: host ?? sites[direction.to]?.host ?? current.host,
         primary,
         standby: getOtherSiteName(group, primary),
         settings,
-        isSynchronous: settings['synchronous_standby_names'] !== undefined,
+        isSynchronous,
+        acceptLoss: !isSynchronous || lossReason !== undefined,
         objectives: resolveObjectives(services.config, group.objectives, scenario),
-        skipped: listSkippedParts(group),
+        // The steps of a real failover from the present state, for their prechecks.
+        direction,
+        steps: planSteps({ ...direction, config: services.config, group, mode: 'planned' }),
+        skipped: [...skippedProof, ...listSkippedParts(group)],
       }
     }),
 
@@ -90,6 +103,14 @@ export function createRehearsalActivities(services: Services) {
 
     /** Creates and starts the scratch group. Returns the name of its instance, which is also the name of the group. */
     cloneGroup: withContext((request: CloneRequest, context) => cloneGroup(services, request, context)),
+
+    /** Waits up to five minutes for a real failover of the group, and returns its workflow ID if one is running. */
+    awaitRealFailover: withContext(async ({ group }: { group: string }, { signal }): Promise<{ workflowId?: string }> => {
+      const query = `WorkflowType = 'failover' AND ${SEARCH_ATTRIBUTES.group.name} = '${group}' AND ExecutionStatus = 'Running'`
+      for (const deadline = Date.now() + 300_000; Date.now() < deadline; await delay(5_000, undefined, { signal }))
+        for await (const { workflowId } of services.client.workflow.list({ query })) return { workflowId }
+      return {}
+    }),
   }
 }
 
@@ -106,20 +127,26 @@ async function refuseTablespaces(group: string, primary: Site): Promise<void> {
 }
 
 /** The settings that decide whether a failover loses writes and whether a failback can rewind. `max_replication_slots` also limits origins. */
-const SETTINGS_SQL = `select name, setting from pg_settings
-  where name in ('synchronous_standby_names', 'synchronous_commit', 'wal_log_hints', 'max_replication_slots') and setting <> ''`
+const SETTINGS_SQL = `select name, setting from pg_settings where name in ('synchronous_commit', 'wal_log_hints', 'max_replication_slots')`
 
-async function readInheritedSettings({ sites }: FailoverGroupConfig, primary: Site): Promise<Record<string, string>> {
+/** Reads how the production primary replicates. `lossReason` says why a synchronous group could still lose a commit in a crash. */
+async function readReplication(primary: Site, standby: string) {
   const rows = await querySite<{ name: string; setting: string }>(primary, SETTINGS_SQL)
+  const settings = Object.fromEntries(rows.map(({ name, setting }) => [name, setting]))
+  const state = await readSynchronousState(primary)
+  if (state.names === '') return { settings, isSynchronous: false, lossReason: undefined }
   // Production may name further standbys, which the scratch group lacks.
-  const ownStandby = `ANY 1 (${Object.keys(sites).map(quoteIdentifier).join(', ')})`
-  return Object.fromEntries(rows.map(({ name, setting }) => [name, name === 'synchronous_standby_names' ? ownStandby : setting]))
+  settings['synchronous_standby_names'] = `ANY 1 (${[primary.name, standby].map(quoteIdentifier).join(', ')})`
+  return { settings, isSynchronous: true, lossReason: findUnconfirmedCommits(primary.name, standby, state) }
 }
 
 /** Lists the parts of the group's real plan that a rehearsal does not run. */
-function listSkippedParts({ sites, fence, traffic, checks, approvals }: FailoverGroupConfig): string[] {
+function listSkippedParts(group: FailoverGroupConfig): string[] {
+  const { sites, fence, traffic, checks, approvals, clientConnection } = group
   const httpChecks = checks.flatMap((check) => ('http' in check ? new URL(check.http) : []))
   return [
+    ...listSteps(group).map(({ step }) => `The step ${step.name} (${step.type}): it would act on production.`),
+    ...(clientConnection ? ['The test write through clientConnection: it would reach production.'] : []),
     `The supervisor commands of ${Object.keys(sites).join(' and ')}: pg_ctl controlled the scratch servers.`,
     ...fence.flatMap((entry) => (entry.type === 'command' ? `The fence command of ${entry.site}: it would isolate the real host.` : [])),
     ...traffic.map(({ type, record }) => `The update of ${record} through ${type}: a private name server took its place.`),

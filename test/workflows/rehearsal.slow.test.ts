@@ -1,7 +1,7 @@
 import { randomUUID } from 'node:crypto'
 import { once } from 'node:events'
 import { existsSync } from 'node:fs'
-import { readdir } from 'node:fs/promises'
+import { readdir, readFile } from 'node:fs/promises'
 import { type AddressInfo, createServer } from 'node:net'
 import { join } from 'node:path'
 import type { WorkflowHandle } from '@temporalio/client'
@@ -9,6 +9,8 @@ import { afterAll, afterEach, beforeAll, expect, test, vi } from 'vitest'
 import { resolveSite } from '../../activities/failover/resolve-site.ts'
 import { readInstanceRecord } from '../../activities/restore/instance-records.ts'
 import { expireInstances } from '../../activities/restore/instances.ts'
+import { type PgBouncer, startPgBouncer } from '../../scripts/toolbox/pgbouncer.ts'
+import { planStepsSchema } from '../../src/config/schema/plan-steps.ts'
 import type { FailoverGroupConfig, SourceConfig } from '../../src/config/schema.ts'
 import type { DrillReport } from '../../src/contract/drills.ts'
 import { viewQuery } from '../../src/contract/updates-and-signals.ts'
@@ -21,12 +23,13 @@ import { ALL_ROLES, createPairSource, type PairSource } from '../support/pair-so
 vi.setConfig({ testTimeout: 600_000, hookTimeout: 300_000 })
 
 let stack: PairSource
+let pooler: PgBouncer
 let group: FailoverGroupConfig
 /** The scratch directory of the standby's host. The control worker has another one, as on another machine. */
 let scratchDir: string
 /** A file that the fence command and an event trigger of production create. */
 let marker: string
-/** Stands in for the production name server and web service, and counts the connections to them. */
+/** Stands in for the production name server, web service and client address, and counts the connections to them. */
 let trapConnections = 0
 const trap = createServer((socket) => {
   trapConnections++
@@ -44,6 +47,10 @@ beforeAll(async () => {
   group.traffic = [{ type: 'rfc2136', server, zone: 'example.com', record: 'db.example.com', ttl: 1, key }]
   group.fence.push({ type: 'command', site: 'east', isolate: ['touch', marker], verify: ['true'] })
   group.checks = [{ sql: 'select count(*) = 500 from kept' }, { http: `http://${server}/health?token=hidden`, status: 200 }]
+  pooler = await startPgBouncer({ database: { host: 'db.example.com', port: stack.pair.port, dbname: 'shop' } })
+  const step = { type: 'pgbouncer', name: 'pooler', mode: 'unplanned', connection: pooler.connection(), database: 'shop' }
+  group.steps = planStepsSchema.parse({ before: [step] })
+  group.clientConnection = `postgresql://${server}/shop`
   group.objectives = { rto: '1h' }
   await stack.pair.primary.query(`
     create function call_out() returns event_trigger language plpgsql as $$ begin copy (select) to program 'touch ${marker}'; end $$;
@@ -51,6 +58,7 @@ beforeAll(async () => {
 })
 afterAll(async () => {
   trap.close()
+  await pooler?.stop()
   await stack?.destroy()
 })
 afterEach(async () => {
@@ -81,7 +89,8 @@ const listFailedChecks = ({ checks }: DrillReport) => checks.filter(({ ok }) => 
 
 async function awaitStep(handle: WorkflowHandle, step: string): Promise<void> {
   const hasStarted = async () => {
-    const { steps } = await handle.query(viewQuery)
+    // The query is not registered until the drill has read its settings.
+    const { steps } = await handle.query(viewQuery).catch(() => ({ steps: [] }))
     expect(steps.filter(({ status }) => status === 'failed')).toEqual([])
     return steps.some(({ name }) => name === step)
   }
@@ -161,6 +170,7 @@ test('fails a clone over and back under a writer, and does not touch production'
   expect(listFailedChecks(report)).toEqual([])
   expect(report).toMatchObject({ verdict: 'passed', host: 'west', cleanup: { ok: true } })
   expect(report.checks.map(({ name }) => name)).toEqual([
+    'precheck of the step pooler',
     'failover: east refuses writes',
     'failover: the DNS record points to the new primary',
     'failover: select count(*) = 500 from kept',
@@ -176,11 +186,20 @@ test('fails a clone over and back under a writer, and does not touch production'
     { rto: { objectiveSeconds: 3600, met: true }, rpo: { rows: 0, seconds: 0 } },
   ])
   expect(report.recoveries[0]?.measurement.rpo.rows).toBeGreaterThanOrEqual(50)
-  for (const part of ['supervisor commands', 'fence command of east', 'db.example.com', '/health: ', 'approvals'])
+  for (const part of [
+    'step pooler',
+    'clientConnection',
+    'supervisor commands',
+    'fence command of east',
+    'db.example.com',
+    '/health: ',
+    'approvals',
+  ])
     expect(report.skipped.join()).toContain(part)
 
   expect(await readProductionState()).toEqual(before)
   expect({ trapConnections, hasMarker: existsSync(marker) }).toEqual({ trapConnections: 0, hasMarker: false })
+  expect(await readFile(pooler.logFile, 'utf8')).not.toContain('command issued')
   const since = `StartTime > '${startedAt}'`
   expect((await listRuns(stack.client, `${VISIBLE_RUNS_QUERY} AND ${since}`, 10)).map(({ type }) => type)).toEqual(['drill'])
   const locks = await listRuns(stack.client, `WorkflowType = 'resourceLock' AND ${since}`, 10)
@@ -227,6 +246,20 @@ test('removes the clone after a cancellation, and records that', async () => {
   await awaitStep(handle, 'failover')
   await handle.cancel()
   expect(await awaitReport(handle)).toMatchObject({ verdict: 'cancelled', cleanup: { ok: true } })
+})
+
+test('yields to a real failover of the group', async () => {
+  const handle = await startRehearsal()
+  await awaitStep(handle, 'clone the group')
+  const failover = await stack.client.workflow.start('failover', {
+    taskQueue: 'holdfast',
+    workflowId: 'failover/shop',
+    args: [{ group: 'shop', mode: 'planned', requestedBy: 'ana', reason: 'test' }],
+  })
+  const report = await awaitReport(handle)
+  expect(report).toMatchObject({ verdict: 'interrupted', interruptedBy: 'failover of shop (failover/shop)', cleanup: { ok: true } })
+  await failover.cancel()
+  await expect(failover.result()).rejects.toThrow()
 })
 
 test('the clone of a terminated rehearsal expires', async () => {

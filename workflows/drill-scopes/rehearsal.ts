@@ -3,13 +3,16 @@ import { CancellationScope, executeChild, workflowInfo } from '@temporalio/workf
 import type { RehearsalActivities } from '../../activities/rehearsal/clone-group.ts'
 import type { ScratchGroupRef, SwitchObservation } from '../../activities/rehearsal/scratch-steps.ts'
 import type { CheckOutcome, DrillFindings } from '../../src/contract/drills.ts'
-import type { FailbackReport, FailoverReport, SwitchReport } from '../../src/contract/failover.ts'
+import type { SwitchReport } from '../../src/contract/failover.ts'
+import type { WorkflowInput } from '../../src/contract/inputs.ts'
+import type { WorkflowResult } from '../../src/contract/results.ts'
 import { plural } from '../../src/core/format.ts'
 import { measureRecovery, type RecoveryMeasurement } from '../../src/core/measurement.ts'
-import { cleanupWorker, control, dataWorker, scratchWorker } from '../lib/activity-options.ts'
+import { precheckStep } from '../failover-steps/plan-steps.ts'
+import { cleanupWorker, control, controlWith, dataWorker, scratchWorker } from '../lib/activity-options.ts'
 import { explainMissingWorker, rootFailure } from '../lib/failure.ts'
 import type { Run } from '../lib/run-state.ts'
-import type { RehearsedSwitch } from '../rehearse-switch.ts'
+import type { RehearsedWorkflow } from '../rehearse-switch.ts'
 
 type RehearsalPlan = Awaited<ReturnType<RehearsalActivities['planRehearsal']>>
 
@@ -45,20 +48,50 @@ export async function runRehearsalDrill(
   const kind = plan.isSynchronous ? 'synchronous' : 'asynchronous'
   const subject = `a clone of ${group} (${kind}, from the backup ${id})`
   const summary = `Rehearsed a crash of the primary, the failover and the failback on ${subject}.`
-  const findings: DrillFindings = { summary, recoveries: [], checks: [], skipped, host }
+  const findings: DrillFindings = { summary, recoveries: [], checks: await precheckOwnSteps(plan), skipped, host }
   const requested = { host, source, instance: `rehearsal-${workflowInfo().runId.slice(-12)}` }
-  try {
+  const rehearse = async () => {
     run.phase('restore')
     const clone = () => worker.cloneGroup({ ...point, group, settings, instance: requested.instance }, id)
     const { instance } = await run.step('clone the group', clone, { detail: id, describe: () => `from ${id}, on ${host}` })
     await switchUnderWriter({ run, plan, request, findings }, { ...requested, instance })
+  }
+  try {
+    await yieldToRealFailover(group, findings, rehearse)
   } catch (error) {
     const step = run.view.steps.findLast(({ status }) => status !== 'done')?.name ?? 'unknown'
     findings.summary = `The rehearsal on ${subject} ended early, at the step "${step}".`
-    if (!run.isCancelled)
+    if (!run.isCancelled && findings.interruptedBy === undefined)
       findings.checks.push({ name: `${step} completes`, ok: false, expected: 'no error', found: rootFailure(error).message })
   }
   return { ...findings, cleanup: await CancellationScope.nonCancellable(() => removeScratchGroup(run, requested)) }
+}
+
+/** Checks the group's own steps against production, as the readiness check does. A rehearsal never runs them. */
+async function precheckOwnSteps({ direction, steps }: RehearsalPlan): Promise<CheckOutcome[]> {
+  const results = await Promise.all(steps.map((step) => precheckStep(direction, step, 'planned')))
+  return results.map(({ name, ok, detail }) => ({ name: `precheck of the ${name}`, ok, expected: 'ready to run', found: detail }))
+}
+
+/**
+ * Cancels `body` if a real failover of the group starts, which may need the disk of the scratch host. A rehearsal holds no lock of the
+ * group, so it has to watch for the failover.
+ */
+async function yieldToRealFailover(group: string, findings: DrillFindings, body: () => Promise<void>): Promise<void> {
+  const scope = new CancellationScope()
+  const watcher = controlWith({ startToCloseTimeout: '10m', retry: { maximumInterval: '20s' } })
+  const watch = async () => {
+    let workflowId: string | undefined
+    while (!workflowId) ({ workflowId } = await watcher.awaitRealFailover({ group }, group))
+    if (scope.consideredCancelled) return
+    findings.interruptedBy = `failover of ${group} (${workflowId})`
+    scope.cancel()
+  }
+  await scope.run(() => {
+    // The watch is retried until it is cancelled.
+    watch().catch(() => {})
+    return body().finally(() => scope.cancel())
+  })
 }
 
 async function switchUnderWriter(rehearsal: Rehearsal, scratch: ScratchGroupRef): Promise<void> {
@@ -76,23 +109,24 @@ async function switchUnderWriter(rehearsal: Rehearsal, scratch: ScratchGroupRef)
 
 async function crashAndFailOver(rehearsal: Rehearsal, scratch: ScratchGroupRef): Promise<SwitchObservation> {
   const { run, plan, request, findings } = rehearsal
-  const { primary, standby, isSynchronous } = plan
+  const { primary, standby, acceptLoss } = plan
   const group = scratch.instance
   run.phase('recover')
+  // A synchronous group must show that nothing is lost. As in production, a readiness check records the evidence for that.
+  if (!acceptLoss) await run.step('check the readiness', () => runOnScratchGroup(scratch, 'evaluateReadiness', { group }))
   const { at } = await run.step(`crash ${primary}`, () => scratchWorker(scratch).crash({ group, site: primary }))
-  // A synchronous pair must show that nothing is lost, without anybody accepting a loss.
-  const failover = { ...request, group, mode: 'unplanned', failedAt: new Date(at).toISOString(), acceptLoss: !isSynchronous } as const
-  const report = await run.step('failover', () => runSwitch<FailoverReport>(scratch, { failover }), { describe: describePhases })
+  const failover = { ...request, group, mode: 'unplanned', failedAt: new Date(at).toISOString(), acceptLoss } as const
+  const report = await run.step('failover', () => runOnScratchGroup(scratch, 'failover', failover), { describe: describePhases })
   const seen = await run.step('check the failover', () => scratchWorker(scratch).observeSwitch({ group, site: standby, since: 0 }))
   recordSwitch(rehearsal, 'failover', report, seen)
-  if (isSynchronous) findings.checks.push(checkNoLoss('failover', seen))
+  if (!acceptLoss) findings.checks.push(checkNoLoss('failover', seen))
   return seen
 }
 
 async function failBack(rehearsal: Rehearsal, scratch: ScratchGroupRef, afterCrash: SwitchObservation): Promise<void> {
   const { run, plan, request, findings } = rehearsal
   const group = scratch.instance
-  const report = await run.step('failback', () => runSwitch<FailbackReport>(scratch, { failback: { ...request, group } }), {
+  const report = await run.step('failback', () => runOnScratchGroup(scratch, 'failback', { ...request, group }), {
     describe: (result) => `${result.method} of ${plan.primary}, then ${describePhases(result.switch)}`,
   })
   const observe = () => scratchWorker(scratch).observeSwitch({ group, site: plan.primary, since: afterCrash.resumedAt })
@@ -113,9 +147,12 @@ async function failBack(rehearsal: Rehearsal, scratch: ScratchGroupRef, afterCra
   })
 }
 
-function runSwitch<Report>(scratch: ScratchGroupRef, rehearsed: RehearsedSwitch): Promise<Report> {
-  const workflowId = `${workflowInfo().workflowId}/scratch-${'failover' in rehearsed ? 'failover' : 'failback'}`
-  return executeChild('rehearseSwitch', { workflowId, args: [{ scratch, ...rehearsed }] })
+function runOnScratchGroup<T extends RehearsedWorkflow>(
+  scratch: ScratchGroupRef,
+  type: T,
+  input: WorkflowInput<T>,
+): Promise<WorkflowResult<T>> {
+  return executeChild('rehearseSwitch', { workflowId: `${workflowInfo().workflowId}/scratch-${type}`, args: [{ scratch, type, input }] })
 }
 
 const describePhases = ({ phases: { fence, drain, promote, traffic } }: SwitchReport): string =>

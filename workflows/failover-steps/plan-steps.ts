@@ -6,6 +6,7 @@ import { tolerate } from '../lib/failure.ts'
 import type { SwitchJob } from './step-runner.ts'
 
 type SwitchMode = SwitchJob['mode']
+type SwitchDirection = Pick<FailoverPlan, 'group' | 'from' | 'to'>
 
 /** A task of the timeline. `action` returns the text to show when it has succeeded. */
 interface StepTask {
@@ -28,9 +29,18 @@ const stepWorker = ({ host, timeoutSeconds }: PlanStep, overrides: ActivityOptio
   return host ? siteWorker(host, options as ActivityOptions) : controlWith(options as ActivityOptions)
 }
 
-const toStepRef = ({ group, from, to }: FailoverPlan, { name }: PlanStep, mode: SwitchMode) => ({ group, from, to, mode, name })
+const toStepRef = ({ group, from, to }: SwitchDirection, { name }: PlanStep, mode: SwitchMode) => ({ group, from, to, mode, name })
 
 const selectSteps = ({ steps = [] }: FailoverPlan, mode: SwitchMode) => steps.filter((step) => (step.mode ?? mode) === mode)
+
+/** Runs the precheck of a step, which changes nothing. `mode` applies unless the step runs in only one mode. */
+export async function precheckStep(direction: SwitchDirection, step: PlanStep, mode: SwitchMode): Promise<FailoverPlan['checks'][number]> {
+  const worker = stepWorker(step, step.host ? { scheduleToStartTimeout: '6s' } : {})
+  const result = await worker
+    .checkPlanStep(toStepRef(direction, step, step.mode ?? mode), step.name)
+    .catch(tolerate(({ message }) => ({ ok: false, blocking: mode === 'planned', detail: message })))
+  return { name: `step ${step.name}`, ...result }
+}
 
 /**
  * Runs the prechecks of a plan's steps in parallel, and returns the plan with their results.
@@ -38,13 +48,7 @@ const selectSteps = ({ steps = [] }: FailoverPlan, mode: SwitchMode) => steps.fi
  * @param hasBothModes - If true, also checks the steps that run only in the other mode.
  */
 export async function addStepChecks(plan: FailoverPlan, mode: SwitchMode, hasBothModes: boolean): Promise<FailoverPlan> {
-  const check = async (step: PlanStep) => {
-    const worker = stepWorker(step, step.host ? { scheduleToStartTimeout: '6s' } : {})
-    const result = await worker
-      .checkPlanStep(toStepRef(plan, step, step.mode ?? mode), step.name)
-      .catch(tolerate(({ message }) => ({ ok: false, blocking: mode === 'planned', detail: message })))
-    return { name: `step ${step.name}`, ...result }
-  }
+  const check = (step: PlanStep) => precheckStep(plan, step, mode)
   const checks = await Promise.all((hasBothModes ? (plan.steps ?? []) : selectSteps(plan, mode)).map(check))
   const problems = checks.filter(({ ok }) => !ok).map(({ name, detail }) => `${name}: ${detail}`)
   return { ...plan, checks: [...plan.checks, ...checks], text: [...plan.text, ...problems] }

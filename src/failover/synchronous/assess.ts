@@ -85,7 +85,7 @@ function findProblemAfterSwitch({ from, to, facts }: SynchronousInput, { names, 
 }
 
 /** Returns the reason why the primary could acknowledge a commit without the other site, or undefined if it cannot. */
-function findUnconfirmedCommits(from: string, to: string, primary: SynchronousState): string | undefined {
+export function findUnconfirmedCommits(from: string, to: string, primary: SynchronousState): string | undefined {
   const { names, isLifted, standbys, exceptions, ownNames } = primary
   if (names === '') return `${from} has no synchronous_standby_names`
   if (isLifted) return `synchronous_standby_names is lifted on ${from}`
