@@ -62,6 +62,7 @@ const ACTION_TITLES: Record<string, string> = {
   reject: 'Rejection',
   retryStep: 'Retry',
   skipStep: 'Skip',
+  completeStep: 'Completion',
   attestFenced: 'Confirmation of the fence',
   cancel: 'Cancellation',
   postpone: 'Postponement',
