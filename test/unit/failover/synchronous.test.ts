@@ -94,6 +94,7 @@ describe('the proof that a crash lost no commit', () => {
     [{ recorded: { isLifted: true } }, 'is lifted'],
     [{ recorded: { standbys: [{ ...WEST, isStreaming: false }] } }, 'does not stream as a synchronous standby'],
     [{ recorded: { names: '*' } }, 'lets other standbys confirm'],
+    [{ recorded: { names: 'ANY 2 (*)' } }, 'lets other standbys confirm'],
     [{ recorded: { names: 'FIRST 1 (west, north)' } }, 'lets other standbys confirm'],
     [{ recorded: { standbys: [WEST, { ...NORTH, name: 'East' }] } }, 'lets other standbys confirm'],
     [{ east: { storedSynchronous: { names: '', isLifted: false, exceptions: [] } } }, 'has changed'],
