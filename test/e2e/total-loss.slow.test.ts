@@ -100,6 +100,8 @@ describe('a set of sources', { timeout: 600_000 }, () => {
       recoverySet: taken,
       members: [{ source: 'shop' }, { source: 'redis' }, { source: 'files' }, { source: 'rocksdb' }],
     })
+    // The loss of the set is measured only if every source, including the replayed cluster, reports the time of its restored state.
+    expect(done).toMatchObject({ measurement: { rto: { seconds: expect.any(Number) }, rpo: { seconds: expect.any(Number) } } })
     // PostgreSQL also recovers the writes made after the set, because they are in its WAL archive.
     expect(await contents()).toEqual({ ...before, shop })
   })
