@@ -4,6 +4,12 @@ import { errors, type HoldfastError } from './errors.ts'
 /** Day names as Temporal spells them. The index is the day number, with 0 for Sunday. */
 export const DAYS = ['SUNDAY', 'MONDAY', 'TUESDAY', 'WEDNESDAY', 'THURSDAY', 'FRIDAY', 'SATURDAY'] as const
 export type Day = (typeof DAYS)[number]
+/** Month names as Temporal spells them. The index is the month number, with 0 for January. */
+export const MONTHS = [
+  ...(['JANUARY', 'FEBRUARY', 'MARCH', 'APRIL', 'MAY', 'JUNE'] as const),
+  ...(['JULY', 'AUGUST', 'SEPTEMBER', 'OCTOBER', 'NOVEMBER', 'DECEMBER'] as const),
+] as const
+type Month = (typeof MONTHS)[number]
 
 /**
  * Parses a list of days and ranges, such as `Mon,Thu` or `Fri-Mon`, into day numbers (0 is Sunday). Names are full or have three letters.
@@ -41,16 +47,23 @@ export interface Calendar {
   hour: number | StepRange
   dayOfWeek?: { start: Day; end: Day }[]
   dayOfMonth?: number
+  /** The months in calendar order. Set only together with `dayOfMonth`. */
+  month?: Month[]
   /** The calendar as written in the configuration, such as `daily 03:30`. */
   comment: string
 }
 
 const EXAMPLES =
-  '"Sun 02:00", "Mon-Sat 02:00", "Mon,Thu 22:30", "daily 03:30", "weekly", "monthly 1 04:00", "hourly", "hourly :15" or "every 30m"'
+  '"Sun 02:00", "Mon-Sat 02:00", "Mon,Thu 22:30", "daily 03:30", "weekly", "monthly 1 04:00", "quarterly", "Mar,Sep 15 10:00", "hourly", "hourly :15" or "every 30m"'
+const MONTH_ALIASES = new Map([
+  ['quarterly', 'jan,apr,jul,oct'],
+  ['half-yearly', 'jan,jul'],
+  ['yearly', 'jan'],
+])
 const EVERY_HOUR: StepRange = { start: 0, end: 23, step: 1 }
 
 /**
- * Parses a calendar such as `Mon-Sat 02:00`, `daily 03:30`, `hourly :15`, `monthly 1 04:00` or `every 30m`.
+ * Parses a calendar such as `Mon-Sat 02:00`, `daily 03:30`, `hourly :15`, `monthly 1 04:00`, `Mar,Sep 15 10:00` or `every 30m`.
  *
  * @throws CONFIG_INVALID with examples if the text is not a valid calendar.
  */
@@ -59,6 +72,8 @@ export function parseCalendar(text: string): Calendar {
   if (first === 'hourly') return { ...parseHourly(rest, text), comment: text }
   if (first === 'every') return { ...parseEvery(rest, text), comment: text }
   if (first === 'monthly') return { ...parseMonthly(rest, text), comment: text }
+  const month = parseMonths(MONTH_ALIASES.get(first) ?? first, text)
+  if (month) return { ...parseMonthly(rest, text), month, comment: text }
   if (first === 'daily') return { ...parseTimeOfDay(atMostOne(rest, text) ?? '03:00', text), comment: text }
   if (first === 'weekly')
     return { ...parseTimeOfDay(atMostOne(rest, text) ?? '04:00', text), dayOfWeek: [{ start: 'SUNDAY', end: 'SUNDAY' }], comment: text }
@@ -67,15 +82,33 @@ export function parseCalendar(text: string): Calendar {
   return { ...parseTimeOfDay(time, text), dayOfWeek: parseDayRanges(first, text), comment: text }
 }
 
-/** Returns the longest time between two runs of a calendar, in seconds. A month counts as 31 days, and clock changes are ignored. */
-export function longestInterval({ minute, hour, dayOfWeek, dayOfMonth }: Calendar): number {
-  if (typeof minute !== 'number') return minute.step * 60
-  if (typeof hour !== 'number') return hour.step * 3600
-  if (dayOfMonth !== undefined) return 31 * 86_400
-  if (dayOfWeek === undefined) return 86_400
-  const days = dayOfWeek.flatMap(({ start, end }) => expandDayRange(DAYS.indexOf(start), DAYS.indexOf(end)))
-  const following = [...days.slice(1), Math.min(...days) + 7]
-  return Math.max(...following.map((day, index) => day - (days[index] ?? day))) * 86_400
+/** Returns the longest time between two runs of a calendar, in seconds. Clock changes and leap days are ignored. */
+export const longestInterval = (calendar: Calendar): number => Math.max(...listIntervals(calendar))
+
+/** Returns the shortest time between two runs of a calendar, in seconds. Clock changes and leap days are ignored. */
+export const shortestInterval = (calendar: Calendar): number => Math.min(...listIntervals(calendar))
+
+function listIntervals(calendar: Calendar): number[] {
+  const { minute, hour } = calendar
+  if (typeof minute !== 'number') return [minute.step * 60]
+  if (typeof hour !== 'number') return [hour.step * 3600]
+  const days = listRunDays(calendar)
+  return days.slice(1).map((day, index) => (day - (days[index] ?? day)) * 86_400)
+}
+
+/** Returns the days on which a calendar is due in two consecutive years that follow no leap year and are none, as days since 1970. */
+export function listRunDays(calendar: Calendar): number[] {
+  const first = Date.UTC(2026, 0) / DAY_MS
+  return Array.from({ length: 2 * 365 }, (_, index) => first + index).filter((day) => matchesDay(calendar, new Date(day * DAY_MS)))
+}
+
+/** Parses a list of months such as `jan,jul`. Returns undefined if the list does not begin with a month. */
+function parseMonths(words: string, text: string): Month[] | undefined {
+  const names = words.split(',')
+  const months = names.map((name) => MONTHS.find((full) => [full, full.slice(0, 3)].includes(name.toUpperCase())))
+  if (months[0] === undefined) return undefined
+  if (months.includes(undefined)) throw invalidCalendarError(text, `"${names[months.indexOf(undefined)]}" is not a month like Jan`)
+  return MONTHS.filter((month) => months.includes(month))
 }
 
 function parseHourly(rest: string[], text: string): Pick<Calendar, 'minute' | 'hour'> {
@@ -215,7 +248,8 @@ function matchesCalendar(calendar: Calendar, local: number): boolean {
   return isTime && matchesDay(calendar, date)
 }
 
-function matchesDay({ dayOfWeek, dayOfMonth }: Calendar, local: Date): boolean {
+function matchesDay({ dayOfWeek, dayOfMonth, month }: Calendar, local: Date): boolean {
+  if (month && !month.some((name) => name === MONTHS[local.getUTCMonth()])) return false
   const day = local.getUTCDay()
   const isWeekday = dayOfWeek?.some(({ start, end }) => DAYS.indexOf(start) <= day && day <= DAYS.indexOf(end)) ?? true
   return isWeekday && (dayOfMonth === undefined || dayOfMonth === local.getUTCDate())
@@ -224,8 +258,8 @@ function matchesDay({ dayOfWeek, dayOfMonth }: Calendar, local: Date): boolean {
 const matchesField = (steps: number | StepRange, value: number): boolean =>
   typeof steps === 'number' ? steps === value : steps.start <= value && value <= steps.end && (value - steps.start) % steps.step === 0
 
-/** How far back to search for the last due time of a calendar. Every calendar matches at least once in 32 days. */
-const MAX_SEARCH_HOURS = 32 * 24
+/** How far back to search for the last due time of a calendar. Every calendar matches at least once in this period. */
+const MAX_SEARCH_MS = 367 * DAY_MS
 
 /**
  * Returns the last time at or before `now` at which the calendar was due, in epoch milliseconds. It accounts for runs that a clock change
@@ -239,18 +273,33 @@ export function findLastDueTime(calendar: Calendar, timezone: string, now: numbe
   return moved.skipped.includes(matched) ? findLastMatch(calendar, timezone, Math.min(...moved.skipped) - 1) : matched
 }
 
+/** Returns the first time after `now` at which the calendar is due, in epoch milliseconds. It accounts for clock changes. */
+export function findNextDueTime(calendar: Calendar, timezone: string, now: number): number {
+  let [low, high] = [now, now + MAX_SEARCH_MS]
+  // Binary search: no run lies between `now` and `low`, and at least one lies between `now` and `high`.
+  while (high - low > MINUTE_MS) {
+    const middle = Math.floor((low + high) / 2)
+    if ((findLastDueTime(calendar, timezone, middle) ?? now) > now) high = middle
+    else low = middle
+  }
+  return high - (high % MINUTE_MS)
+}
+
 /** Returns the last instant at or before `now` whose local time matches the calendar. */
 function findLastMatch(calendar: Calendar, timezone: string, now: number): number | undefined {
   const offsetAt = createOffsetReader(timezone)
   let at = now - (now % MINUTE_MS)
-  for (let hours = 0; hours < MAX_SEARCH_HOURS; hours++) {
+  while (at > now - MAX_SEARCH_MS) {
     const local = new Date(at + offsetAt(at) * MINUTE_MS)
     const minute = local.getUTCMinutes()
-    const isHour = matchesDay(calendar, local) && matchesField(calendar.hour, local.getUTCHours())
+    const isDay = matchesDay(calendar, local)
+    const isHour = isDay && matchesField(calendar.hour, local.getUTCHours())
     const dueMinute = isHour ? floorToStep(calendar.minute, minute) : undefined
     if (dueMinute !== undefined) return at - (minute - dueMinute) * MINUTE_MS
     // Go to the last minute of the previous local hour. Some zones are offset from UTC by half an hour.
-    at -= (minute + 1) * MINUTE_MS
+    // On other days, skip to 02:59 at once. A jump over midnight could pass a run if the clocks have changed.
+    const skippedHours = isDay ? 0 : Math.max(0, local.getUTCHours() - 3)
+    at -= (skippedHours * 60 + minute + 1) * MINUTE_MS
   }
   return undefined
 }

@@ -49,14 +49,14 @@ function describeTask({ workflowType: type, input: { kind, depth, to, set } }: D
 }
 
 /** Describes a calendar, such as `Monday to Saturday at 02:00 UTC`. */
-export function describeCalendar({ minute, hour, dayOfWeek, dayOfMonth }: Calendar, timezone: string): string {
+export function describeCalendar({ minute, hour, dayOfWeek, dayOfMonth, month }: Calendar, timezone: string): string {
   const every = (step: number, unit: string) => `Every ${step === 1 ? unit : plural(step, unit)}`
   const pad = (value: number) => String(value).padStart(2, '0')
   if (typeof minute !== 'number') return every(minute.step, 'minute')
   if (typeof hour !== 'number') return `${every(hour.step, 'hour')}${minute === 0 ? '' : ` at :${pad(minute)}`}`
   const time = `at ${pad(hour)}:${pad(minute)} ${timezone}`
-  if (dayOfMonth !== undefined) return `Day ${dayOfMonth} of every month ${time}`
   const name = (day: string) => day.charAt(0) + day.slice(1).toLowerCase()
+  if (dayOfMonth !== undefined) return `Day ${dayOfMonth} of ${month ? formatList(month.map(name)) : 'every month'} ${time}`
   const days = dayOfWeek?.map(({ start, end }) => (start === end ? name(start) : `${name(start)} to ${name(end)}`))
   return `${days ? formatList(days) : 'Every day'} ${time}`
 }

@@ -45,6 +45,8 @@ describe('parseCalendar', () => {
     ['weekly', { hour: 4, minute: 0, dayOfWeek: [{ start: 'SUNDAY', end: 'SUNDAY' }] }],
     ['monthly', { hour: 5, minute: 0, dayOfMonth: 1 }],
     ['monthly 15 04:00', { hour: 4, minute: 0, dayOfMonth: 15 }],
+    ['quarterly', { hour: 5, minute: 0, dayOfMonth: 1, month: ['JANUARY', 'APRIL', 'JULY', 'OCTOBER'] }],
+    ['Sep,March 15 10:00', { hour: 10, minute: 0, dayOfMonth: 15, month: ['MARCH', 'SEPTEMBER'] }],
     ['hourly', { hour: hours, minute: 0 }],
     ['hourly :15', { hour: hours, minute: 15 }],
     ['every 15m', { hour: hours, minute: { start: 0, end: 59, step: 15 } }],
@@ -91,6 +93,8 @@ it.each([
   ['Fri-Mon 02:00', 96],
   ['weekly', 168],
   ['monthly', 744],
+  ['half-yearly', 184 * 24],
+  ['yearly', 365 * 24],
 ])('the longest interval of %s is %d hours', (calendar, hours) => {
   expect(longestInterval(parseCalendar(calendar))).toBe(hours * 3600)
 })
