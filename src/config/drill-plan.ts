@@ -1,5 +1,6 @@
 /** Identifies the configuration that a drill tests, so that a later change of that configuration is noticed. */
-import { createHash } from 'node:crypto'
+import { hash } from 'node:crypto'
+import canonicalize from 'canonicalize'
 import type { Config, DrillConfig } from './schema.ts'
 
 /** Returns the name of the source, set, failover group or scenario that a drill tests. */
@@ -8,10 +9,60 @@ export function getDrillTarget(drill: DrillConfig): string {
   return drill.scope === 'tabletop' ? drill.scenario : drill.group
 }
 
-/** Returns a hash (12 hexadecimal digits) of the settings that determine the recovery which a drill tests. */
+/** Settings that change when backups are taken, how long they are kept or who is notified, but not how a recovery works. */
+const UNRELATED_SETTINGS = [
+  ...['schedule', 'schedules', 'every', 'windows', 'retention', 'pitrWindow', 'replicas', 'autoVerify', 'migrations', 'instanceExpiry'],
+  ...['ownedBy', 'service', 'description', 'people', 'ping', 'freshness', 'shrinkThreshold', 'sizeLimit'],
+  ...['id', 'limit', 'bandwidth', 'concurrentBackups'],
+]
+/** Names of settings that hold credentials. Rotating one must not invalidate a drill, and a published hash must not help to guess one. */
+const CREDENTIAL_SETTING =
+  /(password|secret|token|apiKey|accessKey(Id)?|nkeySeed|credentials|unsealKeys|authorization)$|^(env|certificate)$/i
+/** The password in a connection string or URL. */
+const INLINE_PASSWORD = /(?<=password=)('(\\.|[^'])*'|\S+)|(?<=:\/\/)[^/@\s]+(?=@)/gi
+
+/**
+ * Returns a hash (12 hexadecimal digits) of the settings that determine the recovery which a drill tests: its scenario, and either the
+ * failover group with its steps, their applications and its sources, or the restored sources. A source includes its repository and checks.
+ */
 export function hashDrillPlan(config: Config, drill: DrillConfig): string {
-  const target = getDrillTarget(drill)
-  const tested = drill.scope === 'restore' ? (drill.set ? config.sets : config.sources)[target] : config.failoverGroups[target]
-  const scenario = drill.scenario && config.scenarios[drill.scenario]
-  return createHash('sha256').update(JSON.stringify({ tested, scenario })).digest('hex').slice(0, 12)
+  const scenario = drill.scenario === undefined ? undefined : config.scenarios[drill.scenario]
+  const questions = drill.scope === 'tabletop' ? scenario?.questions : undefined
+  const plan = { ...collectTested(config, drill), scenario: scenario && { ...omitUnrelated(scenario), questions } }
+  const withoutCredentials: unknown = JSON.parse(JSON.stringify(plan), (key, value: unknown) => {
+    const isPrivateKey = key === 'key' && typeof value === 'string'
+    if (isPrivateKey || CREDENTIAL_SETTING.test(key)) return undefined
+    return typeof value === 'string' ? value.replace(INLINE_PASSWORD, '') : value
+  })
+  return hash('sha256', canonicalize(withoutCredentials) ?? '').slice(0, 12)
 }
+
+function collectTested(config: Config, drill: DrillConfig): object {
+  if (drill.scope === 'tabletop') return {}
+  const target = getDrillTarget(drill)
+  if (drill.scope === 'restore') {
+    const set = drill.set === undefined ? undefined : config.sets[target]
+    const members = set?.sources.map((member) => (typeof member === 'string' ? member : member.name)) ?? [target]
+    return { set: omitUnrelated(set), sources: collectSources(config, members) }
+  }
+  const group = config.failoverGroups[target]
+  const members = Object.entries(config.sources).flatMap(([name, source]) =>
+    name === group?.source || ('group' in source && source.group === target) ? name : [],
+  )
+  const groupJson = JSON.stringify(group ?? {})
+  const applications = Object.entries(config.applications).filter(([name]) => groupJson.includes(`"application":"${name}"`))
+  return { group: omitUnrelated(group), sources: collectSources(config, members), applications: Object.fromEntries(applications) }
+}
+
+function collectSources({ sources, repositories }: Config, names: readonly string[]): object {
+  const entries = Object.entries(sources).filter(([name]) => names.includes(name))
+  return Object.fromEntries(
+    entries.map(([name, source]) => {
+      const { read: _, restore: __, ...verify } = source.verify
+      return [name, { ...omitUnrelated(source), verify, repository: omitUnrelated(repositories[source.repository]) }]
+    }),
+  )
+}
+
+const omitUnrelated = (settings: object = {}): object =>
+  Object.fromEntries(Object.entries(settings).filter(([key]) => !UNRELATED_SETTINGS.includes(key)))
