@@ -10,6 +10,7 @@ import {
 } from '@temporalio/workflow'
 import {
   acquireSignal,
+  declinePreemptionSignal,
   lockAnswerSignal,
   lockQuery,
   type LockRequest,
@@ -61,6 +62,12 @@ export async function resourceLock(initialState: LockState): Promise<void> {
     if (queued >= 0) inbox.splice(queued, 1)
     if (state.holder && isSameRun(state.holder, run)) state.holder = undefined
   })
+  setHandler(declinePreemptionSignal, (run) => {
+    if (!state.holder || !isSameRun(state.holder, run)) return
+    // The waiting failover is decided again, and is now refused as during any other failover.
+    Object.assign(state.holder, { priority: PRIORITY.failover, preempted: undefined })
+    inbox.push(...state.waiting.splice(0))
+  })
   setHandler(lockQuery, () => describeLock(state), { description: 'which run holds this lock' })
 
   let pollMs = HOLDER_POLL_MS.first
@@ -71,7 +78,7 @@ export async function resourceLock(initialState: LockState): Promise<void> {
       await grantToNext(state)
       pollMs = HOLDER_POLL_MS.first
     } else if (state.holder && state.waiting.length > 0) {
-      const deadline = state.holder.preempted ? Math.max(0, state.holder.preempted.at + PREEMPT_GRACE_MS - Date.now()) : pollMs
+      const deadline = getTakeoverTime(state.holder) - Date.now()
       const changed = await condition(() => inbox.length > 0 || !state.holder, Math.max(1, Math.min(deadline, pollMs)))
       if (!changed && state.holder) await releaseStaleHolder(state)
       pollMs = Math.min(pollMs * 2, HOLDER_POLL_MS.max)
@@ -129,11 +136,18 @@ async function grantToNext(state: LockState): Promise<void> {
   if (!(await sendAnswer(state, next, true))) state.holder = undefined
 }
 
+/**
+ * Returns the time at which a failover takes the lock by force, in epoch milliseconds. It never forces a drill, which may be rolling back
+ * its fence or promoting a site.
+ */
+const getTakeoverTime = ({ preempted, operation }: LockHolder): number =>
+  preempted && operation !== 'drill' ? preempted.at + PREEMPT_GRACE_MS : Number.POSITIVE_INFINITY
+
 /** Frees the lock if its holder has ended, or was preempted and has exceeded the grace period. */
 async function releaseStaleHolder(state: LockState): Promise<void> {
   const { holder } = state
   if (!holder) return
-  const overdue = holder.preempted && Date.now() >= holder.preempted.at + PREEMPT_GRACE_MS
+  const overdue = Date.now() >= getTakeoverTime(holder)
   if (overdue || !(await isRunOpen({ workflowId: holder.workflowId, runId: holder.runId }))) {
     if (state.holder === holder) state.holder = undefined
   }

@@ -143,3 +143,7 @@ projections:
     body: { from_sequence: 0, projections: [causal_graph, memories, patterns] }
     token: ${file:/run/secrets/mind-admin-token}
     status: { url: "http://mind-api:8000/v1/admin/events/replay/status" }
+
+drills: # both restore to scratch instances; for the result: holdfast drill list
+  monthly-restore: { scope: restore, source: postgres, from: random-time, schedule: { calendar: "monthly 2 06:00" } }
+  full-dr-test: { scope: restore, set: everything, schedule: { calendar: "quarterly 15 06:00" } }

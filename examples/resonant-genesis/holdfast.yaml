@@ -246,3 +246,28 @@ failoverGroups:
     objectives: { rto: 1h }
     maxLag: 15m # or an amount of WAL, like 256MB
     approvals: { count: 1, within: 30m }
+
+scenarios:
+  server-failure: { rto: 5m, rpo: 0s }
+  zone-failure: { rto: 15m, rpo: 0s }
+  data-corruption: { rto: 4h, rpo: 1h }
+  region-failure:
+    description: us-east-1 is unreachable
+    rto: 1h
+    rpo: 15m
+    people: { ana: [], bo: [], cy: [mail] } # each with any channels that also get their questions
+    questions:
+      - { ask: "How do you verify the health of the DR region and the replication lag?", to: [ana, bo] }
+      - { ask: "Who starts the failover, who approves it, and what is the rollback plan?", to: [ana] }
+      - { ask: "Who updates the status page and notifies customers?", to: [cy] }
+
+drills:
+  restore-database:
+    { scope: restore, source: database, from: random-time, scenario: data-corruption, schedule: { calendar: "monthly 2 06:00" } }
+  restore-files: { scope: restore, source: files, scenario: data-corruption, schedule: { calendar: "monthly 2 08:00" } }
+  rehearsal: { scope: rehearsal, group: region, scenario: region-failure, schedule: { calendar: "monthly 3 06:00" } }
+  tabletop: { scope: tabletop, scenario: region-failure, schedule: { calendar: "quarterly 10 15:00" }, notice: 7d, channels: [chat] }
+  failover-test:
+    { scope: failover, group: region, scenario: region-failure, stay: 1h, schedule: { calendar: "Mar,Sep 15 15:00" }, notice: 48h }
+  full-dr-drill: # serves a whole day from the DR region
+    { scope: failover, group: region, scenario: region-failure, stay: 24h, schedule: { calendar: "Jun 15 15:00" }, notice: 7d }

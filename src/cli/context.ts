@@ -89,7 +89,7 @@ export class EarlyExit extends Error {
 export class Detached extends EarlyExit {
   constructor(workflowId: string) {
     const follow = `holdfast run follow ${quoteShellArg(workflowId)}`
-    const stop = /^(failover|failback|rebuild-standby)\//.test(workflowId)
+    const stop = /^(failover|failback|rebuild-standby|drill)\//.test(workflowId)
       ? `holdfast run abort ${workflowId} --reason <text>`
       : `holdfast run cancel ${workflowId}`
     const lines = [`${workflowId} continues in the background`, `to watch it: ${follow}`, `to stop it:  ${stop}`]

@@ -1,6 +1,7 @@
 /** Starts a run and shows its progress until it ends. Ctrl-C stops only the display, never the run. */
 import { setTimeout as delay } from 'node:timers/promises'
 import type { WorkflowHandle } from '@temporalio/client'
+import { DRILL_WAITING_PHASES } from '../contract/drills.ts'
 import type { WorkflowType } from '../contract/inputs.ts'
 import { type RunCompletion, type RunView, type StepView, viewQuery } from '../contract/updates-and-signals.ts'
 import type { WorkflowResult } from '../contract/results.ts'
@@ -175,5 +176,6 @@ export function formatRunPhase(view: RunView): string {
   }
   if (view.blockedBy) return `${view.phase}: waiting for ${view.blockedBy}`
   const running = view.steps.findLast((step) => step.status === 'running')
+  if (running?.detail && DRILL_WAITING_PHASES.includes(view.phase)) return `${running.name}: ${running.detail}`
   return [view.paused ? 'paused' : view.phase, running?.name].filter(Boolean).join(': ')
 }

@@ -3,7 +3,7 @@
  *
  * The checks run on the raw YAML value, so that problems are reported together with schema errors. Values of the wrong type are skipped.
  */
-import { parseCalendar } from '../core/schedule-calendar.ts'
+import { parseCalendar, shortestInterval } from '../core/schedule-calendar.ts'
 import { parseDurationSeconds } from '../core/format.ts'
 import { messageOf } from '../core/errors.ts'
 import { kindOfSchedule } from '../core/ids.ts'
@@ -11,6 +11,7 @@ import { sortByDependencies } from '../core/sets.ts'
 import { isArchiveClass } from '../core/storage-classes.ts'
 import { parseDateRange, parseWeeklyWindow } from '../core/time-windows.ts'
 import { type ConfigPath, didYouMean } from './locate-problems.ts'
+import { canAnnounceDrills } from './schema/drills.ts'
 import { SCHEDULE_RULES } from './schema/retention.ts'
 import { usesPgbackrest } from './schema/sources.ts'
 
@@ -43,6 +44,8 @@ export function validateSemantics(config: unknown, report: Report): void {
     checkReference(['failoverGroups', key, 'source'], group.source, 'source', sources, report)
     checkPlanSteps(group, sections, prefixPaths(report, 'failoverGroups', key, 'steps'))
   }
+  for (const [key, scenario] of asEntries(sections.scenarios)) checkScenario(scenario, sections, prefixPaths(report, 'scenarios', key))
+  for (const [key, drill] of asEntries(sections.drills)) checkDrill(drill, sections, prefixPaths(report, 'drills', key))
   const { channels, severities } = asFields(notifications)
   for (const [severity, rule] of asEntries(severities))
     checkReferences(['notifications', 'severities', severity, 'channels'], rule.channels, 'channel', channels, report)
@@ -128,6 +131,52 @@ function checkPlanSteps(group: Fields, { applications }: Fields, report: Report)
   }
   for (const phase of ['before', 'after'])
     for (const [index, step] of asList(asFields(group.steps)[phase]).entries()) check(asFields(step), [phase, index])
+}
+
+function checkScenario({ people, questions }: Fields, sections: Fields, report: Report): void {
+  for (const [person, channels] of Object.entries(asFields(people))) checkDrillChannels(['people', person], channels, sections, report)
+  if (Object.keys(asFields(people)).length === 0) return
+  for (const [index, question] of asList(questions).entries())
+    checkReferences(['questions', index, 'to'], asFields(question).to, 'participant', people, report)
+}
+
+function checkDrill(drill: Fields, sections: Fields, report: Report): void {
+  const { sources, sets, failoverGroups, scenarios } = sections
+  checkReference(['source'], drill.source, 'source', sources, report)
+  checkReference(['set'], drill.set, 'set', sets, report)
+  checkReference(['group'], drill.group, 'failover group', failoverGroups, report)
+  checkReference(['scenario'], drill.scenario, 'scenario', scenarios, report)
+  checkSchedule(['schedule'], drill.schedule, report)
+  checkDrillChannels(['channels'], drill.channels, sections, report)
+  if (drill.scope === 'restore' && (drill.source === undefined) === (drill.set === undefined))
+    report([], 'a restore drill needs either source or set')
+  const scenario = asFields(scenarios)[String(drill.scenario)]
+  if (drill.scope === 'tabletop' && scenario !== undefined && asList(asFields(scenario).questions).length === 0)
+    report(['scenario'], `a tabletop exercise needs questions: add them to scenarios.${drill.scenario}.questions`)
+  if (drill.notice !== undefined) checkNotice(drill, sections, report)
+}
+
+function checkNotice({ notice, schedule, channels }: Fields, { notifications }: Fields, report: Report): void {
+  const available = asEntries(asFields(notifications).channels).filter(([, channel]) => canAnnounceDrills(channel))
+  if (asList(channels ?? available).length === 0)
+    report(['notice'], 'no channel can receive the notice: add an email, Slack, ntfy or webhook channel to notifications.channels')
+  const { calendar } = asFields(schedule)
+  if (schedule === undefined) report(['notice'], 'only scheduled drills send a notice: add a schedule, or remove the notice')
+  try {
+    const interval = shortestInterval(parseCalendar(String(calendar)))
+    if (interval < 86_400 || parseDurationSeconds(String(notice)) >= interval)
+      report(['notice'], 'a notice needs a calendar with at most one drill per day, and must be shorter than the time between two drills')
+  } catch {
+    // An invalid calendar or duration is reported elsewhere.
+  }
+}
+
+function checkDrillChannels(path: ConfigPath, names: unknown, { notifications }: Fields, report: Report): void {
+  const channels = asFields(asFields(notifications).channels)
+  checkReferences(path, names, 'channel', channels, report)
+  for (const [index, name] of asList(names).entries())
+    if (!canAnnounceDrills(asFields(channels[String(name)])))
+      report([...path, index], `${name} pages people or informs customers, so it cannot announce drills: choose another channel`)
 }
 
 function checkSchedule(path: ConfigPath, schedule: unknown, report: Report): void {

@@ -1,5 +1,5 @@
 /** Results of drills, and the measurement of a recovery against its objectives. The audit log stores these values, so they must be small. */
-import { formatDuration } from '../core/format.ts'
+import { capitalize, formatDuration } from '../core/format.ts'
 import type { RecoveryMeasurement } from '../core/measurement.ts'
 
 export type { ObjectiveResult, RecoveryMeasurement } from '../core/measurement.ts'
@@ -29,6 +29,8 @@ export interface TabletopAnswer {
   askedOf: string[]
   answer?: string
   by?: string
+  /** The time of the answer (ISO 8601). */
+  at?: string
   /** The time from the question to the answer. */
   seconds?: number
 }
@@ -49,6 +51,8 @@ export interface DrillFindings {
   cleanup?: { ok: boolean; detail: string }
   /** The real failover that preempted the drill, if any. */
   interruptedBy?: string
+  /** Who cancelled the drill, and why. */
+  cancelledBy?: string
 }
 
 /**
@@ -71,6 +75,8 @@ export interface DrillIdentity {
   /** The hash of the configuration that the drill tested. The drill counts only while this hash is current. */
   planHash: string
   verdict: DrillVerdict
+  /** The time at which a scheduled drill was due, before any postponement (ISO 8601). */
+  dueAt?: string
 }
 
 /** The report of a drill that ran to its end. */
@@ -88,3 +94,13 @@ export function listDrillProblems({ checks, recoveries, cleanup }: DrillFindings
   )
   return [...failed, ...missed, ...(cleanup?.ok === false ? [cleanup.detail] : [])]
 }
+
+/** The phases of a drill in which the detail of the running step tells people what the drill waits for. */
+export const DRILL_WAITING_PHASES: readonly string[] = ['notice', 'failover', 'stay', 'failback', 'questions']
+
+/** Returns the workflow ID of a run that takes over a scheduled drill, so that it can be postponed or cancelled before its notice. */
+export const getTakeoverRunId = (drill: string, dueAt: string): string => `drill/${drill}/due-${dueAt}`
+
+/** Returns the name of a drill for people, such as `Failover drill "half-yearly" of shop`. */
+export const formatDrillName = ({ drill, scope, target }: Pick<DrillIdentity, 'drill' | 'scope' | 'target'>): string =>
+  `${capitalize(scope)} drill ${drill === undefined ? '' : `"${drill}" `}of ${target}`

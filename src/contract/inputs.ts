@@ -281,6 +281,7 @@ export const WORKFLOWS = {
         host: z.string().min(1).optional().describe('rehearsal: the host of the scratch servers'),
         stay: duration.optional().describe('failover: how long the other site serves'),
         answerWithin: duration.optional().describe('tabletop: the time allowed for each answer'),
+        dueAt: time.optional().describe('send the notice as configured, and start at this time instead of now'),
         requestedBy: person,
         reason: reason.default('drill'),
       })

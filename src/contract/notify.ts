@@ -77,7 +77,8 @@ export interface NotificationMessage
   extends IncidentText,
     Pick<IncidentThread, 'id' | 'key' | 'severity' | 'customers' | 'title' | 'openedAt' | 'endedAt'> {
   channel: string
-  event: 'opened' | 'changed' | 'ended'
+  /** `announced` marks a message of a drill, which is not an incident. */
+  event: 'opened' | 'changed' | 'ended' | 'announced'
   /** True for the first message about this occurrence of the incident on this channel. */
   first: boolean
   /**

@@ -17,7 +17,17 @@ export const hostOfQueue = (queue: string): string | undefined =>
  * The priority of each kind of operation in the queue for a lock or a worker. A higher number runs first. Only a failover takes a lock away
  * from its holder.
  */
-export const PRIORITY = { failover: 6, rebuild: 6, restore: 5, migrate: 4, backup: 3, verify: 2, replicate: 1, retention: 1 } as const
+export const PRIORITY = {
+  failover: 6,
+  rebuild: 6,
+  restore: 5,
+  migrate: 4,
+  drill: 4,
+  backup: 3,
+  verify: 2,
+  replicate: 1,
+  retention: 1,
+} as const
 /** A kind of operation, which determines its priority. */
 export type OperationKind = keyof typeof PRIORITY
 

@@ -406,7 +406,7 @@ export interface WorkflowResults {
   rebuildStandby: StandbyReport & RunCompletion
   evaluateReadiness: FailoverPlan & { ready: boolean }
   /** `runId` is Temporal's run ID, which identifies the report. */
-  drill: DrillReport & { runId: string } & RunCompletion
+  drill: DrillReport & { runId: string; warnings?: string[] } & RunCompletion
   replicate: ReplicationReport & RunCompletion
   /** The result of the retention workflow: one report per source. */
   retention: RetentionReport[]

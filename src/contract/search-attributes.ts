@@ -21,4 +21,5 @@ export type RunPhase =
   | ('starting' | 'window' | 'waiting for the archive' | 'confirmation' | 'ended')
   | ('barrier' | 'backup' | 'record' | 'verification' | 'replicas' | 'retention' | 'scan' | 'import' | 'migration')
   | ('check' | 'verify' | 'safety backup' | 'restore' | 'commit' | 'applications' | 'standby' | 'recover' | 'copy back')
+  | ('notice' | 'failover' | 'stay' | 'failback' | 'questions')
   | ('readiness' | 'approval' | 'fence' | 'drain' | 'promote' | 'traffic' | 'first successful write' | 'rejoin' | 'export' | 'rebuild')

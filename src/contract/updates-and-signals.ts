@@ -30,6 +30,19 @@ export const completeStep = defineUpdate<UpdateResponse, [StepAction]>('complete
 export const abort = defineUpdate<UpdateResponse, [OperatorActionInput]>('abort')
 export const attestFenced = defineUpdate<UpdateResponse, [Attestation]>('attestFenced')
 
+/** The input schema and help text of each update of a drill. `abort` cancels the drill. */
+export const DRILL_UPDATES = {
+  postpone: {
+    schema: actionInput.extend({ until: z.iso.datetime({ offset: true, error: 'write a time like 2026-01-15T12:00:00+01:00' }) }),
+    description: 'start the drill at a later time',
+  },
+  answer: {
+    schema: z.strictObject({ actor: z.string().min(1), question: z.number().int().min(1), answer: z.string().trim().min(1).max(2000) }),
+    description: 'answer the question with this number in a tabletop exercise',
+  },
+  abort: { schema: actionInput, description: 'cancel the drill; it still cleans up' },
+} as const
+
 /** The input schema and help text of each operator action, by update name. */
 export const UPDATES = {
   approve: { schema: approveInput, description: 'approve the plan of a run' },
@@ -103,6 +116,8 @@ export const releaseSignal = defineSignal<[{ workflowId: string; runId: string }
 export const lockAnswerSignal = defineSignal<[LockAnswer]>('lockAnswer')
 /** The signal that tells the holder of a lock that a failover is taking the lock over. */
 export const preemptSignal = defineSignal<[{ resource: string; by: string }]>('preempt')
+/** The signal with which a drill declines a preemption, because it is past its point of no return. */
+export const declinePreemptionSignal = defineSignal<[{ workflowId: string; runId: string }]>('declinePreemption')
 /** The holder of a lock and the waiting runs. */
 export interface LockView {
   resource: string

@@ -13,14 +13,14 @@ const formatParagraph = (text: string): string => {
   return line.length > MAX_PARAGRAPH_CHARS ? `${line.slice(0, MAX_PARAGRAPH_CHARS)}…` : line
 }
 
-const EVENT_PREFIXES = { opened: '', changed: 'Update: ', ended: 'Resolved: ' } as const
+const EVENT_PREFIXES = { opened: '', changed: 'Update: ', ended: 'Resolved: ', announced: '' } as const
 
 /**
  * Returns the subject line of a notification. The line has no prefix such as `Update:`, so that mail clients group the messages about an
  * incident.
  */
-export const formatSubject = ({ severity, title, customers }: NotificationMessage): string =>
-  customers ? toSingleLine(title) : `[${severity}] ${toSingleLine(title)}`
+export const formatSubject = ({ severity, title, customers, event }: NotificationMessage): string =>
+  customers || event === 'announced' ? toSingleLine(title) : `[${severity}] ${toSingleLine(title)}`
 
 /** Returns the subject with a prefix that marks updates and resolved incidents. */
 const formatHeadline = (message: NotificationMessage): string => `${EVENT_PREFIXES[message.event]}${formatSubject(message)}`
@@ -35,7 +35,7 @@ export function formatBody(message: NotificationMessage): string {
     [link, owner && `Owner: ${toSingleLine(owner)}`, ...contacts.map((contact) => `Emergency contact: ${toSingleLine(contact)}`)]
       .filter(Boolean)
       .join('\n'),
-    formatIncidentTimes(message),
+    message.event !== 'announced' && formatIncidentTimes(message),
   ]
   return parts.filter(Boolean).join('\n\n')
 }

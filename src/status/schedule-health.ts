@@ -1,6 +1,7 @@
 /** Compares the schedules in Temporal with the configuration, and checks that they ran when they were due. */
 import type { Client, ScheduleDescription, ScheduleSummary } from '@temporalio/client'
 import type { Config } from '../config/schema.ts'
+import { shiftCalendar } from '../core/calendar-shift.ts'
 import { findLastDueTime } from '../core/schedule-calendar.ts'
 import { getWindowState, parseWindows } from '../core/time-windows.ts'
 import { type DesiredSchedule, ignoreMissingSchedule, planSchedules, SCHEDULE_PREFIX } from '../temporal/schedules.ts'
@@ -89,9 +90,11 @@ function waitsForWindow({ sources }: Config, { workflowType, input }: DesiredSch
 /** Returns a function that computes the last due time of a schedule. Results are cached, because most sources share a few calendars. */
 function createLastDueLookup(now: number): (schedule: DesiredSchedule) => number | undefined {
   const cache = new Map<string, number | undefined>()
-  return ({ calendar, timezone }) => {
-    const key = `${calendar.comment} ${timezone}`
-    if (!cache.has(key)) cache.set(key, findLastDueTime(calendar, timezone, now))
+  return ({ calendar, timezone, leadSeconds = 0 }) => {
+    const key = `${calendar.comment} ${timezone} ${leadSeconds}`
+    if (cache.has(key)) return cache.get(key)
+    const times = shiftCalendar(calendar, leadSeconds).flatMap((start) => findLastDueTime(start, timezone, now) ?? [])
+    cache.set(key, times.length > 0 ? Math.max(...times) : undefined)
     return cache.get(key)
   }
 }

@@ -6,6 +6,8 @@ import canonicalize from 'canonicalize'
 import { listReplicaTargets } from '../config/lookup.ts'
 import type { Config, SourceConfig } from '../config/schema.ts'
 import { type Calendar, parseCalendar, findClockChanges, findMovedRuns } from '../core/schedule-calendar.ts'
+import { shiftCalendar } from '../core/calendar-shift.ts'
+import { parseDurationSeconds } from '../core/format.ts'
 import { kindOfSchedule } from '../core/ids.ts'
 import { CONTROL_QUEUE } from '../contract/queues-and-roles.ts'
 import { clockChangeSpec, describeMovedRun } from './daylight-saving.ts'
@@ -22,6 +24,8 @@ export interface DesiredSchedule {
   summary: string
   calendar: Calendar
   timezone: string
+  /** How long before each due time of the calendar the run starts, to send the notice of a drill. */
+  leadSeconds?: number
   /** How long after its due time a missed run still starts. */
   catchupWindow: Duration
   /** The maximum random delay of a run, which keeps sources with the same calendar from starting at the same moment. */
@@ -45,6 +49,7 @@ const POLICY = {
   walSwitch: { catchupWindow: '5 minutes', jitter: '10 seconds' },
   checkKeys: { catchupWindow: '7 days', jitter: '10 minutes' },
   evaluateReadiness: { catchupWindow: '5 minutes', jitter: '1 minute' },
+  drill: { catchupWindow: '7 days', jitter: '1 second' },
   notify: { catchupWindow: '1 minute', jitter: '1 second' },
 } as const
 
@@ -56,8 +61,8 @@ const NOTIFY_CALENDAR = 'every 1m'
 /** How long one quiet `notify` run repeats its check. Must be shorter than the hour after which a schedule counts as blocked. */
 const NOTIFY_RUN_LENGTH = '30m'
 
-interface ScheduleDraft extends Pick<DesiredSchedule, 'workflowType' | 'input'> {
-  /** The name of the source, set or failover group that the schedule belongs to, or the name of a global schedule. */
+interface ScheduleDraft extends Pick<DesiredSchedule, 'workflowType' | 'input' | 'leadSeconds'> {
+  /** The name of the source, set, failover group or drill that the schedule belongs to, or the name of a global schedule. */
   subject: string
   name?: string
   calendar: string
@@ -69,12 +74,17 @@ export function planSchedules(config: Config): DesiredSchedule[] {
   return [...draftSchedules(config)].map(completeDraft).sort((a, b) => (a.id < b.id ? -1 : 1))
 }
 
-function* draftSchedules({ sources, sets, failoverGroups, encryption, notifications }: Config): Generator<ScheduleDraft> {
+function* draftSchedules({ sources, sets, failoverGroups, drills, encryption, notifications }: Config): Generator<ScheduleDraft> {
   for (const [name, source] of Object.entries(sources)) yield* draftSourceSchedules(name, source)
   for (const [set, { schedule }] of Object.entries(sets))
     if (schedule) yield { subject: set, name: 'set', workflowType: 'backupSet', input: { set, kind: 'scheduled' }, ...schedule }
   for (const group of Object.keys(failoverGroups))
     yield { subject: group, name: 'readiness', workflowType: 'evaluateReadiness', input: { group }, calendar: READINESS_CALENDAR }
+  for (const [drill, { schedule, notice = '0s' }] of Object.entries(drills)) {
+    const input = { drill, requestedBy: 'schedule', reason: 'scheduled drill' }
+    if (schedule)
+      yield { subject: drill, name: 'drill', workflowType: 'drill', input, leadSeconds: parseDurationSeconds(notice), ...schedule }
+  }
   if (encryption.check !== false && Object.keys(sources).length > 0)
     yield { subject: 'keys', workflowType: 'checkKeys', input: {}, calendar: encryption.check }
 
@@ -104,7 +114,7 @@ function selectWorkflow(name: string, source: string): Pick<ScheduleDraft, 'work
   return { workflowType: 'backup', input: { source, kind: kindOfSchedule(name) ?? name } }
 }
 
-function completeDraft({ subject, name, calendar, timezone = 'UTC', workflowType, input }: ScheduleDraft): DesiredSchedule {
+function completeDraft({ subject, name, calendar, timezone = 'UTC', workflowType, input, leadSeconds }: ScheduleDraft): DesiredSchedule {
   const fullName = name === undefined ? subject : `${subject}/${name}`
   return {
     id: `${SCHEDULE_PREFIX}${fullName}`,
@@ -114,6 +124,7 @@ function completeDraft({ subject, name, calendar, timezone = 'UTC', workflowType
     summary: `${name === undefined ? subject : `${name} of ${subject}`}, ${calendar} ${timezone}`,
     calendar: parseCalendar(calendar),
     timezone,
+    ...(leadSeconds && { leadSeconds }),
     ...POLICY[workflowType],
   }
 }
@@ -185,9 +196,11 @@ type ScheduleDefinition = Omit<ScheduleOptions<ScheduleOptionsStartWorkflowActio
 
 function buildDefinition(schedule: DesiredSchedule): { definition: ScheduleDefinition; digest: string } {
   const { workflowType, workflowId, input, summary, calendar, timezone, jitter, catchupWindow } = schedule
-  const { replacements, skip } = clockChangeSpec({ calendar, timezone })
+  const starts = shiftCalendar(calendar, schedule.leadSeconds ?? 0)
+  const changes = starts.map((start) => clockChangeSpec({ calendar: start, timezone }))
+  const [replacements, skip] = [changes.flatMap((change) => change.replacements), changes.flatMap((change) => change.skip)]
   const options: ScheduleDefinition = {
-    spec: { calendars: [calendar, ...replacements], ...(skip.length > 0 && { skip }), timezone, jitter },
+    spec: { calendars: [...starts, ...replacements], ...(skip.length > 0 && { skip }), timezone, jitter },
     action: { type: 'startWorkflow', workflowType, workflowId, taskQueue: CONTROL_QUEUE, args: [input], staticSummary: summary },
     // Pausing after a failure would silently stop all later backups.
     policies: { overlap: 'SKIP', catchupWindow, pauseOnFailure: false },

@@ -20,6 +20,7 @@ import { until } from '../../src/process/wait.ts'
 import { createMemoryStore } from '../support/memory-store.ts'
 import { catalogOn, putArtifact } from '../support/catalog.ts'
 import { FACTS, failoverGroupFakes, PLAN } from '../support/workflows/pair.ts'
+import { drills } from './drills.ts'
 import { importScenario } from './import.ts'
 import { notification } from './notification.ts'
 import { createGate, FINGERPRINT, POINT, nonRetryableFailure, sourceFakes } from '../support/workflows/source.ts'
@@ -485,4 +486,12 @@ function lock(): Scenario {
   }
 }
 
-export const scenarios = (): Scenario[] => [...backups(), ...recoveries(), ...migrations(), ...points(), ...failovers(), lock()]
+export const scenarios = (): Scenario[] => [
+  ...backups(),
+  ...recoveries(),
+  ...migrations(),
+  ...points(),
+  ...failovers(),
+  ...drills(),
+  lock(),
+]

@@ -28,6 +28,8 @@ const SCHEDULES: Record<string, [string, string, string][]> = {
   ],
   'mind-v5/holdfast.yaml': [
     ['everything/set', 'daily 05:00', 'backupSet scheduled'],
+    ['full-dr-test/drill', 'quarterly 15 06:00', 'drill'],
+    ['monthly-restore/drill', 'monthly 2 06:00', 'drill'],
     ['graph/scheduled', 'hourly', 'backup scheduled'],
     ['postgres/full', 'daily 02:00', 'backup full'],
     ['secrets/scheduled', 'daily', 'backup scheduled'],
@@ -65,6 +67,12 @@ const SCHEDULES: Record<string, [string, string, string][]> = {
     ['secrets/scheduled', 'daily 04:00', 'backup scheduled'],
     ['secrets/verify-restore', 'monthly', 'verifyRestore restore'],
     ['site/set', 'daily 05:00', 'backupSet scheduled'],
+    ['restore-database/drill', 'monthly 2 06:00', 'drill'],
+    ['restore-files/drill', 'monthly 2 08:00', 'drill'],
+    ['rehearsal/drill', 'monthly 3 06:00', 'drill'],
+    ['tabletop/drill', 'quarterly 10 15:00', 'drill'],
+    ['failover-test/drill', 'Mar,Sep 15 15:00', 'drill'],
+    ['full-dr-drill/drill', 'Jun 15 15:00', 'drill'],
   ],
   'meridian/holdfast.yaml': [
     ['meridian/incremental', 'every 6h', 'backup incremental'],

@@ -1,5 +1,5 @@
 /** Lets operators control a running failover: approve its plan, pause or abort it, retry or skip a step, and confirm a fence. */
-import { condition, defineUpdate, setHandler, workflowInfo } from '@temporalio/workflow'
+import { CancellationScope, condition, defineUpdate, setHandler, workflowInfo } from '@temporalio/workflow'
 import { z } from 'zod'
 import type { Preview } from '../../src/contract/decisions.ts'
 import type { FailoverPlan } from '../../src/contract/failover.ts'
@@ -15,6 +15,7 @@ import { formatDuration } from '../../src/core/format.ts'
 import { isSamePerson } from '../../src/core/person-names.ts'
 import { isRehearsal } from '../lib/activity-options.ts'
 import { openDecision } from '../lib/await-decision.ts'
+import { getDrillRules } from '../lib/drill-child.ts'
 import { workflowFailure } from '../lib/failure.ts'
 import type { Run } from '../lib/run-state.ts'
 
@@ -76,13 +77,18 @@ export function createOperatorControl(run: Run) {
     /** Waits while the run is paused, and throws ABORTED if it was aborted. Call it before each step. */
     async gate(): Promise<void> {
       throwIfAborted()
+      // A cancellation can arrive together with the result of the last step, and must be noticed before the point of no return.
+      const scope = CancellationScope.current()
+      if (scope.consideredCancelled) await scope.cancelRequested
       if (view.paused) await waitForOperator('pause', 'an operator paused the run', ['resume', 'abort'], () => !view.paused)
     },
 
     /**
      * Shows the plan and waits for enough approvals from people other than the requester. Throws REJECTED if an operator rejects the plan.
      */
-    async awaitApproval({ hash, text, approvals: { count, withinMs } }: FailoverPlan, request: ApprovalRequest): Promise<void> {
+    async awaitApproval({ hash, text, approvals }: FailoverPlan, request: ApprovalRequest): Promise<void> {
+      const drill = getDrillRules()
+      const [count, withinMs] = [Math.max(approvals.count, drill?.minApprovals ?? 0), approvals.withinMs]
       const { requestedBy, reason, preview, refresh } = request
       const approvers: string[] = []
       view.plan = { hash, text, approvals: approvers, requiredApprovals: count }
@@ -98,6 +104,8 @@ export function createOperatorControl(run: Run) {
         decision.expiresAt = getExpiry()
         run.refresh()
         if (await condition(isDecided, Math.max(1, approval.deadline - Date.now()))) break
+        // A drill must not block backups until somebody notices it.
+        if (drill) throw workflowFailure('CONFIRM_EXPIRED', `Nobody approved within ${formatDuration(withinMs / 1000)}`)
         approval.isExpired = true
         await waitForOperator('approval', `nobody approved within ${withinMs / 60_000} minutes`, ['resume', 'reject', 'abort'], isReopened)
       }

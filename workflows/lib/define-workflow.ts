@@ -2,7 +2,7 @@
  * Helpers that define public workflows and start child workflows. Every defined workflow gets input validation, progress reporting,
  * locking, rollback and an audit record.
  */
-import { startChild, workflowInfo } from '@temporalio/workflow'
+import { type ChildWorkflowOptions, startChild, workflowInfo } from '@temporalio/workflow'
 import { z } from 'zod'
 import { type ParsedInput, type WorkflowInput, WORKFLOWS, type WorkflowType } from '../../src/contract/inputs.ts'
 import type { RunCompletion } from '../../src/contract/updates-and-signals.ts'
@@ -71,16 +71,28 @@ async function withOutcome(run: Run, body: () => Promise<object>): Promise<objec
 
 /** Runs a child workflow with the id `<parent id>/<name>` and returns its result. Throws if the child fails. */
 export async function runChild<T extends WorkflowType>(type: T, name: string, input: WorkflowInput<T>): Promise<WorkflowResult<T>> {
+  const child = await startChildRun(type, name, input)
+  const result = await child.result()
+  currentRun?.addWaitingTime(result as Partial<RunCompletion>)
+  return result
+}
+
+/** Like {@link runChild}, but returns the handle of the child as soon as it has started. */
+export async function startChildRun<T extends WorkflowType>(
+  type: T,
+  name: string,
+  input: WorkflowInput<T>,
+  options: Pick<ChildWorkflowOptions, 'memo' | 'parentClosePolicy'> = {},
+) {
   // A child would not inherit the confinement to the scratch group, and could reach production.
   if (isRehearsal()) throw workflowFailure('CHECK_FAILED', `A rehearsal cannot start the workflow ${type}`)
   const startedBy = getStartedBy()
   const child = await startChild<(input: WorkflowInput<T>) => Promise<WorkflowResult<T>>>(type, {
     workflowId: `${workflowInfo().workflowId}/${name}`,
     args: [input],
-    ...(startedBy && { memo: { startedBy } }),
+    ...options,
+    memo: { ...options.memo, ...(startedBy && { startedBy }) },
   })
   traceChildRun(type, child.firstExecutionRunId)
-  const result = await child.result()
-  currentRun?.addWaitingTime(result as Partial<RunCompletion>)
-  return result
+  return child
 }

@@ -1,8 +1,15 @@
 /** Acquires and releases resource locks from a workflow. Each lock is a `resourceLock` workflow. */
 import { CancellationScope, condition, getExternalWorkflowHandle, isCancellation, setHandler, workflowInfo } from '@temporalio/workflow'
 import { type OperationKind, PRIORITY } from '../../src/contract/queues-and-roles.ts'
-import { type LockAnswer, lockAnswerSignal, preemptSignal, releaseSignal } from '../../src/contract/updates-and-signals.ts'
+import {
+  declinePreemptionSignal,
+  type LockAnswer,
+  lockAnswerSignal,
+  preemptSignal,
+  releaseSignal,
+} from '../../src/contract/updates-and-signals.ts'
 import { control } from './activity-options.ts'
+import { getDrillRules } from './drill-child.ts'
 import { workflowFailure } from './failure.ts'
 import type { Run } from './run-state.ts'
 
@@ -28,23 +35,28 @@ const preemptHandlers = new Map<string, (by: string) => void>()
  * Runs `body` while holding the locks of all resources, and always releases the locks. The acquisition order is fixed to prevent deadlocks.
  * If `body` fails, its rollback actions run before the release, so that no other run sees a partial rollback.
  *
+ * In a drill, a failover or failback preempts no other run, and can be preempted until its point of no return.
+ *
  * @throws BUSY if a resource is held and this run may not wait.
  * @throws PREEMPTED if a failover takes a resource. This cancels `body`.
  */
-export async function withLocks<T>(run: Run, options: LockOptions, body: () => Promise<T>): Promise<T> {
-  const { workflowId, runId } = workflowInfo()
+export async function withLocks<T>(run: Run, lock: LockOptions, body: () => Promise<T>): Promise<T> {
+  const isDrill = getDrillRules() !== undefined
+  const options: LockOptions = isDrill ? { ...lock, operation: 'drill', description: `${lock.description} in a drill` } : lock
   const resources = options.resources.toSorted()
   const scope = new CancellationScope()
   const requested: string[] = []
   let preemptedBy: string | undefined
+  for (const resource of resources)
+    preemptHandlers.set(resource, (by) => {
+      if (isDrill && run.view.isIrreversible) return void signalLock(resource, declinePreemptionSignal)
+      preemptedBy ??= by
+      scope.cancel()
+    })
   setHandler(lockAnswerSignal, (answer) => void answers.set(answer.resource, answer))
   setHandler(preemptSignal, ({ resource, by }) => preemptHandlers.get(resource)?.(by))
   const acquire = async (resource: string): Promise<void> => {
     requested.push(resource)
-    preemptHandlers.set(resource, (by) => {
-      preemptedBy ??= by
-      scope.cancel()
-    })
     await acquireLock(run, resource, options)
   }
   try {
@@ -60,15 +72,16 @@ export async function withLocks<T>(run: Run, options: LockOptions, body: () => P
       throw workflowFailure('PREEMPTED', `Stopped by ${preemptedBy}, which takes priority`, { object: preemptedBy })
     throw error
   } finally {
-    await CancellationScope.nonCancellable(async () => {
-      for (const resource of requested) {
-        preemptHandlers.delete(resource)
-        await getExternalWorkflowHandle(`lock/${resource}`)
-          .signal(releaseSignal, { workflowId, runId })
-          .catch(() => undefined)
-      }
-    })
+    for (const resource of resources) preemptHandlers.delete(resource)
+    for (const resource of requested) await signalLock(resource, releaseSignal)
   }
+}
+
+/** Sends a signal in the name of this run, even if the run is cancelled. Ignores a lock workflow that has ended. */
+async function signalLock(resource: string, signal: typeof releaseSignal): Promise<void> {
+  const { workflowId, runId } = workflowInfo()
+  const send = () => getExternalWorkflowHandle(`lock/${resource}`).signal(signal, { workflowId, runId })
+  await CancellationScope.nonCancellable(send).catch(() => undefined)
 }
 
 /** Requests the lock of one resource, and waits until the lock is granted. Throws BUSY if the request is refused. */

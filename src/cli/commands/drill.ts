@@ -1,14 +1,24 @@
 /** Implements `drill`, which tests recovery plans. */
 import type { OptionValues } from 'commander'
+import { z } from 'zod'
 import { loadConfig } from '../../config/load.ts'
+import type { DrillConfig } from '../../config/schema.ts'
 import { DRILL_SCOPES } from '../../contract/drills.ts'
 import type { WorkflowResult } from '../../contract/results.ts'
-import { EXIT } from '../../core/errors.ts'
+import { DRILL_UPDATES } from '../../contract/updates-and-signals.ts'
+import { errors, EXIT } from '../../core/errors.ts'
+import { formatLocalTime, getLocalTimeZone } from '../../core/format.ts'
 import { reportPagePath } from '../../server/urls.ts'
+import { createDrillInspector, describeDrillState } from '../../status/drills.ts'
+import { findFirstDrillStarts } from '../../status/read-temporal.ts'
+import { updateRun } from '../../temporal/runs/control.ts'
+import { describeRun } from '../../temporal/runs/describe.ts'
+import { findNextDrillTime, findOpenDrill, listOpenDrills, takeOverNextDrill } from '../../temporal/runs/find-drill.ts'
 import { formatDrillReport } from '../../temporal/runs/format-drill.ts'
-import { byOption, type CommandContext, DETACH_OPTION, oneOf, REASON_OPTION } from '../context.ts'
-import { runAndPrint } from '../follow.ts'
+import { byOption, type CommandContext, DETACH_OPTION, oneOf, REASON_OPTION, withServices, withTemporalClient } from '../context.ts'
+import { formatRunPhase, runAndPrint } from '../follow.ts'
 import type { CliCommand } from '../global-options-and-errors.ts'
+import { formatColumns } from '../output.ts'
 
 /** Registers `drill` and its subcommands. */
 export function addDrillCommands(program: CliCommand): void {
@@ -26,6 +36,25 @@ export function addDrillCommands(program: CliCommand): void {
     .addOption(byOption())
     .option(...DETACH_OPTION)
     .handle(runDrill)
+  drill.command('list').description('list the drills with their last result, their next due time and their open runs').handle(listDrills)
+
+  const addChange = (name: string, update: 'postpone' | 'abort') =>
+    drill
+      .command(`${name} <name>`)
+      .description(DRILL_UPDATES[update].description)
+      .option('--next', 'if the drill is neither announced nor running, apply this to its next due time', false)
+      .requiredOption(...REASON_OPTION)
+      .addOption(byOption())
+      .handle((context, { name, next, requestedBy: actor, ...input }) => updateDrill(context, { name, next }, update, { ...input, actor }))
+  addChange('postpone', 'postpone').requiredOption('--until <time>', 'the new start, like 2026-01-15T12:00:00+01:00')
+  addChange('cancel', 'abort')
+  drill
+    .command('answer <name> <question> <text>')
+    .description(DRILL_UPDATES.answer.description)
+    .addOption(byOption())
+    .handle((context, { name, question, text, requestedBy: actor }) =>
+      updateDrill(context, { name }, 'answer', { actor, question: Number(question), answer: text }),
+    )
 }
 
 const VERDICT_EXIT_CODES = { passed: EXIT.ok, failed: EXIT.integrity, interrupted: EXIT.busy, cancelled: EXIT.refused }
@@ -41,4 +70,54 @@ async function runDrill(context: CommandContext, { name, detach, ...options }: O
   const input = { ...options, [options['scope'] ? 'target' : 'drill']: name }
   const result = await runAndPrint(context, 'drill', input, { detach, format })
   return VERDICT_EXIT_CODES[result?.verdict ?? 'passed']
+}
+
+/** Sends an update to the open run of a drill. `next` is undefined for a command without the option `--next`. */
+function updateDrill(
+  context: CommandContext,
+  { name, next }: { name: string; next?: boolean },
+  update: keyof typeof DRILL_UPDATES,
+  input: object,
+): Promise<void> {
+  const { error } = DRILL_UPDATES[update].schema.safeParse(input)
+  if (error) throw errors.inputInvalid(z.prettifyError(error), { object: name })
+  return withTemporalClient(context, async (client, config) => {
+    const run = (await findOpenDrill(client, name)) ?? (next ? await takeOverNextDrill(client, config, name) : undefined)
+    if (run === undefined) {
+      const dueAt = next === false && config.drills[name] && findNextDrillTime(config.drills[name])
+      throw errors.notFound(`The drill ${name} is neither announced nor running`, {
+        object: name,
+        next: dueAt ? `to change the drill that is due at ${dueAt}, add --next` : 'holdfast drill list',
+      })
+    }
+    const { message } = await updateRun(client, run, update, input)
+    context.output.result({ workflowId: run, message }, [`${run}: ${message}`])
+  })
+}
+
+function listDrills(context: CommandContext): Promise<void> {
+  return withTemporalClient(context, async (client, config) => {
+    const now = Date.now()
+    const firstStarts = findFirstDrillStarts(config, await Array.fromAsync(client.schedule.list()))
+    const states = await withServices(context, (services) => createDrillInspector(services, config)(now, { runs: [], firstStarts }))
+    const drills = states.map((state) => {
+      const settings = config.drills[state.drill] as DrillConfig
+      return { ...state, schedule: settings.schedule, notice: settings.notice, nextDueAt: findNextDrillTime(settings, now) }
+    })
+    const describeOpen = async (workflowId: string) => {
+      const { view } = await describeRun(client, workflowId)
+      return { workflowId, progress: view ? formatRunPhase(view) : 'no worker answers' }
+    }
+    const open = await Promise.all((await listOpenDrills(client)).map(describeOpen))
+    const rows = drills.map((entry) => {
+      const { drill, scope, target, nextDueAt, notice = '-' } = entry
+      return [drill, scope, target, describeDrillState(entry, now), nextDueAt ? formatLocalTime(nextDueAt) : 'on request', notice]
+    })
+    context.output.result({ drills, open }, [
+      ...(rows.length > 0
+        ? formatColumns([['DRILL', 'SCOPE', 'TARGET', 'LAST RESULT', `NEXT DUE (${getLocalTimeZone()})`, 'NOTICE'], ...rows])
+        : ['No drill is configured. To add one, see docs/drills.md']),
+      ...open.flatMap(({ workflowId, progress }) => ['', `Open: ${workflowId}`, `  ${progress}`]),
+    ])
+  })
 }

@@ -7,6 +7,10 @@ export const scenarioSchema = z.strictObject({
   description: z.string().optional().describe('what happens in this scenario; shown in notices and reports'),
   rto: duration.optional().describe('recovery time objective, like 1h'),
   rpo: duration.optional().describe('recovery point objective, like 15m; 0s allows no loss'),
+  people: z
+    .record(z.string().min(1), z.array(name))
+    .optional()
+    .describe('participants of a tabletop exercise, each with any channels that also get their questions, like ana: [ana-mail]'),
   questions: z
     .array(z.strictObject({ ask: z.string().min(1), to: z.array(z.string().min(1)).min(1).describe('people who may answer') }))
     .default([])
@@ -19,12 +23,13 @@ const common = {
   scenario: name.optional().describe('scenario whose objectives apply; by default those of the source or failover group'),
   schedule: z
     .strictObject({
-      calendar: z.string().describe('days and time, like "monthly 1 04:00" or "Jan,Jul 15 10:00"'),
+      calendar: z.string().describe('days and time, like "monthly 1 04:00", "quarterly 15 10:00" or "Mar,Sep 15 10:00"'),
       timezone: z.string().default('UTC').describe('time zone of the calendar, like Europe/Berlin'),
     })
     .optional()
     .describe('when the drill is due. If omitted, it runs only on request'),
-  notice: duration.optional().describe('how long before a scheduled drill its notice is sent, like 48h'),
+  notice: duration.optional().describe('how long before a scheduled drill its notice is sent, like 48h or 7d'),
+  channels: z.array(name).optional().describe('channels for the notice and the questions; by default all for operators except PagerDuty'),
 }
 
 /** An entry of `drills`. */
@@ -51,3 +56,7 @@ export const drillSchema = z.discriminatedUnion('scope', [
   }),
 ])
 export type DrillConfig = z.infer<typeof drillSchema>
+
+/** Returns true if a notification channel may receive the messages of drills. In PagerDuty, each would open an incident that never ends. */
+export const canAnnounceDrills = ({ type, audience }: { type?: unknown; audience?: unknown }): boolean =>
+  type !== 'pagerduty' && audience !== 'customers'

@@ -131,10 +131,10 @@ function renderCancel({ workflowId, type, view }: RunDescription, { person }: Fo
   return html`<form method="post" action="${runPagePath(workflowId)}/cancel"><button class="second">Cancel</button></form>`
 }
 
-/** Renders the form that stops a failover, which needs a reason. A child run accepts no operator actions. */
+/** Renders the form that stops a failover or a drill, which needs a reason. A child run accepts no operator actions. */
 function renderAbort({ workflowId, type, view, origin }: RunDescription, context: FormContext): string {
   if (!needsAbort(type) || !view || view.isIrreversible || origin?.parent) return ''
-  const form = updateForm(context, workflowId, [{ update: 'abort', button: 'Abort and roll back' }])
+  const form = updateForm(context, workflowId, [{ update: 'abort', button: type === 'drill' ? 'Cancel the drill' : 'Abort and roll back' }])
   return form && panel('Cancel', form)
 }
 

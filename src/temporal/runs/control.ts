@@ -9,8 +9,9 @@ import {
 } from '@temporalio/client'
 import { z } from 'zod'
 import { type Confirmation, confirmUpdate } from '../../contract/decisions.ts'
+import { getTakeoverRunId } from '../../contract/drills.ts'
 import { WORKFLOWS, type WorkflowType } from '../../contract/inputs.ts'
-import type { UpdateResponse, UPDATES } from '../../contract/updates-and-signals.ts'
+import type { DRILL_UPDATES, UpdateResponse, UPDATES } from '../../contract/updates-and-signals.ts'
 import { SEARCH_ATTRIBUTES } from '../../contract/search-attributes.ts'
 import { CONTROL_QUEUE } from '../../contract/queues-and-roles.ts'
 import { errors } from '../../core/errors.ts'
@@ -84,7 +85,8 @@ export function validateWorkflowInput(type: WorkflowType, input: unknown): void 
 }
 
 function buildWorkflowId(type: WorkflowType, input: Record<string, unknown>, key?: string): string {
-  const { source, group, set, projection, drill, target } = input
+  const { source, group, set, projection, drill, target, dueAt } = input
+  if (drill && dueAt) return getTakeoverRunId(String(drill), new Date(String(dueAt)).toISOString())
   const subject = String(source ?? group ?? set ?? projection ?? drill ?? target ?? 'all')
   const singletonPrefix = SINGLETON_ID_PREFIXES[type]
   return singletonPrefix ? `${singletonPrefix}/${subject}` : `${type}/${subject}/${key ?? new Date().toISOString()}`
@@ -136,7 +138,12 @@ async function requireSearchAttributes(client: Client): Promise<void> {
 }
 
 /** Sends an update, such as `approve`, to a run and returns the response. Throws the workflow's error if the update is rejected. */
-export async function updateRun(client: Client, run: string, update: keyof typeof UPDATES, input: object): Promise<UpdateResponse> {
+export async function updateRun(
+  client: Client,
+  run: string,
+  update: keyof typeof UPDATES | keyof typeof DRILL_UPDATES,
+  input: object,
+): Promise<UpdateResponse> {
   const handle = client.workflow.getHandle(run)
   requireHoldfastRun((await handle.describe()).type, run)
   return handle.executeUpdate<UpdateResponse, [object]>(update, { args: [input] }).catch((cause: unknown) => {
@@ -180,7 +187,7 @@ export async function confirmRun(client: Client, run: string, confirmation: Conf
  * Requests the cancellation of a run.
  *
  * @throws NOT_FOUND if the run has ended or is not a Holdfast run.
- * @throws INPUT_INVALID for a failover, failback or standby rebuild, which must be aborted with a reason instead.
+ * @throws INPUT_INVALID for a failover, failback, standby rebuild or drill, which must be aborted with a reason instead.
  * @throws PAST_NO_RETURN if the run reports that it has begun to replace or delete data.
  */
 export async function cancelRun(client: Client, run: string): Promise<void> {
@@ -203,7 +210,7 @@ export async function cancelRun(client: Client, run: string): Promise<void> {
 }
 
 /** True for the workflow types that are stopped with the update `abort` instead of a cancellation. */
-export const needsAbort = (type: string): boolean => Object.hasOwn(SINGLETON_ID_PREFIXES, type)
+export const needsAbort = (type: string): boolean => type === 'drill' || Object.hasOwn(SINGLETON_ID_PREFIXES, type)
 
 /** Returns true if a workflow is running. Without `runId`, checks the latest run with this workflow ID. */
 export async function isRunOpen(client: Client, workflowId: string, runId?: string): Promise<boolean> {

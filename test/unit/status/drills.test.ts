@@ -12,7 +12,8 @@ import { createAuditFixture } from '../reports/audit-fixture.ts'
 const MONTHLY = { scope: 'restore', source: 'orders', schedule: { calendar: 'monthly 1 04:00' } }
 
 async function createDrill(settings: object = MONTHLY) {
-  const fixture = await createAuditFixture({ drills: { monthly: settings } })
+  const notifications = { channels: { chat: { type: 'slack', url: 'https://chat.example.com' } } }
+  const fixture = await createAuditFixture({ notifications, drills: { monthly: settings } })
   const planHash = hashDrillPlan(fixture.config, fixture.config.drills['monthly'] as DrillConfig)
   const record = (at: string, verdict: string, drill = 'monthly') => fixture.append(at, 'drill', { report: { drill, verdict, planHash } })
   return { ...fixture, record }

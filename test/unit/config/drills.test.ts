@@ -1,0 +1,65 @@
+/** Tests the validation of drills and scenarios, and the hash of the plan that a drill tests. */
+import { readFileSync } from 'node:fs'
+import { describe, expect, it } from 'vitest'
+import { parse } from 'yaml'
+import { hashDrillPlan } from '../../../src/config/drill-plan.ts'
+import { parseConfig } from '../../../src/config/load.ts'
+import type { DrillConfig } from '../../../src/config/schema.ts'
+
+const EXAMPLE = parse(readFileSync(new URL('../../../examples/resonant-genesis/holdfast.yaml', import.meta.url), 'utf8'))
+
+/** Loads the example with one value replaced. `path` has dots between its keys. */
+function loadWith(path: string, value: unknown) {
+  const raw = structuredClone(EXAMPLE)
+  const keys = path.split('.')
+  keys.slice(0, -1).reduce((parent, key) => parent[key], raw)[keys.at(-1) as string] = value
+  return parseConfig(JSON.stringify(raw), 'holdfast.yaml')
+}
+
+it.each([
+  ['drills.failover-test.group', 'regoin', 'there is no failover group "regoin"'],
+  ['drills.failover-test.scenario', 'flood', 'there is no scenario "flood"'],
+  ['drills.failover-test.channels', ['irc'], 'there is no channel "irc"'],
+  ['drills.failover-test.channels', ['pager'], 'cannot announce drills'],
+  ['drills.failover-test.channels', [], 'no channel can receive the notice'],
+  ['drills.failover-test.schedule', undefined, 'only scheduled drills send a notice'],
+  ['drills.failover-test.schedule.calendar', 'daily', 'shorter than the time between two drills'],
+  ['drills.failover-test.schedule.calendar', 'Jan,Juli 1 10:00', '"juli" is not a month'],
+  ['drills.restore-database.source', 'orders', 'there is no source "orders"'],
+  ['drills.restore-database.set', 'site', 'either source or set'],
+  ['drills.tabletop.scenario', 'server-failure', 'a tabletop exercise needs questions'],
+  ['scenarios.region-failure.questions.0.to', ['anna'], 'there is no participant "anna"'],
+])('refuses %s: %j', (path, value, problem) => {
+  expect(() => loadWith(path, value)).toThrow(problem)
+})
+
+describe('the hash of a plan', () => {
+  const hashWith = (drill: string, path: string, value: unknown) => {
+    const config = loadWith(path, value)
+    return hashDrillPlan(config, config.drills[drill] as DrillConfig)
+  }
+
+  it.each([
+    ['failover-test', 'failoverGroups.region.sites.us-west-2.address', '10.0.2.10', '10.0.2.11'],
+    ['failover-test', 'sources.database.repository', 'primary', 'dr'],
+    ['failover-test', 'scenarios.region-failure.rto', '1h', '2h'],
+    ['restore-database', 'repositories.primary.bucket', 'one', 'two'],
+    ['restore-database', 'sources.database.verify.checks', [], [{ sql: 'select true' }]],
+    ['tabletop', 'scenarios.region-failure.questions.0.ask', 'Who?', 'When?'],
+  ])('of %s depends on %s', (drill, path, before, after) => {
+    expect(hashWith(drill, path, before)).not.toBe(hashWith(drill, path, after))
+  })
+
+  it.each([
+    ['failover-test', 'failoverGroups.region.database.password', 'old', 'new'],
+    ['failover-test', 'failoverGroups.region.ownedBy', 'ana', 'bo'],
+    ['failover-test', 'scenarios.region-failure.questions.0.ask', 'Who?', 'When?'],
+    ['restore-database', 'sources.database.connection', 'host=db password=old', "host=db password='new one'"],
+    ['restore-database', 'sources.database.connection', 'postgres://ana:old@db/shop', 'postgres://ana:new@db/shop'],
+    ['restore-database', 'sources.database.schedules.full.calendar', 'Sun 02:00', 'Sun 03:00'],
+    ['restore-database', 'sources.database.verify.restore', 'weekly', 'monthly'],
+    ['restore-database', 'sources.files.ownedBy', 'ana', 'bo'],
+  ])('of %s does not depend on %s', (drill, path, before, after) => {
+    expect(hashWith(drill, path, before)).toBe(hashWith(drill, path, after))
+  })
+})
