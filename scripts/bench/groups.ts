@@ -2,7 +2,6 @@
 import type { Bench } from './bench.ts'
 import { benchCost } from './cost.ts'
 import { benchEvents } from './events.ts'
-import { benchFailover } from './failover.ts'
 import { benchLogical } from './logical.ts'
 import { benchMemory } from './memory.ts'
 import { benchPhysicalBackup } from './physical.ts'
@@ -41,14 +40,7 @@ export const GROUPS: readonly BenchGroup[] = [
   { parts: ['status'], run: benchStatus },
   { parts: ['cost'], run: benchCost },
   { parts: ['rocksdb'], run: benchRocksdb },
-  {
-    parts: ['events', 'failover'],
-    async run(bench, selected) {
-      const stack = await startBenchStack(bench)
-      if (selected.includes('events')) await benchEvents(bench, stack)
-      if (selected.includes('failover')) await benchFailover(bench, stack)
-    },
-  },
+  { parts: ['events'], run: async (bench) => benchEvents(bench, await startBenchStack(bench)) },
 ]
 
 export const PARTS: readonly string[] = GROUPS.flatMap(({ parts }) => parts)

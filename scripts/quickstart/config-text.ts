@@ -6,7 +6,7 @@ import type { DnsServer } from '../toolbox/dns.ts'
 import type { Pair, PairSite } from '../toolbox/pair.ts'
 import type { S3Server } from '../toolbox/s3.ts'
 import type { TemporalServer } from '../toolbox/temporal.ts'
-import { FAILOVER_USER, RECORD, STANZA, ZONE } from './names.ts'
+import { FAILOVER_USER, RECORD, STANZA, TTL_SECONDS, ZONE } from './names.ts'
 
 export interface AdjustableConfig {
   repositories: Record<string, object>
@@ -96,7 +96,7 @@ export function renderQuickstartConfig(parts: QuickstartConfigInputs, adjust: (c
             server: dns.server,
             zone: ZONE,
             record: RECORD,
-            ttl: 1,
+            ttl: TTL_SECONDS,
             key: { name: dns.key.name, algorithm: dns.key.algorithm, secret: file(parts.tsigFile) },
           },
         ],

@@ -29,12 +29,16 @@ export interface QuickstartSession {
  * Starts the simulated application (writer.ts). By default it inserts about 1,000 rows per second, with IDs starting at `first`, and logs
  * the outcome of each write.
  */
-export async function startWriter(session: QuickstartSession, { first = 1, pauseMs = 3 } = {}): Promise<void> {
+export async function startWriter(
+  session: QuickstartSession,
+  { first = 1, pauseMs = 3, pooler }: { first?: number; pauseMs?: number; pooler?: { host: string; port: number } } = {},
+): Promise<void> {
   const { stack } = session
   const options = {
     dns: stack.dns.server,
     name: RECORD,
     port: stack.pair.port,
+    pooler,
     dbname: DATABASE,
     log: session.writerLog,
     clients: 4,

@@ -18,7 +18,7 @@ import { type PostgresVersion, createAccessibleTempDir } from '../toolbox/postgr
 import { type S3Server, startS3 } from '../toolbox/s3.ts'
 import { startTemporal, type TemporalServer } from '../toolbox/temporal.ts'
 import { type AdjustableConfig, renderQuickstartConfig } from './config-text.ts'
-import { DATABASE, FAILOVER_USER, STANZA, ZONE } from './names.ts'
+import { DATABASE, FAILOVER_USER, STANZA, TTL_SECONDS, ZONE } from './names.ts'
 import { initRepositories } from '../toolbox/repositories.ts'
 
 export interface Stack {
@@ -77,6 +77,8 @@ export interface StackOptions {
   samples?: readonly (readonly [name: string, open: () => Promise<OpenSample>])[]
   /** Whether to start a Holdfast worker. Defaults to true. If false, `workerEnded` never settles. */
   hasWorker?: boolean
+  /** postgresql.conf settings for both sites, in addition to the defaults. */
+  settings?: Record<string, string>
   /** Callback that modifies the generated configuration before it is written to holdfast.yaml. */
   adjust?: (config: AdjustableConfig) => void
 }
@@ -101,7 +103,7 @@ export async function startStack(say: LogLine, cleanup: Cleanup, signal: AbortSi
   const s3 = await begin('the S3 server', () => startS3({ dir: join(dir, 's3') }))
   await s3.createBucket('backups')
   const dns = await begin('the name server', () =>
-    startDns({ zone: ZONE, records: [{ name: 'db', type: 'A', ttl: 1, value: '127.0.0.2' }] }),
+    startDns({ zone: ZONE, records: [{ name: 'db', type: 'A', ttl: TTL_SECONDS, value: '127.0.0.2' }] }),
   )
   const pair = await begin('a primary and its standby', () =>
     createPair({
@@ -118,6 +120,7 @@ export async function startStack(say: LogLine, cleanup: Cleanup, signal: AbortSi
         archive_timeout: '60',
         archive_command: `${findProgram('pgbackrest')} --config=$PWD/../backrest/pgbackrest.conf --stanza=${STANZA} archive-push %p`,
         restore_command: `${findProgram('pgbackrest')} --config=$PWD/../backrest/pgbackrest.conf --stanza=${STANZA} archive-get %f "%p"`,
+        ...options.settings,
       },
     }),
   )

@@ -6,17 +6,23 @@ export interface WriteOutcomes {
   acknowledged: Set<number>
   unknown: Set<number>
   failed: number
+  /** The longest time between two consecutive acknowledged writes, of any client. */
+  longestGapMs: number
 }
 
 /** Returns the outcomes logged between `from` and `to`, inclusive, in milliseconds since the epoch. */
 export async function readWriterLog(file: string, from = 0, to = Number.MAX_SAFE_INTEGER): Promise<WriteOutcomes> {
-  const outcomes: WriteOutcomes = { acknowledged: new Set(), unknown: new Set(), failed: 0 }
+  const outcomes: WriteOutcomes = { acknowledged: new Set(), unknown: new Set(), failed: 0, longestGapMs: 0 }
+  let lastAcknowledgedAt: number | undefined
   const text = await readFile(file, 'utf8').catch(() => '')
   for (const line of text.slice(0, text.lastIndexOf('\n') + 1).split('\n')) {
     const [outcome, id, at] = line.split(' ')
     if (Number(at) < from || Number(at) > to) continue
-    if (outcome === 'a') outcomes.acknowledged.add(Number(id))
-    else if (outcome === 'u') outcomes.unknown.add(Number(id))
+    if (outcome === 'a') {
+      outcomes.acknowledged.add(Number(id))
+      outcomes.longestGapMs = Math.max(outcomes.longestGapMs, Number(at) - (lastAcknowledgedAt ?? Number(at)))
+      lastAcknowledgedAt = Number(at)
+    } else if (outcome === 'u') outcomes.unknown.add(Number(id))
     else if (outcome === 'f') outcomes.failed += 1
   }
   return outcomes

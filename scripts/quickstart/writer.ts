@@ -14,6 +14,8 @@ interface WriterOptions {
   dns: string
   name: string
   port: number
+  /** The pooler to connect to. If set, the pooler resolves the name. */
+  pooler?: { host: string; port: number }
   dbname: string
   log: string
   clients: number
@@ -34,15 +36,16 @@ for (const signal of ['SIGTERM', 'SIGINT'] as const)
 const record = (outcome: 'a' | 'f' | 'u', id: number): void => void log.write(`${outcome} ${id} ${Date.now()}\n`)
 
 async function connect(): Promise<pg.Client> {
-  const host = await resolveCurrentAddress(options.name, options.dns)
-  if (!host) throw new Error(`${options.name} does not resolve`)
+  const { pooler, name, dns, port } = options
+  const server = pooler ?? { host: await resolveCurrentAddress(name, dns), port }
+  if (!server.host) throw new Error(`${name} does not resolve`)
   const client = new pg.Client({
-    host,
-    port: options.port,
+    ...server,
     user: 'postgres',
     database: options.dbname,
     connectionTimeoutMillis: 2_000,
-    query_timeout: 5_000,
+    // A paused pooler holds queries, and fails them itself after its `query_wait_timeout`.
+    query_timeout: pooler ? undefined : 5_000,
     application_name: 'writer',
   })
   client.on('error', () => {})

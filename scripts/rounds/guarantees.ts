@@ -1,69 +1,83 @@
-/** Checks the guarantees that a failover group must meet after every round of failover and failback. */
-import type { LostWrites } from '../../src/contract/failover.ts'
-import { awaitStreaming, type PairSite } from '../toolbox/pair.ts'
-import { readWrittenIds, runWorkflow, type QuickstartSession } from '../quickstart/session.ts'
+/** Checks the guarantees that a synchronous failover group must meet after every failover and failback. */
+import { setTimeout as delay } from 'node:timers/promises'
+import { awaitStreaming, type PairSite, SYNCHRONOUS_STANDBY_NAMES } from '../toolbox/pair.ts'
+import { queryOnce } from '../toolbox/postgres.ts'
+import { DATABASE, FAILOVER_USER } from '../quickstart/names.ts'
+import { readWrittenIds, type QuickstartSession } from '../quickstart/session.ts'
 import { findMissingIds, readWriterLog } from '../quickstart/writer-log.ts'
 import { awaitArchived } from './traffic.ts'
 
-export interface RoundReport {
-  round: number
-  /** How the primary was taken down. */
-  failureMode: 'planned' | 'killed' | 'killed with WAL loss'
-  rtoSeconds: number
-  acknowledged: number
-  /** Number of acknowledged writes that were missing on the new primary. */
-  lost: number
-  /** Number of lost rows that the failback found on the old primary and exported. */
-  reportedLost: number
-  failbackMethod: string
-  failbackSeconds: number
-  backup: string
-}
+const SAMPLE_INTERVAL_MS = 100
 
-/** Returns the IDs of this round's acknowledged writes that are missing on the primary. */
-export async function findLostWrites({ writerLog, primary }: QuickstartSession): Promise<number[]> {
+/**
+ * Throws if any acknowledged write of this round is missing on the primary, and otherwise returns the number of those writes.
+ *
+ * @param subject - Names the preceding switch in the error message.
+ */
+export async function assertNoLostWrites({ writerLog, primary }: QuickstartSession, subject: string): Promise<number> {
   // Read the log first. Every write in the log is already committed, so a concurrent write cannot be reported as lost.
   const { acknowledged } = await readWriterLog(writerLog)
-  return findMissingIds(acknowledged, await readWrittenIds(primary))
-}
-
-interface Losses {
-  /** IDs of the acknowledged writes that were missing on the new primary after the failover, before the failback. */
-  lostBefore: number[]
-  /** The unreplicated writes that the failback found on the old primary and exported. */
-  exported: LostWrites
+  const lost = findMissingIds(acknowledged, await readWrittenIds(primary))
+  if (lost.length > 0) throw new Error(`${subject} lost ${lost.length} of ${acknowledged.size} acknowledged writes`)
+  return acknowledged.size
 }
 
 /**
- * Checks the state after a failover and failback: one primary, no unreported data loss, working WAL archiving and replication, and a new
- * backup that passes verification. Throws at the first violation.
+ * Checks the state after a failover and failback: one primary, no data loss, and working WAL archiving and synchronous replication.
+ * Throws at the first violation, and otherwise returns the number of acknowledged writes.
  */
-export async function checkGuarantees(
-  session: QuickstartSession,
-  { lostBefore, exported }: Losses,
-): Promise<Pick<RoundReport, 'acknowledged' | 'reportedLost' | 'backup'>> {
-  const { primary, standby, writerLog } = session
+export async function checkGuarantees(session: QuickstartSession): Promise<number> {
+  const { primary, standby } = session
   await assertSinglePrimary(primary, standby)
-  const lostInFailback = (await findLostWrites(session)).length - lostBefore.length
-  if (lostInFailback > 0) throw new Error(`the failback, a planned switch, lost ${lostInFailback} acknowledged writes`)
-  const reportedLost = exported.tables.filter(({ name }) => name.endsWith('public.writes')).reduce((sum, { rows }) => sum + rows, 0)
-  if (lostBefore.length > reportedLost) throw new Error(`${lostBefore.length} writes were lost, but the report lists ${reportedLost}`)
+  const acknowledged = await assertNoLostWrites(session, 'the failback')
   await awaitArchived(primary)
   await awaitStreaming(primary)
-  for (const site of [primary, standby]) await assertNoInactiveSlots(site)
-  const { id, verification } = await runWorkflow(session, 'backup', { source: 'shop', verify: 'restore' })
-  if (!verification?.ok) throw new Error(`the verification of ${id} failed`)
-  return { acknowledged: (await readWriterLog(writerLog)).acknowledged.size, reportedLost, backup: id }
+  for (const site of [primary, standby]) {
+    await assertNoInactiveSlots(site)
+    await assertSynchronous(site)
+  }
+  return acknowledged
+}
+
+/**
+ * Runs `switchSites`, and throws if the old primary is ever seen to accept writes after the standby was promoted. Samples both sites, so it
+ * can miss an overlap that is shorter than the interval.
+ */
+export async function watchForTwoPrimaries<T>({ primary, standby }: QuickstartSession, switchSites: () => Promise<T>): Promise<T> {
+  let hasEnded = false
+  // The standby is asked first. In the opposite order, a correct switch between the two queries would look like an overlap.
+  const watch = async () => {
+    for (; !hasEnded; await delay(SAMPLE_INTERVAL_MS))
+      if ((await readRole(standby)) === 'primary' && (await readRole(primary)) === 'primary')
+        throw new Error(`${primary.name} and ${standby.name} both accept writes`)
+  }
+  const switching = switchSites().finally(() => {
+    hasEnded = true
+  })
+  return (await Promise.all([switching, watch()]))[0]
+}
+
+/** Logs in with Holdfast's role, which a site admits even while it is closed to clients. */
+async function readRole({ config }: PairSite): Promise<'primary' | 'standby' | 'down'> {
+  const login = { host: config.address, port: config.port, user: FAILOVER_USER, database: DATABASE }
+  const [row] = await queryOnce(login, 'select pg_is_in_recovery() as standby').catch(() => [])
+  if (!row) return 'down'
+  return row['standby'] ? 'standby' : 'primary'
 }
 
 async function assertSinglePrimary(primary: PairSite, standby: PairSite): Promise<void> {
-  const isStandby = async (site: PairSite) => (await site.query('select pg_is_in_recovery() as standby'))[0]?.['standby'] === true
-  if (await isStandby(primary)) throw new Error(`${primary.name} does not accept writes`)
-  if (!(await isStandby(standby))) throw new Error(`${standby.name} accepts writes too`)
+  if ((await readRole(primary)) !== 'primary') throw new Error(`${primary.name} does not accept writes`)
+  if ((await readRole(standby)) !== 'standby') throw new Error(`${standby.name} does not run as a standby`)
 }
 
 /** Throws if the site has an inactive replication slot, which would retain WAL until the disk is full. */
 async function assertNoInactiveSlots(site: PairSite): Promise<void> {
   const slots = await site.query('select slot_name, restart_lsn from pg_replication_slots where not active and restart_lsn is not null')
   if (slots.length > 0) throw new Error(`inactive slots on ${site.name} retain WAL: ${JSON.stringify(slots)}`)
+}
+
+/** Throws if a switch has left the site without its synchronous standby setting, so that the next crash could lose writes. */
+async function assertSynchronous(site: PairSite): Promise<void> {
+  const names = (await site.query('show synchronous_standby_names'))[0]?.['synchronous_standby_names']
+  if (names !== SYNCHRONOUS_STANDBY_NAMES) throw new Error(`synchronous_standby_names is '${names}' on ${site.name}`)
 }

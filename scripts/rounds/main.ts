@@ -1,21 +1,17 @@
-/** `npm run rounds`: fails over and back repeatedly, under load and with backups running, and checks the guarantees after each round. */
+/**
+ * `npm run rounds`: fails over and back repeatedly, under load and with backups running. Checks the guarantees after each round, and
+ * compares the outage of a planned switch with a script's.
+ */
 import { writeFile } from 'node:fs/promises'
 import { parseArgs } from 'node:util'
-import { registerSearchAttributes } from '../../src/temporal/search-attributes.ts'
 import { formatErrorChain } from '../error-chain.ts'
-import { prepareLoad } from '../quickstart/load.ts'
-import { emptyReport } from '../quickstart/report.ts'
-import type { QuickstartSession } from '../quickstart/session.ts'
-import { createCleanup, startStack } from '../quickstart/stack.ts'
-import { fillDatabase } from '../quickstart/steps-backup.ts'
-import { ensureToolbox } from '../toolbox/ensure.ts'
-import { QUICKSTART_PROGRAMS } from '../toolbox/programs.ts'
+import { type Cleanup, createCleanup } from '../quickstart/stack.ts'
 import { createRandom } from './random.ts'
-import type { RoundReport } from './guarantees.ts'
-import { runRound } from './round.ts'
-import { addBallast, addSlowSources } from './slow-backups.ts'
+import { type RoundReport, runRound } from './round.ts'
+import { startRoundsSession } from './setup.ts'
+import { compareOutages, formatRound, formatSummary } from './summary.ts'
 
-const USAGE = 'npm run rounds [-- --rounds 20] [--seed N] [--scale 5] [--pause MS] [--json FILE]'
+const USAGE = 'npm run rounds [-- --rounds 20] [--seed N] [--scale 1] [--pause 10] [--json FILE]'
 const started = Date.now()
 const say = (line: string) => void process.stdout.write(`${((Date.now() - started) / 1000).toFixed(0).padStart(5)} s  ${line}\n`)
 
@@ -27,9 +23,9 @@ async function main(): Promise<number> {
     options: {
       rounds: { type: 'string', default: '20' },
       seed: { type: 'string', default: String(started % 1e6) },
-      scale: { type: 'string', default: '5' },
+      scale: { type: 'string', default: '1' },
       // Milliseconds between two writes of a client.
-      pause: { type: 'string', default: '0' },
+      pause: { type: 'string', default: '10' },
       json: { type: 'string' },
       help: { type: 'boolean', default: false },
     },
@@ -64,7 +60,9 @@ async function main(): Promise<number> {
     say(`round ${reports.length + 1}: ${failure}`)
   }
   await cleanup.end()
-  if (values.json) await writeFile(values.json, `${JSON.stringify({ seed, rounds: reports, broken: failure }, null, 2)}\n`)
+  const results = { seed, rounds: reports, comparison: compareOutages(reports), broken: failure }
+  if (values.json) await writeFile(values.json, `${JSON.stringify(results, null, 2)}\n`)
+  if (reports.length > 0) process.stdout.write(`\n${formatSummary(seed, reports)}\n\n`)
   say(failure ? `${reports.length} of ${rounds} rounds passed; to reproduce: --seed ${seed}` : 'all rounds passed')
   return failure ? 1 : 0
 }
@@ -74,21 +72,14 @@ interface RoundsRun {
   seed: number
   scale: number
   pauseMs: number
-  cleanup: ReturnType<typeof createCleanup>
+  cleanup: Cleanup
   signal: AbortSignal
   /** Receives the report of each successful round. */
   reports: RoundReport[]
 }
 
 async function runRounds({ rounds, seed, scale, pauseMs, cleanup, signal, reports }: RoundsRun): Promise<void> {
-  await ensureToolbox({ only: QUICKSTART_PROGRAMS, progress: say, signal })
-  const stack = await startStack(say, cleanup, signal, { adjust: addSlowSources })
-  const { primary, standby } = stack.pair
-  const session: QuickstartSession = { stack, report: emptyReport(), say, signal, scale, writerLog: '', primary, standby }
-  await registerSearchAttributes(stack.client)
-  await fillDatabase(session)
-  await addBallast(session)
-  await prepareLoad(session)
+  const session = await startRoundsSession({ say, signal, scale }, cleanup)
   const random = createRandom(seed)
   while (reports.length < rounds) {
     signal.throwIfAborted()
@@ -96,10 +87,4 @@ async function runRounds({ rounds, seed, scale, pauseMs, cleanup, signal, report
     reports.push(report)
     say(formatRound(report))
   }
-}
-
-function formatRound(report: RoundReport): string {
-  const { round, failureMode, rtoSeconds, acknowledged, lost, reportedLost, failbackMethod, failbackSeconds, backup } = report
-  const failoverSummary = `round ${round}: ${failureMode}, RTO ${rtoSeconds.toFixed(1)} s, lost ${lost} of ${acknowledged} acknowledged writes (reported ${reportedLost})`
-  return `${failoverSummary}; failback by ${failbackMethod} in ${failbackSeconds.toFixed(0)} s; ${backup} verified`
 }

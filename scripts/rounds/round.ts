@@ -1,13 +1,14 @@
-/** One round: fail over under load, run on the other site for a while, and fail back. */
+/** One round: fail over under load, run on the other site for a while, and fail back. A planned round then does the same by script. */
 import { rename } from 'node:fs/promises'
 import { join } from 'node:path'
 import type { FailbackReport, FailoverReport } from '../../src/contract/failover.ts'
-import { startLoad } from '../quickstart/load.ts'
-import { awaitUnattendedResult, type QuickstartSession, startWriter } from '../quickstart/session.ts'
+import { awaitUnattendedResult, runWorkflow, startWriter } from '../quickstart/session.ts'
 import { approveAs, lostWalPaths, crashWithWalLoss, killServer } from '../quickstart/steps-failover.ts'
-import { awaitWrites } from '../quickstart/writer-log.ts'
-import { findLostWrites, checkGuarantees, type RoundReport } from './guarantees.ts'
+import { assertNoLostWrites, checkGuarantees } from './guarantees.ts'
+import { type ClientOutage, measureSwitch } from './measure-switch.ts'
 import type { Random } from './random.ts'
+import { switchByScript } from './scripted-switch.ts'
+import type { RoundsSession } from './setup.ts'
 import { startSlowBackups } from './slow-backups.ts'
 import { awaitArchived, generateWalTraffic } from './traffic.ts'
 
@@ -21,61 +22,92 @@ export interface RoundOptions {
   pauseMs: number
 }
 
-/** Runs one failover and one failback under load. Throws if a guarantee is violated, for example by unreported data loss. */
-export async function runRound(session: QuickstartSession, { round, random, pauseMs }: RoundOptions): Promise<RoundReport> {
-  const { stack, primary: home, standby: other } = session
+export interface RoundReport {
+  round: number
+  /** How the primary was taken down. */
+  failureMode: 'planned' | 'killed' | 'killed with WAL loss'
+  failover: ClientOutage
+  failback: ClientOutage
+  /** The same two switches by script. Empty unless the round is planned. */
+  scripted: ClientOutage[]
+  failbackMethod: string
+  /** Number of acknowledged writes. All of them were found on the primary after each switch. */
+  acknowledged: number
+  /** ID of the verified recovery point that ended the round. */
+  backup: string
+}
+
+/** Runs one round. Throws if a guarantee is violated, for example by a lost write, or by a client error during a planned switch. */
+export async function runRound(session: RoundsSession, { round, random, pauseMs }: RoundOptions): Promise<RoundReport> {
+  const { stack, pooler, primary: home, standby: other } = session
   await home.query('truncate writes')
   session.writerLog = join(stack.dir, `writer-${round}.log`)
-  await startWriter(session, { first: round * IDS_PER_ROUND, pauseMs })
+  await startWriter(session, { first: round * IDS_PER_ROUND, pauseMs, pooler: { host: pooler.address, port: pooler.port } })
+  await assertReady(session)
   const backups = await startSlowBackups(session, round)
   await generateWalTraffic(home, random)
-  const load = await startLoad(session)
-  await awaitWrites(session.writerLog, 0, 200)
 
   const failureMode = round % 2 === 1 ? 'planned' : random(2) === 0 ? 'killed' : 'killed with WAL loss'
-  if (failureMode !== 'planned') await home.supervise('mask')
-  const failedAt = failureMode === 'planned' ? undefined : await (failureMode === 'killed' ? killServer(home) : crashWithWalLoss(home))
-  const failover = await failOver(session, round, failedAt)
-  await load.stop()
-  session.primary = other
-  session.standby = home
-  await awaitWrites(session.writerLog, Date.parse(failover.firstWrite.at), 100)
-  const lost = await findLostWrites(session)
-  if (failover.loss.isZero && lost.length > 0) throw new Error(`the failover reported no data loss, but ${lost.length} writes are missing`)
+  const failover = await measureSwitch(session, () => failOver(session, round, failureMode))
+  await assertNoLostWrites(session, 'the failover')
+  if (!failover.result.loss.isZero) throw new Error(`the failover did not report zero loss: ${failover.result.loss.text}`)
+  if (failureMode === 'planned') assertNoClientErrors(failover.outage, 'the failover')
 
   await awaitArchived(other)
   await generateWalTraffic(other, random)
   const { walDir, movedWalDir } = lostWalPaths(home)
   if (failureMode === 'killed with WAL loss') await rename(movedWalDir, walDir)
-  const failback = await failBack(session, round)
-  session.primary = home
-  session.standby = other
-  await awaitWrites(session.writerLog, Date.now(), 50)
+  const failback = await measureSwitch(session, () => runApproved<FailbackReport>(session, 'failback', round))
+  assertNoClientErrors(failback.outage, 'the failback')
   await backups.end()
-  const after = await checkGuarantees(session, { lostBefore: lost, exported: failback.lostWrites })
+  const acknowledged = await checkGuarantees(session)
+  const { backup, method: failbackMethod } = failback.result
+  if (!backup) throw new Error('the failback took no backup')
+  const verification = await runWorkflow(session, 'verifyRestore', { source: 'shop', recoveryPoint: backup, depth: 'restore' })
+  if (!verification.ok) throw new Error(`the verification of ${backup} failed`)
+
+  const scripted = failureMode === 'planned' ? [await measureScript(session), await measureScript(session)] : []
   await session.writer?.stop()
-  return {
-    round,
-    failureMode,
-    rtoSeconds: failover.measurement.rto.seconds ?? Number.NaN,
-    lost: lost.length,
-    failbackMethod: failback.method,
-    failbackSeconds: failback.seconds,
-    ...after,
-  }
+  return { round, failureMode, failover: failover.outage, failback: failback.outage, scripted, failbackMethod, acknowledged, backup }
 }
 
-async function failOver({ stack }: QuickstartSession, round: number, failedAt: number | undefined): Promise<FailoverReport> {
-  const unplanned = { mode: 'unplanned', acceptLoss: true, failedAt: new Date(failedAt ?? 0).toISOString() }
-  const input = { group: 'shop', reason: `round ${round}`, requestedBy: 'rounds', ...(failedAt ? unplanned : { mode: 'planned' }) }
-  const handle = await stack.client.workflow.start('failover', { taskQueue: 'holdfast', workflowId: `failover-${round}`, args: [input] })
-  await approveAs(handle, 'second-person', 'plan reviewed')
-  return awaitUnattendedResult<FailoverReport>(handle)
+/** Runs the readiness check in place of its schedule. The check also records the evidence that the standby confirms every commit. */
+async function assertReady(session: RoundsSession): Promise<void> {
+  const { ready, checks } = await runWorkflow(session, 'evaluateReadiness', { group: 'shop' })
+  if (!ready) throw new Error(`the failover group is not ready: ${JSON.stringify(checks.filter(({ ok }) => !ok))}`)
 }
 
-async function failBack({ stack }: QuickstartSession, round: number): Promise<FailbackReport> {
-  const input = { group: 'shop', reason: `round ${round}`, requestedBy: 'rounds' }
-  const handle = await stack.client.workflow.start('failback', { taskQueue: 'holdfast', workflowId: `failback-${round}`, args: [input] })
+/** Takes the primary down as `failureMode` says, and fails over. Accepts no loss, because the standby confirmed every commit. */
+async function failOver(session: RoundsSession, round: number, failureMode: RoundReport['failureMode']): Promise<FailoverReport> {
+  if (failureMode === 'planned') return runApproved(session, 'failover', round, { mode: 'planned' })
+  await session.primary.supervise('mask')
+  const failedAt = await (failureMode === 'killed' ? killServer : crashWithWalLoss)(session.primary)
+  return runApproved(session, 'failover', round, { mode: 'unplanned', failedAt: new Date(failedAt).toISOString() })
+}
+
+/** Runs a failover or failback. Throws if it needs an operator for more than the approval, or gives up a guarantee. */
+async function runApproved<T extends FailoverReport | FailbackReport>(
+  { stack }: RoundsSession,
+  workflow: 'failover' | 'failback',
+  round: number,
+  options = {},
+): Promise<T> {
+  const input = { group: 'shop', reason: `round ${round}`, requestedBy: 'rounds', ...options }
+  const handle = await stack.client.workflow.start(workflow, { taskQueue: 'holdfast', workflowId: `${workflow}-${round}`, args: [input] })
   await approveAs(handle, 'second-person', 'plan reviewed')
-  return awaitUnattendedResult<FailbackReport>(handle)
+  const report = await awaitUnattendedResult<T>(handle)
+  if (report.guaranteesLost.length > 0) throw new Error(`the ${workflow} is degraded: ${report.guaranteesLost.join('; ')}`)
+  return report
+}
+
+/** Measures one switch by script. The script must meet the same conditions as Holdfast, or the comparison would be unfair. */
+async function measureScript(session: RoundsSession): Promise<ClientOutage> {
+  const { outage } = await measureSwitch(session, () => switchByScript(session))
+  await assertNoLostWrites(session, 'the script')
+  assertNoClientErrors(outage, 'the script')
+  return outage
+}
+
+function assertNoClientErrors({ errors }: ClientOutage, subject: string): void {
+  if (errors > 0) throw new Error(`${subject}, a planned switch, failed ${errors} writes of clients behind the pooler`)
 }

@@ -32,6 +32,7 @@ const QUICKSTART_DEBIAN = {
     'pg_resetwal',
     'pg_isready',
     'pg_receivewal',
+    'pg_recvlogical',
     'pgbench',
   ],
   pgbackrest: ['pgbackrest'],

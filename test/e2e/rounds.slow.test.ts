@@ -1,7 +1,7 @@
 import { chmod, mkdtemp, readdir, readFile, rm } from 'node:fs/promises'
 import { join } from 'node:path'
 import { expect, test } from 'vitest'
-import type { RoundReport } from '../../scripts/rounds/guarantees.ts'
+import type { RoundReport } from '../../scripts/rounds/round.ts'
 import { run } from '../../src/process/run.ts'
 
 const MAIN = join(import.meta.dirname, '../../scripts/rounds/main.ts')
@@ -18,7 +18,12 @@ test('a failover group under load and backups completes a planned and a crash fa
     const { stdout } = await run({ program: process.execPath, args, env: { TMPDIR: folder } }, { accept: [0, 1] })
     expect(stdout).toContain('all rounds passed')
     const { rounds } = JSON.parse(await readFile(file, 'utf8')) as { rounds: RoundReport[] }
-    expect(rounds).toMatchObject([{ failureMode: 'planned', lost: 0 }, { failureMode: expect.stringContaining('killed') }])
+    const noErrors = { errors: 0 }
+    expect(rounds).toMatchObject([
+      { failureMode: 'planned', failover: noErrors, failback: noErrors, scripted: [noErrors, noErrors] },
+      { failureMode: expect.stringContaining('killed'), failback: noErrors },
+    ])
+    expect(stdout).toMatch(/Ratio \d+\.\d\d: the goal of 2.5 is (met|MISSED)/)
     expect(await readdir(folder)).toEqual(['rounds.json'])
   } finally {
     await rm(folder, { recursive: true, force: true })

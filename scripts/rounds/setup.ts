@@ -1,0 +1,57 @@
+/** Starts the servers for the rounds: the quickstart's stack, with a synchronous standby and PgBouncer in front of the DNS name. */
+import { registerSearchAttributes } from '../../src/temporal/search-attributes.ts'
+import type { AdjustableConfig } from '../quickstart/config-text.ts'
+import { prepareLoad } from '../quickstart/load.ts'
+import { DATABASE, RECORD } from '../quickstart/names.ts'
+import { emptyReport } from '../quickstart/report.ts'
+import type { QuickstartSession } from '../quickstart/session.ts'
+import { type Cleanup, startStack } from '../quickstart/stack.ts'
+import { fillDatabase } from '../quickstart/steps-backup.ts'
+import { ensureToolbox } from '../toolbox/ensure.ts'
+import { type PgBouncer, startPgBouncer } from '../toolbox/pgbouncer.ts'
+import { freePort } from '../toolbox/ports.ts'
+import { ENGINES, QUICKSTART_PROGRAMS } from '../toolbox/programs.ts'
+import { addBallast, addSlowSources } from './slow-backups.ts'
+
+/** PgBouncer's `dns_max_ttl`. It is shorter than any switch, so that it sets no lower limit for the script's outage. */
+export const POOLER_DNS_CACHE_MS = 100
+
+export interface RoundsSession extends QuickstartSession {
+  pooler: PgBouncer
+}
+
+/** Starts the servers and a worker, and loads the data. The servers are stopped by `cleanup`, even if this function throws. */
+export async function startRoundsSession(
+  options: Pick<QuickstartSession, 'say' | 'signal' | 'scale'>,
+  cleanup: Cleanup,
+): Promise<RoundsSession> {
+  const { say, signal } = options
+  await ensureToolbox({ only: [...QUICKSTART_PROGRAMS, ...ENGINES.filter(({ name }) => name === 'pgbouncer')], progress: say, signal })
+  const port = await freePort()
+  const adjust = (config: AdjustableConfig) => {
+    addSlowSources(config)
+    addPoolerSteps(config, port)
+  }
+  const stack = await startStack(say, cleanup, signal, { synchronous: true, settings: { wal_level: 'logical' }, adjust })
+  say('starting PgBouncer')
+  const database = { host: RECORD, port: stack.pair.port, dbname: DATABASE }
+  const settings = { dns_max_ttl: String(POOLER_DNS_CACHE_MS / 1000) }
+  const pooler = await startPgBouncer({ port, dns: stack.dns.server, database, settings })
+  cleanup.add(pooler.stop)
+  const { primary, standby } = stack.pair
+  const session = { ...options, stack, pooler, report: emptyReport(), writerLog: '', primary, standby }
+  await registerSearchAttributes(stack.client)
+  await fillDatabase(session)
+  await addBallast(session)
+  await prepareLoad(session)
+  return session
+}
+
+/** Adds the plan step that holds the clients in PgBouncer during a switch, and makes the write check go through PgBouncer. */
+function addPoolerSteps({ failoverGroups }: AdjustableConfig, port: number): void {
+  const connection = `host=127.0.0.1 port=${port} user=postgres`
+  // No resolver caches the record, because PgBouncer asks the authoritative server. A wait for the TTL would prolong both Holdfast's switch
+  // and the script's, and so flatter the ratio.
+  const pooler = { type: 'pgbouncer', name: 'pooler', connection, database: DATABASE, waitForTtl: false }
+  failoverGroups['shop'] = { ...failoverGroups['shop'], clientConnection: `${connection} dbname=${DATABASE}`, steps: { before: [pooler] } }
+}
