@@ -4,12 +4,13 @@
  *
  * A restarted worker finds a running instance through its pid file. Stopping an instance also removes its shared memory.
  */
-import { mkdir, readdir, readFile, rm, writeFile } from 'node:fs/promises'
+import { lchown, mkdir, readdir, readFile, rm, writeFile } from 'node:fs/promises'
 import { dirname, join } from 'node:path'
 import { errors, hasErrorCode, messageOf } from '../core/errors.ts'
 import { quoteShellArg } from '../core/shell.ts'
 import { createMarkedDir, linkShortPath, removeMarkedDir, requireMarkedDir, shortPath } from '../drivers/kit/scratch-dir.ts'
 import { processesIn, stopProcessesIn } from '../process/find-processes.ts'
+import { lookUpOsUser } from '../process/launch.ts'
 import { createUsageProbe, sendSignal } from '../process/procfs.ts'
 import { run } from '../process/run.ts'
 import { until } from '../process/wait.ts'
@@ -273,7 +274,7 @@ export async function makePostgresFolder(path: string, osUser?: string): Promise
 /** Makes the PostgreSQL OS user the owner of `path`, without recursing or following links. Does nothing unless the worker is root. */
 export async function giveToPostgres(path: string, osUser?: string): Promise<void> {
   const user = resolvePostgresUser(osUser)
-  if (user) await run({ program: 'chown', args: ['--no-dereference', user, path] })
+  if (user) await lchown(path, lookUpOsUser(user).uid, -1)
 }
 
 /**

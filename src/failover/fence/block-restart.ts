@@ -159,7 +159,7 @@ export async function runSupervisorCommand(site: Site, epoch: number, verb: 'sta
 async function verifyStopped(site: Site, probes: ConnectionProbes, segment: SharedMemorySegment | undefined): Promise<string[]> {
   const pids = await listSitePids(site)
   if (pids.length > 0) throw fenceUnverifiedError(site, `the processes ${pids.join(', ')} use ${site.dataDir}`)
-  const attached = segment ? await countAttachedProcesses(segment) : 0
+  const attached = (segment && (await countAttachedProcesses(segment))) ?? 0
   if (attached > 0) throw fenceUnverifiedError(site, `${attached} processes use its shared memory ${segment?.id}`)
   const answer = await probePort(site)
   if (answer !== 'refused') throw fenceUnverifiedError(site, `${site.address}:${site.port} answers "${answer}" instead of refusing`)

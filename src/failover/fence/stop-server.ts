@@ -209,16 +209,16 @@ export async function readPidFile(site: { dataDir: string }): Promise<{ pid: num
 }
 
 /**
- * Returns the number of processes attached to a shared memory segment, or 0 if the segment no longer exists. Compares the segment's key as
- * well as its ID, because IDs are reused.
+ * Returns the number of processes attached to a shared memory segment, or undefined if the segment no longer exists. Compares the segment's
+ * key as well as its ID, because IDs are reused.
  */
-export async function countAttachedProcesses(segment: SharedMemorySegment): Promise<number> {
+export async function countAttachedProcesses(segment: SharedMemorySegment): Promise<number | undefined> {
   const table = await readFile('/proc/sysvipc/shm', 'utf8')
   for (const line of table.split('\n').slice(1)) {
     const [key, id, , , , , attached] = line.trim().split(/\s+/)
     if (id === segment.id && (Number(key) | 0) === segment.key) return Number(attached)
   }
-  return 0
+  return undefined
 }
 
 /** Removes the shared memory segment of a killed postmaster if no process is attached. */

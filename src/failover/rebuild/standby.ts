@@ -27,11 +27,8 @@ import { getRebuildPaths } from './progress-file.ts'
 
 /** Unmasks and starts a site that is already configured as a standby, after raising the settings that are too low. Idempotent. */
 export async function startStandby(site: Site, primary: Site, epoch: number): Promise<void> {
-  await raiseStandbySettings(site, primary)
-  // Remove the intents of earlier promotions, so that a later abort does not mistake them for a pending promotion.
-  await removePromotionIntents(site, epoch)
-  for (const verb of ['unmask', 'start'] as const) {
-    await runSupervisorCommand(site, epoch, verb).catch((cause: unknown) => {
+  const supervise = (verb: 'unmask' | 'start') =>
+    runSupervisorCommand(site, epoch, verb).catch((cause: unknown) => {
       if (!hasErrorCode(cause, 'PROCESS_FAILED')) throw cause
       throw errors.standbyUnhealthy(`site ${site.name}: ${verb} failed: ${messageOf(cause)}`, {
         object: site.name,
@@ -40,7 +37,11 @@ export async function startStandby(site: Site, primary: Site, epoch: number): Pr
         next: `read the PostgreSQL server log on ${site.host}`,
       })
     })
-  }
+  // Remove the intents of earlier promotions, so that a later abort does not mistake them for a pending promotion.
+  await removePromotionIntents(site, epoch)
+  // These run concurrently, because the commits of a synchronous primary wait for this start.
+  await Promise.all([raiseStandbySettings(site, primary), supervise('unmask')])
+  await supervise('start')
 }
 
 /**
@@ -152,11 +153,10 @@ export async function configureStandby(site: Site, primary: Site, dir: string, c
   await writeDurably(join(dir, 'standby.signal'), '')
   for (const name of ['postgresql.auto.conf', 'standby.signal']) await giveToPostgres(join(dir, name), site.osUser)
   const { timeline } = await withSite(primary, readPosition)
-  if (await hasStrayTimeline({ ...site, dataDir: dir }, timeline))
-    await appendFile(settings, `${formatSetting('recovery_target_timeline', String(timeline))}\n`)
+  const [hasStray] = await Promise.all([hasStrayTimeline({ ...site, dataDir: dir }, timeline), ensureSlot(primary)])
+  if (hasStray) await appendFile(settings, `${formatSetting('recovery_target_timeline', String(timeline))}\n`)
   await markInheritedWalArchived(dir, timeline, configFrom)
   await removeObsoleteSlots(dir, site.database.slot)
-  await ensureSlot(primary)
   const changed = ['postgresql.auto.conf', 'standby.signal', 'pg_wal/archive_status', 'pg_replslot', '.']
   await Promise.all(changed.map((name) => syncFolder(join(dir, name))))
 }
