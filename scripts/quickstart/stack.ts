@@ -79,6 +79,8 @@ export interface StackOptions {
   hasWorker?: boolean
   /** postgresql.conf settings for both sites, in addition to the defaults. */
   settings?: Record<string, string>
+  /** pgBackRest options for both sites, in addition to the defaults. */
+  pgbackrestSettings?: Record<string, string>
   /** Callback that modifies the generated configuration before it is written to holdfast.yaml. */
   adjust?: (config: AdjustableConfig) => void
 }
@@ -140,7 +142,7 @@ export async function startStack(say: LogLine, cleanup: Cleanup, signal: AbortSi
         path: '/pgbackrest',
       },
       cipherPass: 'a passphrase of the quickstart',
-      settings: { 'process-max': '2', 'compress-type': 'zst' },
+      settings: { 'process-max': '2', 'compress-type': 'zst', ...options.pgbackrestSettings },
     })
   }
   say('creating the pgBackRest stanza')

@@ -32,7 +32,13 @@ export async function startRoundsSession(
     addSlowSources(config)
     addPoolerSteps(config, port)
   }
-  const stack = await startStack(say, cleanup, signal, { synchronous: true, settings: { wal_level: 'logical' }, adjust })
+  const stack = await startStack(say, cleanup, signal, {
+    synchronous: true,
+    settings: { wal_level: 'logical' },
+    // Without bundling, the backup and restore of each round make one S3 request for each of more than a thousand small files.
+    pgbackrestSettings: { 'repo1-bundle': 'y' },
+    adjust,
+  })
   say('starting PgBouncer')
   const database = { host: RECORD, port: stack.pair.port, dbname: DATABASE }
   const settings = { dns_max_ttl: String(POOLER_DNS_CACHE_MS / 1000) }
