@@ -186,6 +186,8 @@ test('fails a clone over and back under a writer, and does not touch production'
     { rto: { objectiveSeconds: 3600, met: true }, rpo: { rows: 0, seconds: 0 } },
   ])
   expect(report.recoveries[0]?.measurement.rpo.rows).toBeGreaterThanOrEqual(50)
+  const { steps } = await handle.query(viewQuery)
+  expect(steps.find(({ name }) => name === 'failback')?.detail).toMatch(/^rewind of east/)
   for (const part of [
     'step pooler',
     'clientConnection',

@@ -127,7 +127,8 @@ async function failBack(rehearsal: Rehearsal, scratch: ScratchGroupRef, afterCra
   const { run, plan, request, findings } = rehearsal
   const group = scratch.instance
   const report = await run.step('failback', () => runOnScratchGroup(scratch, 'failback', { ...request, group }), {
-    describe: (result) => `${result.method} of ${plan.primary}, then ${describePhases(result.switch)}`,
+    describe: (result) =>
+      [`${result.method} of ${plan.primary}, then ${describePhases(result.switch)}`, result.methodReason].filter(Boolean).join('. '),
   })
   const observe = () => scratchWorker(scratch).observeSwitch({ group, site: plan.primary, since: afterCrash.resumedAt })
   const seen = await run.step('check the failback', observe)

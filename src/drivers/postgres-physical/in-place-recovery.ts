@@ -92,7 +92,7 @@ function findNewestTimeline(listing: WalArchiveListing, manifest: Manifest): num
 const AUTO_CONF = 'postgresql.auto.conf'
 /** Configuration files that a restore in place copies from the replaced data directory, to preserve ports, addresses and access rules. */
 const PRESERVED_CONFIG_FILES = ['postgresql.conf', 'pg_hba.conf', 'pg_ident.conf']
-const STAGING_CONFIG_FILES = ['holdfast.conf', 'holdfast_hba.conf', 'holdfast_ident.conf', 'holdfast.preload']
+export const STAGING_CONFIG_FILES = ['holdfast.conf', 'holdfast_hba.conf', 'holdfast_ident.conf', 'holdfast.preload']
 const RECOVERY_BLOCK_BEGIN = '# recovery by Holdfast; these lines are removed when the server accepts writes'
 const RECOVERY_BLOCK_END = '# end of recovery by Holdfast'
 

@@ -5,11 +5,12 @@
  * A setting that is added to failover groups later therefore cannot lead a rehearsal to a production system.
  */
 import { randomBytes, randomInt } from 'node:crypto'
-import { rename } from 'node:fs/promises'
+import { rename, rm } from 'node:fs/promises'
 import { join } from 'node:path'
 import { failoverGroup } from '../../config/schema/failover-groups.ts'
 import type { FailoverGroupConfig, SiteConfig } from '../../config/schema.ts'
 import { findFreePorts } from '../../drivers/kit/scratch-server.ts'
+import { STAGING_CONFIG_FILES } from '../../drivers/postgres-physical/in-place-recovery.ts'
 import { formatSettings, getRequiredSettings, readControlData } from '../../drivers/postgres-physical/recovery-settings.ts'
 import { queryColumn, withClient } from '../../postgres/client.ts'
 import {
@@ -147,6 +148,8 @@ async function replaceConfigFiles({ dataDir, binDir, osUser, address, port, data
     'pg_hba.conf': ['all', 'replication'].map((databases) => `host ${databases} ${roles} 127.0.0.0/8 scram-sha-256\n`).join(''),
     'pg_ident.conf': '',
   }
+  // pg_rewind fails on a file that the server's user cannot write.
+  for (const name of STAGING_CONFIG_FILES) await rm(join(dataDir, name), { force: true })
   for (const [name, text] of Object.entries(files)) {
     const path = join(dataDir, name)
     // Replaces the file instead of writing to it, because a restored symbolic link could point to a file of the production server.
