@@ -379,6 +379,12 @@ function points(): Scenario[] {
 function failovers(): Scenario[] {
   return [
     { name: 'evaluateReadiness', type: 'evaluateReadiness', input: { group: 'shop' }, fakes: failoverGroupFakes() },
+    {
+      name: 'rehearseSwitch',
+      type: 'rehearseSwitch',
+      input: { scratch: { host: 'db2', source: 'shop', instance: 'rehearsal-1' }, type: 'evaluateReadiness', input: { group: 'shop' } },
+      fakes: { runOnScratchGroup: async ({ name, input }) => failoverGroupFakes()[name]?.(input) },
+    },
     { name: 'failover', type: 'failover', input: FAILOVER, fakes: failoverGroupFakes(), meanwhile: approval },
     {
       name: 'failover-planned',
