@@ -101,7 +101,7 @@ export function renderQuickstartConfig(parts: QuickstartConfigInputs, adjust: (c
           },
         ],
         checks: [{ sql: 'select count(*) > 0 from writes' }],
-        objectives: { rto: '1h' },
+        objectives: { rpo: '15m', rto: '1h' },
         approvals: { count: 1, within: '30m' },
       },
     },

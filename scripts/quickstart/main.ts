@@ -14,6 +14,7 @@ import { createCleanup, type Stack, startStack } from './stack.ts'
 import { applySchedules, backupSources, loadData, recoverFromMistake, verifyBackups } from './steps-backup.ts'
 import { failBack } from './steps-failback.ts'
 import { crashAndFailOver } from './steps-failover.ts'
+import { finishRehearsal, startRehearsal } from './steps-rehearsal.ts'
 import { exerciseSampleSources, restoreInPlace } from './steps-sources.ts'
 import { SAMPLES } from '../sources/samples.ts'
 
@@ -27,6 +28,7 @@ const STEPS: { name: string; act: (session: QuickstartSession) => Promise<string
   { name: 'backup', act: backupSources },
   { name: 'verifyRestore', act: verifyBackups },
   { name: 'pointInTimeRecovery', act: recoverFromMistake },
+  { name: 'rehearsal', act: finishRehearsal },
   { name: 'failover', act: crashAndFailOver },
   { name: 'failback', act: failBack },
 ]
@@ -190,6 +192,7 @@ async function runSteps({
       standby: stack.pair.standby,
     }
     const url = await startPage(stack)
+    session.pageUrl = url
     onPage(stack, url)
     return `status page at ${url}; Temporal UI at ${stack.temporal.uiUrl}`
   })
@@ -208,5 +211,7 @@ async function runSteps({
     })
     workerFailure.catch(() => {})
     await timed(step.name, () => Promise.race([step.act(activeSession), workerFailure]))
+    if (step.act === backupSources && steps.slice(0, last - 1).some(({ act }) => act === finishRehearsal))
+      void startRehearsal(activeSession)
   }
 }

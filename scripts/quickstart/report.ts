@@ -14,6 +14,7 @@ export interface QuickstartReport {
   backups: { source: string; id: string; driver: string; storedBytes: number; seconds: number }[]
   verifications: { source: string; id: string; depth: string; ok: boolean; checks: number; seconds: number }[]
   pitr?: { target: string; stoppedAt: string; rowsExpected: number; rowsFound: number }
+  rehearsal?: { verdict: string; reportUrl: string }
   failover?: {
     rtoSeconds: number
     phases: Record<string, number>

@@ -20,6 +20,10 @@ export interface QuickstartSession {
   scale: number
   writerLog: string
   writer?: Daemon
+  /** The address of the status page, if it runs. */
+  pageUrl?: string
+  /** The result of the rehearsal, once it has been started. */
+  rehearsal?: Promise<WorkflowResult<'drill'>>
   /** The site that currently accepts writes. */
   primary: PairSite
   standby: PairSite

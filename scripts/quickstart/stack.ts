@@ -1,14 +1,16 @@
 /** Starts the servers of the quickstart in order, and stops them in reverse order even after a failure. */
-import { chmod, mkdir, rm, writeFile } from 'node:fs/promises'
+import { chmod, mkdir, readdir, rm, writeFile } from 'node:fs/promises'
 import { join } from 'node:path'
 import { fileURLToPath } from 'node:url'
 import type { Client } from '@temporalio/client'
 import { loadConfig } from '../../src/config/load.ts'
 import type { Config } from '../../src/config/schema.ts'
+import { destroyInstance } from '../../src/postgres/isolated-instance.ts'
 import type { Command } from '../../src/process/command.ts'
 import { type Daemon, run, startDaemon } from '../../src/process/run.ts'
 import { connectClient } from '../../src/temporal/connection.ts'
 import { generateSigningKey } from '../../src/repository/catalog/signing.ts'
+import { ifMissing } from '../../src/repository/stores/missing-files.ts'
 import type { OpenSample, SampleSource } from '../sources/sample.ts'
 import { type DnsServer, startDns } from '../toolbox/dns.ts'
 import { findProgram } from '../toolbox/find.ts'
@@ -88,6 +90,7 @@ export interface StackOptions {
 export async function startStack(say: LogLine, cleanup: Cleanup, signal: AbortSignal, options: StackOptions = {}): Promise<Stack> {
   const dir = options.dir ?? (await createAccessibleTempDir('holdfast-quickstart-'))
   cleanup.add(() => rm(dir, { recursive: true, force: true, maxRetries: 5 }))
+  cleanup.add(() => destroyRehearsals(join(dir, 'scratch')))
   // Keep all temporary directories inside `dir`, so that leftovers can be found in one place.
   process.env['TMPDIR'] = join(dir, 'tmp')
   await mkdir(process.env['TMPDIR'])
@@ -166,6 +169,12 @@ export async function startStack(say: LogLine, cleanup: Cleanup, signal: AbortSi
   const worker = (options.hasWorker ?? true) ? await begin('a worker', startWorker) : undefined
   const parts = { dir, configFile, config, client, temporal, s3, dns, pair, samples }
   return { ...parts, stop: cleanup.end, onStop: cleanup.add, workerEnded: worker?.exited ?? new Promise(() => {}) }
+}
+
+/** Removes the servers of an interrupted rehearsal, which outlive the worker. */
+async function destroyRehearsals(scratchDir: string): Promise<void> {
+  const names = await readdir(scratchDir).catch(ifMissing([]))
+  for (const name of names) if (name.startsWith('rehearsal-')) await destroyInstance(join(scratchDir, name))
 }
 
 type ConfigParts = Pick<Stack, 's3' | 'dns' | 'pair' | 'temporal' | 'samples'>

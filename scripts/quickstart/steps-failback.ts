@@ -1,5 +1,5 @@
 /**
- * Quickstart step 8: failback. The crashed primary's WAL directory is put back, the writes that never reached the standby are exported, and
+ * Quickstart step 9: failback. The crashed primary's WAL directory is put back, the writes that never reached the standby are exported, and
  * the site becomes the primary again.
  */
 import { rename } from 'node:fs/promises'

@@ -1,4 +1,4 @@
-/** Quickstart step 7: the primary crashes with unreplicated writes, and a second person approves the failover. */
+/** Quickstart step 8: the primary crashes with unreplicated writes, and a second person approves the failover. */
 import { readFile, rename } from 'node:fs/promises'
 import { join } from 'node:path'
 import type { WorkflowHandle } from '@temporalio/client'

@@ -59,6 +59,8 @@ test('the quickstart verifies two backups, runs a PITR, reports the failover los
     ['full', true],
   ])
   expect(report.pitr.rowsFound).toBe(report.pitr.rowsExpected)
+  expect(report.rehearsal).toEqual({ verdict: 'passed', reportUrl: expect.stringMatching(/^http:.*\/reports\/[\w-]{36}$/) })
+  expect(output).toContain(`report at ${report.rehearsal.reportUrl}`)
   const { lost, reportedLost, unknown, fenceVerified } = report.failover
   expect(fenceVerified).toBe(true)
   expect(lost).toBeGreaterThan(0)
@@ -67,7 +69,7 @@ test('the quickstart verifies two backups, runs a PITR, reports the failover los
   expect(report.failback).toMatchObject({ lost: 0 })
 })
 
-test.each(['starting a primary', 'backing up shop'])(
+test.each(['starting a primary', 'backing up shop', 'verifying shop-logical'])(
   'an interrupt at %s stops the quickstart and leaves nothing behind',
   {
     timeout: 300_000,
