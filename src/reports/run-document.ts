@@ -1,6 +1,6 @@
 /** Arranges the report of a run for people: first the verdict and what to fix, then the evidence. */
 import type { Config } from '../config/schema.ts'
-import type { ObjectiveResult } from '../contract/drills.ts'
+import type { ObjectiveResult, RecoveryMeasurement } from '../contract/drills.ts'
 import { capitalize, plural } from '../core/format.ts'
 import type { CatalogProvider } from '../status/list-points.ts'
 import {
@@ -43,10 +43,10 @@ function toRunDocument(report: RunReport): ReportDocument {
     by ?? '',
     seconds === undefined ? '' : formatSeconds(seconds),
   ])
-  const cleanupStatus: TextSpan = cleanup?.ok ? { status: 'Complete.', tone: 'good' } : { status: 'Failed.', tone: 'bad' }
+  const cleanupStatus: TextSpan = cleanup?.ok ? { status: 'Complete.', tone: 'good' } : { status: 'Incomplete.', tone: 'bad' }
   return {
     title,
-    subtitle: `Started ${formatUtcTime(startedAt)}, took ${formatSeconds(seconds)}`,
+    subtitle: `Started ${formatUtcTime(startedAt)}, ran for ${formatSeconds(seconds)}`,
     summary: { tone, headline: `${label}.`, text: summarize(report) },
     sections: [
       { heading: 'What to fix', blocks: [fixes.length > 0 ? { list: fixes.map(formatFix), isNumbered: true } : { paragraph: 'Nothing.' }] },
@@ -67,14 +67,14 @@ function toRunDocument(report: RunReport): ReportDocument {
 /** Adds a full stop, except after a command. The first letter is kept, because it may belong to a name. */
 const toSentence = (text: string): string => (/[.!?]$|holdfast [^.]*$/.test(text) ? text : `${text}.`)
 
-function summarize({ summary, interruptedBy, failure, checks, recoveries, fixes, evidence }: RunReport): string {
+function summarize({ summary, interruptedBy, failure, checks, answers, recoveries, fixes, evidence }: RunReport): string {
   const passed = checks.filter(({ ok }) => ok).length
   const sentences = [
     failure && !summary.includes(failure.reason) && failure.reason,
-    interruptedBy && !summary.includes(interruptedBy) && `A real failover took priority: ${interruptedBy}`,
+    interruptedBy && `The drill gave way to a real run: ${interruptedBy}`,
     summary,
     ...recoveries.slice(0, MAX_SUMMARIZED_RECOVERIES).map(summarizeRecovery),
-    checks.length > 0 && `${passed} of ${plural(checks.length, 'check')} passed`,
+    checks.length > 0 && !answers && `${passed} of ${plural(checks.length, 'check')} passed`,
     fixes.length > 0 && `${plural(fixes.length, 'item')} to fix`,
     evidence.gaps.length > 0 && 'This report may be incomplete: see its last section',
   ]
@@ -88,10 +88,17 @@ function summarizeRecovery({ name, measurement: { rto, rpo } }: RunReport['recov
   const rate = (kind: string, { met, objectiveSeconds = 0 }: ObjectiveResult) =>
     met === undefined ? '' : ` (${kind} of ${formatSeconds(objectiveSeconds)} ${met ? 'met' : 'missed'})`
   if (rto.seconds === undefined) return undefined
-  const loss = formatLoss(rpo)
-  const isLossless = loss !== undefined && !rpo.rows && !rpo.seconds
-  const lost = loss === undefined ? '; its data loss was not measured' : ` and lost ${isLossless ? 'nothing' : loss}${rate('RPO', rpo)}`
-  return `The ${name} took ${formatSeconds(rto.seconds)}${rate('RTO', rto)}${lost}`
+  return `The ${name} had a recovery time of ${formatSeconds(rto.seconds)}${rate('RTO', rto)}, and ${summarizeLoss(name, rpo)}${rate('RPO', rpo)}`
+}
+
+function summarizeLoss(name: string, { rows, seconds }: RecoveryMeasurement['rpo']): string {
+  if (rows !== undefined)
+    return rows === 0 && !seconds
+      ? 'lost nothing'
+      : `lost ${plural(rows, 'row')}${seconds ? ` in ${formatSeconds(seconds)} of writes` : ''}`
+  if (seconds === undefined) return 'its data loss was not measured'
+  // A restore to a new instance loses no live data.
+  return name.startsWith('restore') ? `its data was ${formatSeconds(seconds)} old` : `lost ${formatSeconds(seconds)} of writes`
 }
 
 function formatFix({ problem, next }: Fix): RichText {
@@ -108,7 +115,7 @@ function describeObjectives({ recoveries }: RunReport): ReportBlock[] {
     const uncounted = rpo.rows === undefined ? '; rows not counted' : rpo.seconds === undefined ? '; time not measured' : ''
     const rows = [formatObjective('Recovery time (RTO)', time, rto), formatObjective('Data loss (RPO)', loss && loss + uncounted, rpo)]
     const table = { columns: ['Measure', 'Result', 'Measured', 'Objective', 'Basis'], rows }
-    return recoveries.length > 1 ? [{ subheading: name }, table] : [table]
+    return recoveries.length > 1 ? [{ subheading: capitalize(name) }, table] : [table]
   })
   return [
     { paragraph: 'The RTO is the longest acceptable recovery time. The RPO is the longest acceptable period of lost writes.' },
@@ -126,7 +133,8 @@ function formatObjective(
   return [label, result, measured ?? '', objectiveSeconds === undefined ? '' : formatSeconds(objectiveSeconds), basis]
 }
 
-function describeRequest({ requestedBy, schedule, reason, approvals, plan, drill, scenario, host }: RunReport): ReportBlock {
+function describeRequest({ requestedBy, schedule, reason, approvals, timeline, drill, scenario, host }: RunReport): ReportBlock {
+  const wasAsked = timeline.some(({ title }) => title === 'Wait for approval' || title === 'Confirmation')
   const approvers = approvals.map(({ actor, at, reason, run }): [string, RichText] => [
     'Approved by',
     `${actor} at ${formatUtcTime(at)}${run ? `, for: ${run}` : ''}${reason ? ` (${reason})` : ''}`,
@@ -135,10 +143,11 @@ function describeRequest({ requestedBy, schedule, reason, approvals, plan, drill
     ['Requested by', schedule ? `the schedule ${schedule}` : (requestedBy ?? 'not recorded')],
     ['Reason', reason ?? 'none given'],
     ...approvers,
-    ['Approved by', approvals.length > 0 ? undefined : plan?.requiredApprovals === 0 ? 'nobody; no approval was required' : 'nobody'],
+    ['Approved by', approvals.length > 0 ? undefined : wasAsked ? 'nobody' : 'nobody; the run asked for no approval'],
     ['Drill', drill?.name],
+    ['Due', drill?.dueAt && formatUtcTime(drill.dueAt)],
     ['Scenario', scenario],
-    ['Host', host],
+    ['Ran on the host', host],
   ]
   return { facts: facts.filter((fact): fact is [string, RichText] => fact[1] !== undefined) }
 }

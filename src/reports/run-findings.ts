@@ -29,7 +29,7 @@ type Measured<Result> = Result & { measurement?: RecoveryMeasurement }
 export function collectFindings(run: RecordedRun): RunFindings {
   const { workflow, report, trace } = run
   const own: Partial<RunFindings> =
-    workflow === 'drill' ? (report as Partial<DrillReport>) : trace.failure ? describeFailure(run) : describeResult(run)
+    workflow === 'drill' ? describeDrill(report as Partial<DrillReport>) : trace.failure ? describeFailure(run) : describeResult(run)
   const { summary = '', recoveries = [], checks = [], skipped = [], host, answers, cleanup = describeRollback(run) } = own
   const { followUps = [], notes = [], interruptedBy } = own
   return {
@@ -46,6 +46,12 @@ export function collectFindings(run: RecordedRun): RunFindings {
   }
 }
 
+/** A drill that ended before any recovery shows its objectives as not measured, instead of omitting them. */
+function describeDrill(report: Partial<DrillReport>): Partial<RunFindings> {
+  if (report.scope === 'tabletop' || report.recoveries?.length) return report
+  return { ...report, recoveries: toRecoveries('drill', {}, 'no recovery completed') }
+}
+
 function describeResult({ workflow, report }: RecordedRun): Partial<RunFindings> {
   if (workflow === 'failover') return describeFailover(report as FailoverReport)
   if (workflow === 'failback') return describeFailback(report as FailbackReport)
@@ -56,8 +62,9 @@ function describeResult({ workflow, report }: RecordedRun): Partial<RunFindings>
 
 function describeFailure({ workflow, trace }: RecordedRun): Partial<RunFindings> {
   const name = workflow === 'failover' || workflow === 'failback' ? workflow : 'restore'
+  const unchanged = name === 'restore' ? 'No live data was replaced.' : 'The standby was not promoted.'
   return {
-    summary: `The ${name} ended ${trace.irreversibleAt ? 'after' : 'before'} its point of no return.`,
+    summary: trace.irreversibleAt ? `The ${name} ended after its point of no return, so check the state of ${trace.subject}.` : unchanged,
     recoveries: toRecoveries(name, {}, 'the run did not complete'),
   }
 }

@@ -19,7 +19,7 @@ export interface RunReport extends Omit<RunFindings, 'followUps'> {
   workflow: string
   /** The source, set, failover group or scenario. */
   subject?: string
-  drill?: Pick<DrillIdentity, 'scope' | 'planHash'> & { name?: string }
+  drill?: Pick<DrillIdentity, 'scope' | 'planHash' | 'dueAt'> & { name?: string }
   scenario?: string
   startedAt: string
   endedAt: string
@@ -41,7 +41,7 @@ export interface RunReport extends Omit<RunFindings, 'followUps'> {
 export function buildRunReport(run: RecordedRun, gaps: string[] = []): RunReport {
   const { runId, workflowId, workflow, repository, writer, number, trace } = run
   const { requestedBy, reason, code, warnings = [] } = run.report
-  const { startedAt, schedule, plan } = trace
+  const { startedAt, schedule, plan = run.children[0]?.trace.plan } = trace
   const drill = workflow === 'drill' ? (run.report as DrillIdentity) : undefined
   const { followUps, ...findings } = collectFindings(run)
   const timeline = buildTimeline(run)
@@ -52,13 +52,13 @@ export function buildRunReport(run: RecordedRun, gaps: string[] = []): RunReport
     title: formatTitle(run, drill),
     verdict: drill?.verdict ?? findVerdict(run, findings),
     ...{ runId, workflowId, workflow, subject: drill?.target ?? trace.subject },
-    drill: drill && { name: drill.drill, scope: drill.scope, planHash: drill.planHash },
+    drill: drill && { name: drill.drill, scope: drill.scope, planHash: drill.planHash, dueAt: drill.dueAt },
     scenario: drill?.scenario ?? findings.recoveries[0]?.measurement.scenario,
     ...{ startedAt, endedAt: run.at, seconds: secondsUntilEnd(run, startedAt), requestedBy, schedule, reason, plan },
     approvals: timeline
       .filter(({ action, status }) => (action === 'approve' || action === 'confirm') && status !== 'refused')
       .map(({ actor = '', at, detail, run }) => ({ actor, at, reason: detail, run })),
-    failure: trace.failure && { code, ...trace.failure },
+    failure: trace.failure && { code, ...(code === 'CancelledFailure' ? { reason: 'The run was cancelled' } : trace.failure) },
     ...findings,
     skipped: [...skippedSteps, ...findings.skipped],
     fixes: [],
@@ -110,7 +110,7 @@ function listFixes(report: RunReport, followUps: Fix[]): Fix[] {
   const failedChecks = checks.filter(({ ok, found }) => !ok && found !== failure?.reason)
   const again = `holdfast drill run ${drill?.name ?? `--scope ${drill?.scope} ${subject}`}`
   const fixes = [
-    cleanup?.ok === false && { problem: `The clean-up failed. ${cleanup.detail}` },
+    cleanup?.ok === false && { problem: `The clean-up is incomplete. ${cleanup.detail}` },
     failure && !isStopped && { problem: failure.reason, next: failure.next },
     ...failedChecks.map(({ name, expected, found }) => ({ problem: `The check “${name}” expected ${expected}, and found: ${found}` })),
     ...listMissedObjectives(report),

@@ -9,7 +9,7 @@ export interface TimelineEvent {
   /** The start of the event (ISO 8601). */
   at: string
   type: 'step' | 'wait' | 'action' | 'milestone'
-  /** The child run that the event belongs to, such as `Failover of shop`. */
+  /** The child run that the event belongs to, such as `Failover` or, in a set, `Restore of orders`. */
   run?: string
   title: string
   status?: StepStatus | 'refused'
@@ -32,7 +32,8 @@ export function buildTimeline(run: RecordedRun): TimelineEvent[] {
     ...trace.steps.map((step) => describeStep(run, step)),
     ...trace.waits.map((wait) => describeWait(run, wait)),
     ...run.children.flatMap((child) => {
-      const name = runName({ type: child.workflow, subject: child.trace.subject })
+      const { subject } = child.trace
+      const name = runName({ type: child.workflow, subject: subject === trace.subject ? undefined : subject })
       return buildTimeline(child).map((event) => ({ ...event, run: event.run ?? name }))
     }),
   ]

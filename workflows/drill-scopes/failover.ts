@@ -122,9 +122,9 @@ function recordSwitch(findings: DrillFindings, name: string, report: SwitchRepor
 function recordFailure(run: Run, findings: DrillFindings, error: unknown): void {
   const { code, reason, message, details } = rootFailure(error)
   const { phase } = run.view
-  if (code === 'PREEMPTED' && details.object === CANCELLATION) run.setStep(phase, 'stopped')
-  else if (code === 'PREEMPTED' || code === 'BUSY')
-    findings.interruptedBy = (details as { holder?: string }).holder ?? String(details.object)
+  if (code === 'PREEMPTED') run.setStep(phase, 'stopped')
+  if (code === 'PREEMPTED' && details.object === CANCELLATION) return
+  if (code === 'PREEMPTED' || code === 'BUSY') findings.interruptedBy = (details as { holder?: string }).holder ?? String(details.object)
   else if (phase === 'failover' && ['REJECTED', 'ABORTED'].includes(code)) findings.cancelledBy = reason.replace(/^\w+ by /, '')
   else findings.checks.push({ name: `the ${phase} completes`, ok: false, expected: 'no error', found: message })
 }

@@ -24,11 +24,13 @@ export function startTrace(labels: Pick<RunTrace, 'subject' | 'kind'>): RunTrace
 /** Records the new status of a step. Consecutive failures of a step share one entry, so that retries cannot grow the trace. */
 export function traceStep({ steps }: RunTrace, { name, status, detail }: StepView): void {
   const open = steps.find((step) => step.name === name && step.status === 'running')
+  const previous = steps.findLast((step) => step.name === name && step !== open)
   if (!open) {
-    if (status !== 'waiting') steps.push({ name, status, startedAt: now(), detail })
+    // The workflow has recognized the step's error as a cancellation or preemption.
+    if (status === 'stopped' && previous?.status === 'failed') Object.assign(previous, { status, detail })
+    else if (status !== 'waiting') steps.push({ name, status, startedAt: now(), detail })
     return
   }
-  const previous = steps.findLast((step) => step.name === name && step !== open)
   const isRepeatedFailure = status === 'failed' && previous?.status === 'failed'
   const entry: TracedStep = isRepeatedFailure ? previous : open
   Object.assign(entry, { status, detail, seconds: status === 'running' ? undefined : secondsSince(entry.startedAt) })

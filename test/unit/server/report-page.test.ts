@@ -23,7 +23,13 @@ beforeEach(async () => {
   store = createMemoryStore()
   const children = [{ workflow: 'failover', runId: FAILOVER.runId }]
   const trace = { startedAt: FAILOVER.report.trace.startedAt, children, steps: [], waits: [], rollbacks: [] }
-  const drill = { ...FAILOVER, workflow: 'drill', workflowId: 'drill/shop', runId: 'd1', report: { ...DRILL, trace } }
+  const drill = {
+    ...FAILOVER,
+    workflow: 'drill',
+    workflowId: 'drill/shop',
+    runId: 'd1',
+    report: { ...DRILL, trace, interruptedBy: 'failover of shop' },
+  }
   for (const record of [FAILOVER, drill]) await catalogOn(store).appendAuditRecord('host', record)
   page = await openSamplePage(() => ({}), {
     config: 'repositories: { hot: { type: folder, path: /hot } }',
@@ -43,7 +49,13 @@ it('lists all reports or only those of drills, and links to them from the audit 
 
 it('includes the steps and approvals of child runs, escapes recorded text, and does not rate an unmeasured objective', async () => {
   const { body } = await get('/reports/half-yearly')
-  for (const text of ['Failover of shop: Promote the standby', 'bo at ', 'holdfast drill run half-yearly', 'Not measured'])
+  for (const text of [
+    'Failover of shop: Promote the standby',
+    'bo at ',
+    'gave way to a real run',
+    'holdfast drill run half-yearly',
+    'Not measured',
+  ])
     expect(body).toContain(text)
   expect(body).not.toMatch(/<script>rows|>Met<|\\n/)
 })
