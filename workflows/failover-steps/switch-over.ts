@@ -1,6 +1,7 @@
 /** The sequence that failover and failback share: fence, drain, promote, redirect clients and test a write. */
 import { CancellationScope } from '@temporalio/workflow'
 import { type DrainSummary, type FenceSummary, listFindings, type SwitchReport } from '../../src/contract/failover.ts'
+import { plural } from '../../src/core/format.ts'
 import { measureRecovery } from '../../src/core/measurement.ts'
 import { control, siteWorker } from '../lib/activity-options.ts'
 import { tolerate } from '../lib/failure.ts'
@@ -96,7 +97,7 @@ async function completeSwitchOver(
     'checks',
     'no write on the new primary was tested',
     () => control.firstWrite({ group, site: to, epoch }, to),
-    ({ checks }) => `${checks.length} checks`,
+    ({ checks }) => plural(checks.length, 'check'),
   )
   clock.mark('firstWrite')
 
