@@ -49,8 +49,9 @@ export interface LockState {
 }
 
 /**
- * Grants a resource to one run at a time, in order of priority. A child run shares the lock of its parent, and a failover preempts holders
- * of lower priority. Requests arrive by signal-with-start, and answers are sent as signals. Ends when no run holds or waits for the lock.
+ * Grants a resource to one run at a time, in order of priority. A child run shares the lock of its parent. A failover preempts holders of
+ * lower priority, and a restore preempts drills. Requests arrive by signal-with-start, and answers are sent as signals. Ends when no run
+ * holds or waits for the lock.
  */
 export async function resourceLock(initialState: LockState): Promise<void> {
   const state: LockState = { ...initialState, waiting: [...initialState.waiting] }
@@ -111,12 +112,15 @@ function sendAnswer({ resource, granted: number, holder }: LockState, to: LockRe
     .catch(() => false)
 }
 
+const canPreempt = ({ operation, priority }: Pick<LockRequest, 'operation' | 'priority'>, holder: LockHolder): boolean =>
+  priority > holder.priority && (operation === 'failover' || (operation === 'restore' && holder.operation === 'drill'))
+
 async function handleRequest(state: LockState, request: LockRequest): Promise<void> {
   const { holder } = state
   const isReentrant = holder && (isSameRun(holder, request) || (request.parent && isSameRun(holder, request.parent)))
   if (isReentrant) return void (await sendAnswer(state, request, true))
   if (holder && !(await isRunOpen({ workflowId: holder.workflowId, runId: holder.runId }))) state.holder = undefined
-  const preempts = state.holder !== undefined && request.operation === 'failover' && request.priority > state.holder.priority
+  const preempts = state.holder !== undefined && canPreempt(request, state.holder)
   if (state.holder && !request.wait && !preempts) return void (await sendAnswer(state, request, false))
   state.waiting.push(request)
   state.waiting.sort((a, b) => b.priority - a.priority)
@@ -163,7 +167,9 @@ function describeLock({ resource, holder, waiting }: LockState): LockView {
       since: new Date(holder.since).toISOString(),
       // In a query, the workflow's own clock still shows the time of its last event.
       ageSeconds: Math.max(0, workflowInfo().unsafe.now() - holder.since) / 1000,
-      mayBePreemptedBy: PRIORITY.failover > holder.priority ? ['failover'] : [],
+      mayBePreemptedBy: (['failover', 'restore'] as const).filter((operation) =>
+        canPreempt({ operation, priority: PRIORITY[operation] }, holder),
+      ),
     },
     waiting: waiting.map(({ description }) => description),
   }

@@ -21,6 +21,8 @@ export type RestoreDrillConfig = Extract<DrillConfig, { scope: 'restore' }>
 export interface DrillChoice {
   source: string
   id?: string
+  /** True for a source that its set does not require. */
+  isOptional?: boolean
   /** True to replay all archived WAL after the recovery point `id`. */
   replaysWal?: boolean
   moment?: { time: string; timeline: number }
@@ -80,18 +82,28 @@ async function chooseSet(services: Services, set: string, from: 'newest' | 'rand
   const record = await chosen.catch(suggestBackup)
   return {
     description: `${from === 'newest' ? 'the newest' : 'a random'} recovery set, ${record.id}`,
-    choices: sources.map((source) => ({ source, id: record.members.find((member) => member.source === source)?.id })),
+    choices: listSetMembers(services.config, set).map(({ name, required }) => ({
+      source: name,
+      id: findMemberPoint(record, name),
+      isOptional: !required,
+    })),
     warnings: record.warnings,
   }
 }
 
-/** Chooses among the complete recovery sets whose recovery points have been neither pruned nor archived. */
+const findMemberPoint = ({ members }: SetRecord, name: string): string | undefined => members.find(({ source }) => source === name)?.id
+
+/** Chooses among the recovery sets that have all sources which are required now, and whose recovery points are readable. */
 async function chooseRandomSet(services: Services, set: string, sources: string[]): Promise<SetRecord & { warnings?: string[] }> {
   const points = (await Promise.all(sources.map((source) => listReadablePoints(services, source)))).flat()
   const catalog = await services.catalog(getSourceConfig(services.config, sources[0] ?? '').repository)
   const warnings: string[] = []
-  const records = (await catalog.listSets(set, ({ message }) => warnings.push(message))).filter(
-    ({ complete, members }) => complete && members.every(({ source, id }) => !id || points.some((p) => p.source === source && p.id === id)),
+  const members = listSetMembers(services.config, set)
+  const records = (await catalog.listSets(set, ({ message }) => warnings.push(message))).filter((record) =>
+    members.every(({ name, required }) => {
+      const id = findMemberPoint(record, name)
+      return id === undefined ? !required : points.some((point) => point.source === name && point.id === id)
+    }),
   )
   const record = records[Math.floor(Math.random() * records.length)]
   if (record) return { ...record, warnings }

@@ -49,7 +49,7 @@ export interface DrillFindings {
   answers?: TabletopAnswer[]
   /** The result of removing the scratch instances or, after a real failover, of returning to the original site. */
   cleanup?: { ok: boolean; detail: string }
-  /** The real failover that preempted the drill, if any. */
+  /** The real failover or restore that preempted the drill, if any. */
   interruptedBy?: string
   /** Who cancelled the drill, and why. */
   cancelledBy?: string
@@ -59,7 +59,7 @@ export interface DrillFindings {
  * The result of a drill. Only `passed` counts as a test of the plan.
  *
  * - `failed`: a step or a check failed, or an objective was missed.
- * - `interrupted`: a real failover preempted the drill.
+ * - `interrupted`: a real failover or restore preempted the drill.
  * - `cancelled`: a person cancelled the drill.
  */
 export type DrillVerdict = 'passed' | 'failed' | 'interrupted' | 'cancelled'

@@ -14,8 +14,8 @@ export const hostOfQueue = (queue: string): string | undefined =>
   queue.startsWith(HOST_QUEUE) ? queue.slice(HOST_QUEUE.length) : undefined
 
 /**
- * The priority of each kind of operation in the queue for a lock or a worker. A higher number runs first. Only a failover takes a lock away
- * from its holder.
+ * The priority of each kind of operation in the queue for a lock or a worker. A higher number runs first. A failover takes a lock away from
+ * its holder, and a restore takes it from a drill.
  */
 export const PRIORITY = {
   failover: 6,

@@ -58,6 +58,37 @@ test('restores the end of the archive, and says so, if no commit follows the ran
   expect(report.skipped).toContainEqual(expect.stringContaining('orders was restored to the end of its WAL archive'))
 })
 
+test.each([
+  ['lacks a required source', [{ source: 'orders', id: POINT }, { source: 'users' }], 'failed'],
+  [
+    'lacks an optional source',
+    [
+      { source: 'orders', id: POINT },
+      { source: 'users', isOptional: true },
+    ],
+    'passed',
+  ],
+  ['has no recovery point', [{ source: 'users', isOptional: true }], 'failed'],
+])('judges a recovery set that %s', async (_, choices, verdict) => {
+  const fakes = drillFakes({ planRestoreDrill: async () => ({ description: 'a set', choices }) })
+  expect(await stage.play(fakes, async () => (await start()).result())).toMatchObject({ verdict })
+})
+
+test.each(['stageRestore', 'verifyInstance'])('a real restore interrupts a drill in %s, which removes its instance', async (step) => {
+  const [fakes, gate] = [drillFakes({}), createGate()]
+  const activity = fakes[step] as Fakes[string]
+  const blockOnce: Fakes[string] = (input) => (gate.cancelled === 0 ? gate.wait(activity)(input) : activity(input))
+  await stage.play({ ...fakes, [step]: blockOnce }, async () => {
+    const drill = await start()
+    await gate.reached()
+    const args = [{ source: 'orders', recoveryPoint: POINT, requestedBy: 'bo' }]
+    await stage.client.workflow.execute('restore', { taskQueue: 'holdfast', workflowId: `real-${step}`, args })
+    expect(await drill.result()).toMatchObject({ verdict: 'interrupted', interruptedBy: 'restore of orders', cleanup: { ok: true } })
+    const order = stage.ran.filter((name) => ['stageRestore', 'discardInstance'].includes(name))
+    expect(order).toEqual(['stageRestore', 'discardInstance', 'stageRestore'])
+  })
+})
+
 test('a cancelled drill removes its instance, starts no other restore, and records the clean-up', async () => {
   const gate = createGate()
   const audit: unknown[] = []

@@ -26,11 +26,12 @@ interface RestoreDrill {
   hosts: Set<string>
   removed: string[]
   cleanupProblems: string[]
+  interruptedBy?: string
 }
 
 /**
  * Tests the sources one after another, so that only one scratch instance needs disk space at a time. A failed source does not stop the
- * others.
+ * others, but a real restore of the source that is being tested ends the drill.
  *
  * @throws NOT_FOUND or TARGET_OUT_OF_RANGE if the drill has no state to restore.
  * @throws SOURCE_UNFIT if no source can be restored without its live server.
@@ -44,11 +45,14 @@ export async function runRestoreDrill(run: Run, settings: RestoreDrillConfig, re
   const findings = { checks: [], skipped: [...(plan.warnings ?? [])], removed: [], cleanupProblems: [] }
   const drill: RestoreDrill = { run, settings, request, ...findings, measurements: new Map(), hosts: new Set() }
   for (const choice of plan.choices) {
-    if (run.isCancelled) drill.skipped.push(`${choice.source} was not restored: the drill was cancelled`)
+    if (run.isCancelled || drill.interruptedBy) drill.skipped.push(`${choice.source} was not restored: the drill was stopped`)
     else await testSource(drill, choice, plan.liveServerHints.get(choice.source))
   }
 
-  const { checks, skipped, measurements, hosts, removed, cleanupProblems } = drill
+  const { checks, skipped, measurements, hosts, removed, cleanupProblems, interruptedBy } = drill
+  const isPassing = !run.isCancelled && !interruptedBy && checks.every(({ ok }) => ok)
+  if (isPassing && measurements.size === 0)
+    checks.push({ name: `${target}: restored sources`, ok: false, expected: 'at least one', found: 'none' })
   const removal =
     removed.length > 0 ? `Removed ${plural(removed.length, 'scratch instance')}: ${removed.join(', ')}` : 'No instance remained'
   return {
@@ -58,6 +62,7 @@ export async function runRestoreDrill(run: Run, settings: RestoreDrillConfig, re
     skipped: [...skipped, 'No live data was replaced and no application was stopped or started: the drill uses scratch instances'],
     host: hosts.size > 0 ? formatList([...hosts]) : undefined,
     cleanup: { ok: cleanupProblems.length === 0, detail: cleanupProblems.join('; ') || removal },
+    interruptedBy,
   }
 }
 
@@ -83,8 +88,12 @@ async function planDrill(drill: RestoreDrillConfig, sources: string[]) {
 async function testSource(drill: RestoreDrill, choice: DrillChoice, liveServerHint?: string): Promise<void> {
   const { run, checks, skipped } = drill
   const { source, id, moment } = choice
-  if (id === undefined && !moment) return void skipped.push(`${source} was not restored: the recovery set has no recovery point of it`)
   let attempted = { name: `${source}: restore`, expected: 'a complete restore' }
+  if (id === undefined && !moment) {
+    if (choice.isOptional) skipped.push(`${source} was not restored: the recovery set has no recovery point of this optional source`)
+    else checks.push({ ...attempted, ok: false, found: `no recovery point in the set. Next: holdfast set backup ${drill.settings.set}` })
+    return
+  }
   const test = async () => {
     if (liveServerHint) {
       skipped.push(`${source} was only read, because a restore would write to its live server: ${liveServerHint}`)
@@ -104,10 +113,11 @@ async function testSource(drill: RestoreDrill, choice: DrillChoice, liveServerHi
     }
   }
   // The lock keeps retention from pruning the recovery point between the restore and its checks.
-  const lock = { resources: [`points/${source}`], operation: 'verify' as const, wait: true, description: `restore drill of ${source}` }
+  const lock = { resources: [`points/${source}`], operation: 'drill' as const, wait: true, description: `restore drill of ${source}` }
   await withLocks(run, lock, test).catch((error: unknown) => {
-    const { message, details } = rootFailure(error)
-    if (isCancellation(error)) skipped.push(`${source} was not tested completely: the drill was cancelled`)
+    const { code, message, details } = rootFailure(error)
+    if (code === 'PREEMPTED') drill.interruptedBy = String(details.object)
+    if (code === 'PREEMPTED' || isCancellation(error)) skipped.push(`${source} was not tested completely: the drill was stopped`)
     else checks.push({ ...attempted, ok: false, found: message })
     if ('isRollbackFailed' in details)
       drill.cleanupProblems.push(`The failed restore of ${source} may have left files: holdfast instance list`)

@@ -38,7 +38,7 @@ const preemptHandlers = new Map<string, (by: string) => void>()
  * In a drill, a failover or failback preempts no other run, and can be preempted until its point of no return.
  *
  * @throws BUSY if a resource is held and this run may not wait.
- * @throws PREEMPTED if a failover takes a resource. This cancels `body`.
+ * @throws PREEMPTED if a failover takes a resource, or a restore takes it from a drill. This cancels `body`.
  */
 export async function withLocks<T>(run: Run, lock: LockOptions, body: () => Promise<T>): Promise<T> {
   const isDrill = getDrillRules() !== undefined
