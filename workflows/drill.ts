@@ -67,7 +67,9 @@ export async function drill(rawInput: WorkflowInput<'drill'>): Promise<WorkflowR
   const announce = createAnnouncer(run, formatDrillName(report), resolved)
   const job = { run, selection, request: { requestedBy, reason }, resolved, announce, report }
   const audited = { workflow: 'drill', ...subject, requestedBy, reason, details: report } as const
-  return withAuditRecord(run, audited, () => runAndAnnounce(job)) as Promise<WorkflowResult<'drill'>>
+  const result = await withAuditRecord(run, audited, () => runAndAnnounce(job))
+  if (report.verdict === 'failed') run.showOutcome('failed')
+  return result as WorkflowResult<'drill'>
 }
 
 async function findScheduledDrill(drill: string | undefined) {

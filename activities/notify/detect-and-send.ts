@@ -1,6 +1,7 @@
 /** Activities that detect incidents and send notifications and monitoring pings. */
 import type { Client } from '@temporalio/client'
 import { Context } from '@temporalio/activity'
+import { listDrillProblems } from '../../src/contract/drills.ts'
 import type { PendingNotifications, NotificationMessage, BackupPing, NotifyState } from '../../src/contract/notify.ts'
 import type { WorkflowResult } from '../../src/contract/results.ts'
 import { errors } from '../../src/core/errors.ts'
@@ -78,9 +79,11 @@ async function describeFinishedRuns(overview: Overview, client: Client, cache: M
   return reasons
 }
 
-async function describeRunResult({ workflowId }: RunListing, client: Client): Promise<string> {
+async function describeRunResult({ workflowId, type }: RunListing, client: Client): Promise<string> {
   try {
-    const { to, measurement, loss } = (await client.workflow.getHandle(workflowId).result()) as WorkflowResult<'failover'>
+    const result: unknown = await client.workflow.getHandle(workflowId).result()
+    if (type === 'drill') return listDrillProblems(result as WorkflowResult<'drill'>).join('; ')
+    const { to, measurement, loss } = result as WorkflowResult<'failover'>
     const { seconds } = measurement.rto
     return `${to} is the primary now${seconds === undefined ? '' : `, after ${Math.round(seconds)} s`}; ${loss.text}`
   } catch (error) {

@@ -101,6 +101,9 @@ export const DRILL_WAITING_PHASES: readonly string[] = ['notice', 'failover', 's
 /** Returns the workflow ID of a run that takes over a scheduled drill, so that it can be postponed or cancelled before its notice. */
 export const getTakeoverRunId = (drill: string, dueAt: string): string => `drill/${drill}/due-${dueAt}`
 
+/** Returns true for a run that a drill has started, such as its restore or failover. */
+export const isPartOfDrill = (type: string, workflowId = ''): boolean => type !== 'drill' && workflowId.startsWith('drill/')
+
 /** Returns the name of a drill for people, such as `Failover drill "half-yearly" of shop`. */
 export const formatDrillName = ({ drill, scope, target }: Pick<DrillIdentity, 'drill' | 'scope' | 'target'>): string =>
   `${capitalize(scope)} drill ${drill === undefined ? '' : `"${drill}" `}of ${target}`

@@ -1,5 +1,6 @@
 /** Decides which failed backups and other runs are still reported, and which later run clears a failure. Performs no I/O. */
 import type { PointSummary } from '../core/records.ts'
+import type { DrillStatus } from './drills.ts'
 import { SWITCH_WORKFLOWS } from './failover-groups.ts'
 import type { RunListing } from '../temporal/runs/describe.ts'
 import type { KeyCheckStatus } from './key-check.ts'
@@ -28,7 +29,7 @@ export function findUnresolvedBackupFailure(runs: readonly RunListing[], points:
 
 const PARTIAL_BACKUP_KINDS: readonly PointSummary['kind'][] = ['incremental', 'differential', 'pre_restore']
 
-type FailedRunsInput = { runs: RunListing[]; sources: SourceStatus[]; keys?: KeyCheckStatus; at: string }
+type FailedRunsInput = { runs: RunListing[]; sources: SourceStatus[]; drills: DrillStatus[]; keys?: KeyCheckStatus; at: string }
 
 /** Workflow types whose failures are reported in the state of their source or failover group. */
 const SEPARATELY_REPORTED_TYPES = ['backup', 'evaluateReadiness', ...SWITCH_WORKFLOWS]
@@ -39,7 +40,7 @@ const MANUAL_FAILURE_TTL_MS = 86_400_000
  * Returns the failed runs that still need to be reported. A failure is no longer reported after a newer run of the same job has finished
  * (see `getRunSeriesKey`).
  */
-export function failedRuns({ runs, sources, keys, at }: FailedRunsInput): RunListing[] {
+export function failedRuns({ runs, sources, drills, keys, at }: FailedRunsInput): RunListing[] {
   const unverifiable = new Set(sources.flatMap(({ source, failed }) => (failed ? [source] : [])))
   // A parent workflow reports the failures of its children. A scheduled backup is the exception: it only ends as degraded, which would go
   // unnoticed.
@@ -53,8 +54,8 @@ export function failedRuns({ runs, sources, keys, at }: FailedRunsInput): RunLis
     if (type === 'backup' && outcome === 'success' && !workflowIds.has(`${workflowId}/retention`))
       visitedKeys.add(`${getRunSeriesKey(run)}/retention`)
     if (endedAt === undefined || outcome === 'cancelled' || outcome === 'skipped' || SEPARATELY_REPORTED_TYPES.includes(type)) continue
-    // A scheduled drill is reported by its standing.
-    if (type === 'drill' && !isManualRun(run)) continue
+    // A configured drill is reported by its standing.
+    if (type === 'drill' && (!isManualRun(run) || drills.some(({ drill }) => workflowId.startsWith(`drill/${drill}/`)))) continue
     if (reporting.has(workflowId.slice(0, workflowId.lastIndexOf('/')))) continue
     if (visitedKeys.has(getRunSeriesKey(run)) || visitedKeys.has(manualRunKey(run))) continue
     visitedKeys.add(getRunSeriesKey(run))

@@ -42,7 +42,7 @@ export function typesQuery(types: readonly string[]): string {
  * The Temporal list filter for failed, timed-out and degraded runs. Readiness checks are excluded, because their failures are reported with
  * their failover group.
  */
-const FAILED_RUNS_QUERY = `${VISIBLE_RUNS_QUERY} AND WorkflowType != 'evaluateReadiness' AND (ExecutionStatus = 'Failed' OR ExecutionStatus = 'TimedOut' OR ${SEARCH_ATTRIBUTES.outcome.name} = 'degraded')`
+const FAILED_RUNS_QUERY = `${VISIBLE_RUNS_QUERY} AND WorkflowType != 'evaluateReadiness' AND (ExecutionStatus = 'Failed' OR ExecutionStatus = 'TimedOut' OR ${SEARCH_ATTRIBUTES.outcome.name} IN ('degraded', 'failed'))`
 const WEEK_MS = 7 * 86_400_000
 const MAX_FAILURES = 50
 
@@ -151,7 +151,8 @@ function toRunListing({ workflowId, type, status, startTime, closeTime, typedSea
 
 function deriveOutcome(status: string, reportedOutcome?: string, phase?: RunPhase): RunListing['outcome'] {
   if (status === 'RUNNING') return reportedOutcome === 'awaiting-operator' || phase === 'approval' ? 'waiting' : 'running'
-  if (status === 'COMPLETED') return reportedOutcome === 'degraded' ? 'degraded' : 'success'
+  // A drill that has failed a check completes, so that it can return its findings.
+  if (status === 'COMPLETED') return reportedOutcome === 'degraded' || reportedOutcome === 'failed' ? reportedOutcome : 'success'
   if (reportedOutcome === 'skipped') return 'skipped'
   return (status === 'FAILED' && reportedOutcome !== 'aborted') || status === 'TIMED_OUT' ? 'failed' : 'cancelled'
 }

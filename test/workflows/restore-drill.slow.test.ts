@@ -1,5 +1,6 @@
 /** Tests how a restore drill handles failures and cancellations, with fake activities. */
 import { afterAll, beforeAll, expect, test } from 'vitest'
+import { listRuns } from '../../src/status/read-temporal.ts'
 import { createGate, nonRetryableFailure, POINT, sourceFakes } from '../support/workflows/source.ts'
 import { type Fakes, openStage, type Stage } from '../support/workflows/stage.ts'
 
@@ -33,6 +34,7 @@ test('a failed check fails the drill, its instance is removed, and the next sour
   const report = await stage.play(drillFakes({ verifyInstance }), async () => (await start()).result())
   expect(report).toMatchObject({ verdict: 'failed', cleanup: { ok: true, detail: expect.stringContaining('2 scratch instances') } })
   expect(report.checks).toContainEqual({ ...check, name: 'orders: table a' })
+  await expect.poll(() => listRuns(stage.client, `WorkflowId = 'drill-${count}'`, 1)).toMatchObject([{ outcome: 'failed' }])
 })
 
 test('an instance that remains fails the drill, with the command that removes it', async () => {

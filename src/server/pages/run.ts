@@ -48,8 +48,13 @@ export function runPage(run: RunDescription, context: FormContext, temporal?: { 
   const now = Date.now()
   const isRunning = endedAt === undefined
   const { phrase, status } = describeState(run)
-  const subject = (input?.['source'] ?? input?.['group'] ?? input?.['set'])?.toString()
-  const title = `${runName({ type, subject, isInPlace: input?.['target'] === 'in-place' })} ${phrase}`
+  const subject = (
+    input?.['source'] ??
+    input?.['group'] ??
+    input?.['set'] ??
+    (type === 'drill' ? input?.['target'] : undefined)
+  )?.toString()
+  const title = `${runName({ type, subject, workflowId, isInPlace: input?.['target'] === 'in-place' })} ${phrase}`
   const description = Object.hasOwn(WORKFLOWS, type) ? html`${WORKFLOWS[type as WorkflowType].description}` : undefined
   const decision = isRunning ? renderDecision(run, context) : ''
   const isWorking = isRunning && decision === ''
@@ -98,7 +103,8 @@ function describeState({ status, result, view, failure }: RunDescription): { phr
   }
   const ending = ENDINGS[failure?.code ?? '']
   if (ending) return { phrase: ending[0], status: ['neutral', ending[1]] }
-  if (status !== 'COMPLETED') return { phrase: status === 'TIMED_OUT' ? 'timed out' : 'has failed', status: OUTCOME_BADGES.failed }
+  if (status !== 'COMPLETED' || (result as { verdict?: string } | undefined)?.verdict === 'failed')
+    return { phrase: status === 'TIMED_OUT' ? 'timed out' : 'has failed', status: OUTCOME_BADGES.failed }
   if ((result as { outcome?: string } | undefined)?.outcome === 'degraded')
     return { phrase: 'finished, but is incomplete', status: OUTCOME_BADGES.degraded }
   return { phrase: 'has succeeded', status: OUTCOME_BADGES.success }

@@ -22,7 +22,7 @@ const PAGE_SIZE = 25
 const MAX_RUNS_IN_PANEL = 8
 type Outcome = RunListing['outcome']
 const statusIn = (...statuses: string[]) => statuses.map((status) => `ExecutionStatus = '${status}'`).join(' OR ')
-const FAILED = statusIn('Failed', 'TimedOut')
+const FAILED = `${statusIn('Failed', 'TimedOut')} OR ${SEARCH_ATTRIBUTES.outcome.name} = 'failed'`
 const DEGRADED = `${SEARCH_ATTRIBUTES.outcome.name} = 'degraded'`
 
 /** A Temporal list filter for each outcome. A filter may also match other outcomes, so its results are filtered again. */
@@ -104,7 +104,7 @@ export function latestRunsPanel({ runs, at }: Overview, name: string): string {
 
 function runTable(label: string, runs: readonly RunListing[], now: number): string {
   const rows = runs.map(({ workflowId, type, subject, isInPlace, startedAt, endedAt, outcome }) => [
-    html`<a href="${runPagePath(workflowId)}">${runName({ type, subject, isInPlace })}</a>`,
+    html`<a href="${runPagePath(workflowId)}">${runName({ type, subject, isInPlace, workflowId })}</a>`,
     badge(...OUTCOME_BADGES[outcome]),
     renderTime(startedAt),
     formatTimeSpan(startedAt, endedAt ?? now),

@@ -1,4 +1,5 @@
 /** Formats the names and results of runs as text for the terminal, the web UI and notifications. */
+import { isPartOfDrill } from '../../contract/drills.ts'
 import type { FailbackReport, FailoverReport, LostWrites, StandbyReport } from '../../contract/failover.ts'
 import type { WorkflowType } from '../../contract/inputs.ts'
 import type {
@@ -210,11 +211,12 @@ const DISPLAY_NAMES: Record<string, string> = {
 }
 
 /** Returns the display name of a run, such as `Verification of orders`. `subject` is its source, set or failover group. */
-export function runName({ type, subject, isInPlace }: { type: string; subject?: string | undefined; isInPlace?: boolean }): string {
+export function runName(run: { type: string; subject?: string | undefined; isInPlace?: boolean; workflowId?: string }): string {
+  const { type, subject, isInPlace, workflowId } = run
   const words = type.replace(/[A-Z]/g, (letter) => ` ${letter.toLowerCase()}`)
   const name = isInPlace ? 'In-place restore' : (DISPLAY_NAMES[type] ?? capitalize(words))
   if (subject === undefined) return name
-  return name.endsWith(' set') ? `${name} ${subject}` : `${name} of ${subject}`
+  return `${name}${name.endsWith(' set') ? '' : ' of'} ${subject}${isPartOfDrill(type, workflowId) ? ' in a drill' : ''}`
 }
 
 function formatFailoverReport(report: FailoverReport): string[] {

@@ -77,6 +77,15 @@ describe('a failed run', () => {
     expect(overviewOf({ runs: [run] }).health).toBe('recoverable')
   })
 
+  it('of a drill is reported once: by the standing of a configured drill, and otherwise as a run', () => {
+    const runs = ['strict', 'orders'].flatMap((name) => [
+      runOf('restore', { workflowId: `drill/${name}/x/orders` }),
+      runOf('drill', { workflowId: `drill/${name}/x` }),
+    ])
+    const drills = [{ drill: 'strict', scope: 'restore' as const, target: 'orders', state: 'failed' as const }]
+    expect(failedRuns(overviewOf({ runs, drills })).map(({ workflowId }) => workflowId)).toEqual(['drill/orders/x'])
+  })
+
   it('that was started manually is reported once, and expires after a day', () => {
     const run = runOf('restore')
     expect(runIncidents(overviewOf({ runs: [run] }), new Map([[run.workflowId, 'no space']]))).toMatchObject([
@@ -115,6 +124,11 @@ describe('a failover', () => {
       endedAt,
       text.summary,
     ])
+
+  it('of a drill is named as such to operators', () => {
+    const [operators] = told({ workflowId: 'drill/half-yearly/x/failover', phase: 'fence' })
+    expect(operators).toContain('Failover of shop in a drill has begun.')
+  })
 
   it('that awaits approval is reported only to operators, with the approval command', () => {
     const run = failover({ phase: 'approval', outcome: 'waiting' })
