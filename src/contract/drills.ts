@@ -1,6 +1,6 @@
 /** Results of drills, and the measurement of a recovery against its objectives. The audit log stores these values, so they must be small. */
-import { capitalize, formatDuration } from '../core/format.ts'
-import type { RecoveryMeasurement } from '../core/measurement.ts'
+import { capitalize } from '../core/format.ts'
+import { formatSeconds, type RecoveryMeasurement } from '../core/measurement.ts'
 
 export type { ObjectiveResult, RecoveryMeasurement } from '../core/measurement.ts'
 
@@ -89,7 +89,8 @@ export function listDrillProblems({ checks, recoveries, cleanup }: DrillFindings
     (['rto', 'rpo'] as const).flatMap((kind) => {
       const { met, seconds = 0, objectiveSeconds = 0 } = measurement[kind]
       if (met !== false) return []
-      return `${name}: the ${kind.toUpperCase()} of ${formatDuration(seconds)} misses the objective of ${formatDuration(objectiveSeconds)}`
+      const value = `${kind === 'rto' ? 'recovery time' : 'data loss'} of ${formatSeconds(seconds)}`
+      return `${name}: the ${value} misses the ${kind.toUpperCase()} of ${formatSeconds(objectiveSeconds)}`
     }),
   )
   return [...failed, ...missed, ...(cleanup?.ok === false ? [cleanup.detail] : [])]

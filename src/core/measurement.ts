@@ -60,11 +60,17 @@ export function formatMeasurement({ scenario, rto, rpo }: RecoveryMeasurement): 
     const value = seconds === undefined ? `not measured (${basis})` : `${formatSeconds(seconds)}${detail}`
     if (objectiveSeconds === undefined) return value
     const verdict = met === undefined ? 'not checked against' : met ? 'within' : 'OVER'
-    return `${value}; ${verdict} the objective of ${formatDuration(objectiveSeconds)}${scenario ? ` (scenario ${scenario})` : ''}`
+    return `${value}; ${verdict} the objective of ${formatSeconds(objectiveSeconds)}${scenario ? ` (scenario ${scenario})` : ''}`
   }
   const waiting = rto.waitingSeconds > 0 ? `, including ${formatSeconds(rto.waitingSeconds)} of waiting for people` : ''
   const rows = rpo.rows === undefined ? ' of writes, rows not counted' : ` of writes, ${plural(rpo.rows, 'row')}`
   return [`Recovery time: ${format(rto, waiting)}`, `Data loss: ${format(rpo, rows)}`]
 }
 
-const formatSeconds = (seconds: number): string => (seconds > 0 && seconds < 60 ? `${seconds.toFixed(1)} s` : formatDuration(seconds))
+/** Formats a duration without rounding it to the objective that it is compared with: `0.35 s`, `42.1 s`, `15 min 4 s`. */
+export function formatSeconds(seconds: number): string {
+  if (seconds < 60) return `${Number(seconds < 1 ? seconds.toPrecision(2) : seconds.toFixed(1))} s`
+  const whole = Math.round(seconds)
+  const rest = whole % (whole < 3600 ? 60 : whole < 86_400 ? 3600 : 86_400)
+  return rest === 0 ? formatDuration(whole) : `${formatDuration(whole - rest)} ${formatDuration(rest)}`
+}

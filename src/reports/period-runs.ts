@@ -1,6 +1,7 @@
 /** Reads the audit records of a period, and condenses them into backups, failures and the places of verifications. */
 import { z } from 'zod'
 import type { Config } from '../config/schema.ts'
+import { isPartOfDrill } from '../contract/drills.ts'
 import { REPORTED_WORKFLOWS } from '../contract/run-trace.ts'
 import type { AuditRecord } from '../core/records.ts'
 import type { CatalogProvider } from '../status/list-points.ts'
@@ -13,7 +14,7 @@ const text = optional(z.string())
 const detailsSchema = z
   .object({
     ...{ code: text, message: text, requestedBy: text, kind: text, depth: text, location: text, repository: text },
-    ...{ drill: text, scope: text, target: text, verdict: text, host: text },
+    ...{ drill: text, scope: text, target: text, verdict: text, host: text, dueAt: text },
     verification: optional(z.object({ ok: z.boolean(), depth: z.string() })),
   })
   .catch({})
@@ -69,9 +70,13 @@ export function summarizeBackups({ sources }: Config, runs: readonly PeriodRun[]
   })
 }
 
-/** Groups the failed runs by job and error code. `resolvedAt` is the first success of the same job after the group's last failure. */
+/**
+ * Groups the failed runs by job and error code, without the runs that drills started. `resolvedAt` is the first success of the same job
+ * after the group's last failure.
+ */
 export function summarizeFailures(runs: readonly PeriodRun[]) {
-  const byJob = Map.groupBy(runs, ({ workflow, subject, drill, scope }) => JSON.stringify([workflow, subject, drill, scope]))
+  const jobs = runs.filter(({ workflow, workflowId }) => !isPartOfDrill(workflow, workflowId))
+  const byJob = Map.groupBy(jobs, ({ workflow, subject, drill, scope }) => JSON.stringify([workflow, subject, drill, scope]))
   const groups = [...byJob.values()].flatMap((job) => {
     const failed = job.filter(({ result }) => result === 'failed')
     return [...Map.groupBy(failed, ({ code }) => code).values()].map((group) => {

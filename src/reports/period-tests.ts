@@ -42,7 +42,7 @@ export function compareTestsWithSchedules(config: Config, runs: readonly PeriodR
       ),
     }))
   const drills = Object.entries(config.drills).flatMap(([name, { scope, schedule }]) =>
-    schedule ? { test: `Drill ${name} (${scope})`, ...schedule, runs: runs.filter(({ drill }) => drill === name) } : [],
+    schedule ? { test: `Drill ${name} (${scope})`, ...schedule, runs: listDrillRuns(runs, name, period) } : [],
   )
   const scheduled = [...drills, ...verifications].map(({ test, calendar, timezone, runs }) => ({
     test,
@@ -52,6 +52,14 @@ export function compareTestsWithSchedules(config: Config, runs: readonly PeriodR
   const verifiedSources = Object.keys(config.sources).filter((source) => config.sources[source]?.autoVerify)
   return [...scheduled, ...verifiedSources.map((source) => countVerifiedBackups(source, runs))]
 }
+
+/** Returns the runs of a drill, oldest first. A run that ended before it was due, such as one whose notice failed, is dated to its due time. */
+const listDrillRuns = (runs: readonly PeriodRun[], name: string, { until }: Period): PeriodRun[] =>
+  runs
+    .filter(({ drill }) => drill === name)
+    .map((run) => ({ ...run, at: Math.max(run.at, Date.parse(run.dueAt ?? '') || 0) }))
+    .filter(({ at }) => at < until)
+    .sort((a, b) => a.at - b.at)
 
 /** Returns the due times of a calendar within a period, oldest first, in epoch milliseconds. */
 function listDueTimes(text: string, timezone: string, { since, until }: Period): number[] {

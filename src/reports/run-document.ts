@@ -2,6 +2,7 @@
 import type { Config } from '../config/schema.ts'
 import type { ObjectiveResult, RecoveryMeasurement } from '../contract/drills.ts'
 import { capitalize, plural } from '../core/format.ts'
+import { formatSeconds } from '../core/measurement.ts'
 import type { CatalogProvider } from '../status/list-points.ts'
 import {
   formatUtcTime,
@@ -14,7 +15,7 @@ import {
 } from './document.ts'
 import { findRecordedRun } from './find-run.ts'
 import type { Fix, ReportedCheck } from './run-findings.ts'
-import { buildRunReport, formatLoss, formatSeconds, type RunReport, type RunVerdict } from './run-report.ts'
+import { buildRunReport, formatLoss, type RunReport, type RunVerdict } from './run-report.ts'
 import type { TimelineEvent } from './run-timeline.ts'
 
 /** Reads the report of a run. See {@link findRecordedRun} for `name` and the errors. */

@@ -1,7 +1,8 @@
 /** Builds the content of a run's report from its audit records: the verdict, the findings and what to fix. This is the JSON format. */
 import type { DrillIdentity, DrillVerdict } from '../contract/drills.ts'
 import type { RunTrace } from '../contract/run-trace.ts'
-import { capitalize, formatDuration, plural } from '../core/format.ts'
+import { capitalize, plural } from '../core/format.ts'
+import { formatSeconds } from '../core/measurement.ts'
 import { runName } from '../temporal/runs/format.ts'
 import type { RecordedRun } from './find-run.ts'
 import { collectFindings, type Fix, type RunFindings } from './run-findings.ts'
@@ -89,14 +90,6 @@ function findVerdict({ outcome, report: { code } }: RecordedRun, { recoveries }:
   return outcome === 'degraded' || hasMissed ? 'degraded' : 'succeeded'
 }
 
-/** Formats a duration without rounding it to the objective that it is compared with: `0.35 s`, `42.1 s`, `15 min 4 s`. */
-export function formatSeconds(seconds: number): string {
-  if (seconds < 60) return `${Number(seconds < 1 ? seconds.toPrecision(2) : seconds.toFixed(1))} s`
-  const whole = Math.round(seconds)
-  const rest = whole % (whole < 3600 ? 60 : whole < 86_400 ? 3600 : 86_400)
-  return rest === 0 ? formatDuration(whole) : `${formatDuration(whole - rest)} ${formatDuration(rest)}`
-}
-
 /** Describes a data loss, such as `12 rows, 0.4 s`. Returns undefined if it was not measured. */
 export function formatLoss({ rows, seconds }: { rows?: number; seconds?: number }): string | undefined {
   const parts = [rows !== undefined && plural(rows, 'row'), seconds !== undefined && formatSeconds(seconds)]
@@ -105,10 +98,11 @@ export function formatLoss({ rows, seconds }: { rows?: number; seconds?: number 
 
 /** Lists the problems of a run, the most severe first. */
 function listFixes(report: RunReport, followUps: Fix[]): Fix[] {
-  const { verdict, failure, checks, cleanup, drill, subject } = report
+  const { verdict, failure, checks, cleanup, drill, subject, scenario } = report
   const isStopped = verdict === 'cancelled' || verdict === 'interrupted'
   const failedChecks = checks.filter(({ ok, found }) => !ok && found !== failure?.reason)
-  const again = `holdfast drill run ${drill?.name ?? `--scope ${drill?.scope} ${subject}`}`
+  const scenarioOption = scenario && drill?.scope !== 'tabletop' ? ` --scenario ${scenario}` : ''
+  const again = `holdfast drill run ${drill?.name ?? `--scope ${drill?.scope}${scenarioOption} ${subject}`}`
   const fixes = [
     cleanup?.ok === false && { problem: `The clean-up is incomplete. ${cleanup.detail}` },
     failure && !isStopped && { problem: failure.reason, next: failure.next },

@@ -1,6 +1,7 @@
 /** Tests how objectives are resolved, and how a recovery is compared with them and printed. */
 import { expect, test } from 'vitest'
 import { resolveObjectives } from '../../src/config/objectives.ts'
+import { listDrillProblems } from '../../src/contract/drills.ts'
 import { formatMeasurement, measureRecovery, selectWorstLoss } from '../../src/core/measurement.ts'
 
 const config = { scenarios: { server: { rto: '5m', rpo: '0s', questions: [] }, region: { rto: '1h', questions: [] } } }
@@ -20,6 +21,15 @@ test('meets an objective up to its limit, and misses an RPO of zero with any los
     'Recovery time: 5 min, including 4 min of waiting for people; within the objective of 5 min (scenario server)',
     'Data loss: 0.4 s of writes, 3 rows; OVER the objective of 0 s (scenario server)',
   ])
+})
+
+test('does not round a missed objective to the objective', () => {
+  const measurement = measureRecovery({ rtoSeconds: 300, rpoSeconds: 0 }, { ...time, seconds: 304 }, { seconds: 0.02, basis: '' })
+  expect(listDrillProblems({ summary: '', checks: [], skipped: [], recoveries: [{ name: 'failover', measurement }] })).toEqual([
+    'failover: the recovery time of 5 min 4 s misses the RTO of 5 min',
+    'failover: the data loss of 0.02 s misses the RPO of 0 s',
+  ])
+  expect(formatMeasurement(measurement).join()).toMatch(/5 min 4 s.*0\.02 s/)
 })
 
 test('shows a value that was not measured neither as zero nor as met', () => {

@@ -70,6 +70,17 @@ it('compares due tests with the runs, and lists failures, gaps and the hosts of 
   expect(stdout).toContain('makes no claim of compliance')
 })
 
+it('counts a drill that failed at its notice for its own due time, and the failed restore of a drill only once', async () => {
+  const { holdfast, append } = await createAuditFixture({
+    drills: { monthly: { scope: 'restore', source: 'orders', schedule: { calendar: 'monthly 1 04:00' } } },
+  })
+  await append('2026-01-01', 'restore', { workflowId: 'drill/monthly/x/orders', outcome: 'failed' })
+  await append('2026-01-30', 'drill', { report: { ...drillRecord('failed').report, dueAt: '2026-02-01T04:00:00.000Z' } })
+  const report = JSON.parse((await holdfast('--json', 'report', '--since', '2026-01-01', '--until', '2026-02-10')).stdout)
+  expect(report.tests[0]).toMatchObject({ missedAt: ['2026-01-01T04:00:00.000Z'], failedAt: ['2026-02-01T04:00:00.000Z'] })
+  expect(report.failures).toMatchObject([{ workflow: 'drill' }])
+})
+
 it('warns at the top if a record of the period was removed', async () => {
   const { holdfast, dir } = await createHistory()
   await rm(join(dir, 'hot', numberedKey(auditLogPrefix(WRITER), 6)))
