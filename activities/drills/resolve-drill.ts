@@ -1,7 +1,7 @@
 /** Resolves the request for a drill against the configuration. */
 import { z } from 'zod'
 import { getDrillTarget, hashDrillPlan } from '../../src/config/drill-plan.ts'
-import { getConfigEntry } from '../../src/config/lookup.ts'
+import { getConfigEntry, getDrillConfig } from '../../src/config/lookup.ts'
 import { canAnnounceDrills, type Config, type DrillConfig, drillSchema } from '../../src/config/schema.ts'
 import { getTakeoverRunId } from '../../src/contract/drills.ts'
 import type { ParsedInput } from '../../src/contract/inputs.ts'
@@ -48,7 +48,7 @@ export function createDrillActivities(services: Services) {
      * @throws INPUT_INVALID if a setting does not apply to the scope.
      */
     async resolveDrill({ drill: name, ...request }: DrillSelection): Promise<ResolvedDrill> {
-      const settings = name === undefined ? buildSettings(config, request) : getConfigEntry('drill', config.drills, name)
+      const settings = name === undefined ? buildSettings(config, request) : getDrillConfig(config, name)
       const { channels: all, pageUrl } = config.notifications
       const channels = settings.channels ?? Object.entries(all).flatMap(([key, channel]) => (canAnnounceDrills(channel) ? key : []))
       const scenario = settings.scope === 'tabletop' ? config.scenarios[settings.scenario] : undefined
@@ -65,7 +65,7 @@ export function createDrillActivities(services: Services) {
      * cancelled that drill, which started another run for it.
      */
     async findDueDrill({ drill, scheduledAt }: { drill: string; scheduledAt: string }): Promise<{ dueAt: string; isTakenOver: boolean }> {
-      const dueAt = new Date(computeDueTime(getConfigEntry('drill', config.drills, drill), Date.parse(scheduledAt))).toISOString()
+      const dueAt = new Date(computeDueTime(getDrillConfig(config, drill), Date.parse(scheduledAt))).toISOString()
       const workflowId = getTakeoverRunId(drill, dueAt)
       if (await isRunOpen(services.client, workflowId)) return { dueAt, isTakenOver: true }
       // Temporal may have deleted the history of a drill that was cancelled long ago.

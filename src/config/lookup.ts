@@ -1,19 +1,34 @@
 /** Lookups in the configuration: entries by name, and the repositories and WAL archives that belong to a source. */
 import { errors } from '../core/errors.ts'
 import { ENTRY_RANGE_PATTERN } from '../core/wal-entry-ranges.ts'
-import type { Config, SourceConfig } from './schema.ts'
+import type { Config, DrillConfig, SourceConfig } from './schema.ts'
 
 /**
  * Returns the entry with this name from a section of the configuration.
  *
  * @param noun - The noun for the error message, such as `source` or `set`.
+ * @param next - Replaces the standard advice of the error.
  * @throws NOT_FOUND if the section has no such entry.
  */
-export function getConfigEntry<T>(noun: string, all: Readonly<Record<string, T>>, name: string): T {
+export function getConfigEntry<T>(noun: string, all: Readonly<Record<string, T>>, name: string, next?: string): T {
   const found = Object.hasOwn(all, name) ? all[name] : undefined
   if (found !== undefined) return found
-  throw errors.notFound(`There is no ${noun} "${name}"; the configuration has ${Object.keys(all).join(', ') || 'none'}`, { object: name })
+  const message = `There is no ${noun} "${name}"; the configuration has ${Object.keys(all).join(', ') || 'none'}`
+  throw errors.notFound(message, { object: name, next })
 }
+
+/**
+ * Returns the configuration of a drill.
+ *
+ * @throws NOT_FOUND if no drill has this name.
+ */
+export const getDrillConfig = ({ drills }: Pick<Config, 'drills'>, name: string): DrillConfig =>
+  getConfigEntry(
+    'drill',
+    drills,
+    name,
+    `use a name from drills in holdfast.yaml, or test a source: holdfast drill run --scope restore ${name}`,
+  )
 
 /**
  * Returns the configuration of a source.

@@ -14,7 +14,7 @@ export const ACTOR_FIELDS = ['requestedBy', 'actor']
  *
  * @param idempotencyKey - A repeated request by the same user with the same key returns the first run.
  * @throws INPUT_INVALID if the input does not match the schema.
- * @throws NOT_FOUND if the input names a source, failover group, set, projection or repository that is not configured.
+ * @throws NOT_FOUND if the input names a source, drill, repository or other entry that is not configured.
  * @throws PERMISSION_DENIED if a user below the role admin asks a restore to overwrite another destination than the source.
  */
 export async function startRunAs(
@@ -43,6 +43,8 @@ function requireConfiguredNames(config: Config, type: WorkflowType, input: Recor
     ['source', config.sources, input['source']],
     ['failover group', config.failoverGroups, input['group']],
     ['set', config.sets, input['set']],
+    ['drill', config.drills, input['drill']],
+    ['scenario', config.scenarios, input['scenario']],
     ['projection', config.projections, input['projection']],
     ['repository', config.repositories, input[type === 'replicate' ? 'to' : 'repository']],
   ]

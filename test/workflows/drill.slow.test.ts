@@ -159,6 +159,11 @@ describe('a scheduled drill', () => {
     const [next = new Date(0)] = (await handle.describe()).info.nextActionTimes
     await stage.play(fakes, async () => {
       expect((await holdfast('drill', 'cancel', 'early', '--reason', 'freeze')).stderr).toContain('add --next')
+      const tooEarly = await holdfast('drill', 'postpone', 'early', '--reason', 'typo', '--next', '--until', '2020-01-01T00:00:00Z')
+      expect(tooEarly.stderr).toContain('choose a time after')
+      const unknown = await holdfast('drill', 'run', 'orders')
+      expect(unknown.stderr).toMatch(/^NOT_FOUND.*holdfast drill run --scope restore orders/s)
+      expect(await listOpenDrills(stage.client)).toEqual([])
       expect(await holdfast('drill', 'cancel', 'early', '--reason', 'freeze', '--next')).toMatchObject({ code: EXIT.ok })
       await expect.poll(() => listOpenDrills(stage.client)).toEqual([])
       await fire('early', next)

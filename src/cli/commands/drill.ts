@@ -2,6 +2,7 @@
 import type { OptionValues } from 'commander'
 import { z } from 'zod'
 import { loadConfig } from '../../config/load.ts'
+import { getDrillConfig } from '../../config/lookup.ts'
 import type { DrillConfig } from '../../config/schema.ts'
 import { DRILL_SCOPES } from '../../contract/drills.ts'
 import type { WorkflowResult } from '../../contract/results.ts'
@@ -61,7 +62,9 @@ const VERDICT_EXIT_CODES = { passed: EXIT.ok, failed: EXIT.integrity, interrupte
 
 async function runDrill(context: CommandContext, { name, detach, ...options }: OptionValues): Promise<number> {
   const { findPageUrl } = await import('../../server/sessions.ts')
-  const pageUrl = await findPageUrl(await loadConfig(context.options.config))
+  const config = await loadConfig(context.options.config)
+  if (!options['scope']) getDrillConfig(config, name)
+  const pageUrl = await findPageUrl(config)
   const format = (result: WorkflowResult<'drill'>) => [
     ...formatDrillReport(result),
     `Report: ${pageUrl}${reportPagePath(result.runId)}`,
@@ -77,12 +80,12 @@ function updateDrill(
   context: CommandContext,
   { name, next }: { name: string; next?: boolean },
   update: keyof typeof DRILL_UPDATES,
-  input: object,
+  input: Record<string, unknown> & { until?: string },
 ): Promise<void> {
   const { error } = DRILL_UPDATES[update].schema.safeParse(input)
   if (error) throw errors.inputInvalid(z.prettifyError(error), { object: name })
   return withTemporalClient(context, async (client, config) => {
-    const run = (await findOpenDrill(client, name)) ?? (next ? await takeOverNextDrill(client, config, name) : undefined)
+    const run = (await findOpenDrill(client, name)) ?? (next ? await takeOverNextDrill(client, config, name, input.until) : undefined)
     if (run === undefined) {
       const dueAt = next === false && config.drills[name] && findNextDrillTime(config.drills[name])
       throw errors.notFound(`The drill ${name} is neither announced nor running`, {

@@ -40,11 +40,15 @@ export async function findOpenDrill(client: Client, drill: string): Promise<stri
  * Starts the run of a drill's next due time now, and returns its workflow ID as soon as it accepts updates. The run waits for that time,
  * and the schedule then skips its own run.
  *
+ * @param postponedTo - The new start that the caller will request (ISO 8601), if any.
  * @throws NOT_FOUND if the drill is not configured or has no schedule.
+ * @throws INPUT_INVALID if `postponedTo` is not after the due time. No run is started then.
  */
-export async function takeOverNextDrill(client: Client, config: Config, drill: string): Promise<string> {
+export async function takeOverNextDrill(client: Client, config: Config, drill: string, postponedTo?: string): Promise<string> {
   const dueAt = findNextDrillTime(getConfigEntry('drill', config.drills, drill))
   if (!dueAt) throw errors.notFound(`The drill ${drill} has no schedule`, { object: drill, next: 'holdfast drill list' })
+  if (postponedTo !== undefined && Date.parse(postponedTo) <= Date.parse(dueAt))
+    throw errors.inputInvalid(`Cannot postpone: choose a time after ${dueAt}`, { object: drill, next: 'holdfast drill list' })
   const handle = await startRun(client, 'drill', { drill, dueAt, requestedBy: 'schedule', reason: 'scheduled drill' })
   const isWaiting = async () => (await handle.query(viewQuery).catch(() => undefined))?.phase === 'notice'
   await until(isWaiting, { timeoutMs: 60_000, everyMs: 200, label: `a worker to start ${handle.workflowId}` })
