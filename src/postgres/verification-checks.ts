@@ -24,16 +24,26 @@ export async function runUserChecks(connection: string, checks: readonly UserDef
   return results
 }
 
+/** Describes the value that a check returned. Results are stored unencrypted, so a value that could be the content of a row is withheld. */
+export const describeCheckValue = (value: unknown): string =>
+  typeof value === 'boolean' || value === null ? String(value) : 'a value that is not a boolean'
+
+/** Removes the quoted value from a data exception (SQLSTATE class 22), such as a failed cast. */
+export function describeCheckError(error: unknown): string {
+  const isDataException = /^22\w{3}$/.test(String((error as { code?: unknown }).code))
+  return isDataException ? messageOf(error).replace(/".*"/s, '"…"') : messageOf(error)
+}
+
 async function runUserCheck(connection: string, sql: string, signal?: AbortSignal): Promise<{ ok: boolean; actual: string }> {
   try {
     const rows = await runUserSql(connection, { sql, timeoutMs: USER_CHECK_TIMEOUT_MS, signal })
     const [row] = rows
     if (rows.length !== 1 || row?.length !== 1)
       return { ok: false, actual: `${rows.length} rows of ${row?.length ?? 0} columns instead of one boolean` }
-    return { ok: row[0] === true, actual: String(row[0]) }
+    return { ok: row[0] === true, actual: describeCheckValue(row[0]) }
   } catch (error) {
     if (signal?.aborted) throw error
-    return { ok: false, actual: messageOf(error) }
+    return { ok: false, actual: describeCheckError(error) }
   }
 }
 

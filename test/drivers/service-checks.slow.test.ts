@@ -6,6 +6,7 @@ import { freePort } from '../../scripts/toolbox/ports.ts'
 import { type Cluster, createCluster } from '../../scripts/toolbox/postgres.ts'
 import type { CheckConfig } from '../../src/config/schema.ts'
 import { type ServiceCheckOptions, runServiceChecks } from '../../src/failover/checks/service-checks.ts'
+import { runUserChecks } from '../../src/postgres/verification-checks.ts'
 import { setTraps, readTriggeredTraps } from '../support/traps.ts'
 import { until } from '../../src/process/wait.ts'
 
@@ -115,6 +116,14 @@ describe('a SQL check', () => {
     await cluster?.destroy()
   })
 
+  test('does not put the content of a row into its result, in a failover or in a verification', async () => {
+    for (const sql of [`select 'ana@example.com'`, `select mail::int > 0 from (values ('ana@example.com')) as users (mail)`]) {
+      const results = [await check({ sql }, options), ...(await runUserChecks(cluster.connection(), [{ name: 'mail', sql }]))]
+      expect(results).toMatchObject([{ ok: false }, { ok: false }])
+      expect(JSON.stringify(results.map((result) => ({ ...result, name: '' })))).not.toContain('ana@')
+    }
+  })
+
   test('passes on true, and fails on false, non-booleans, several rows or columns, and errors', async () => {
     expect(await check({ sql: 'select not pg_is_in_recovery()' }, options)).toMatchObject({
       name: 'select not pg_is_in_recovery()',
@@ -122,7 +131,7 @@ describe('a SQL check', () => {
       detail: 'true',
     })
     expect(await check({ sql: 'select count(*) > 0 from orders' }, options)).toMatchObject({ ok: false, detail: 'false' })
-    expect(await check({ sql: 'select 1' }, options)).toMatchObject({ ok: false, detail: 'the query returned 1 instead of a boolean' })
+    expect(await check({ sql: 'select 1' }, options)).toMatchObject({ ok: false, detail: 'a value that is not a boolean' })
     expect(await check({ sql: 'select null::boolean' }, options)).toMatchObject({ ok: false })
     expect(await check({ sql: 'select true from generate_series(1, 2)' }, options)).toMatchObject({ ok: false })
     expect(await check({ sql: 'select true, true' }, options)).toMatchObject({ ok: false })

@@ -1,8 +1,8 @@
 /** Runs the HTTP and SQL checks that test whether the service behind a failover group works for its users. */
 import type { CheckConfig } from '../../config/schema.ts'
-import { errors, messageOf } from '../../core/errors.ts'
+import { errors } from '../../core/errors.ts'
 import { secondsSince } from '../../core/format.ts'
-import { runUserSql } from '../../postgres/verification-checks.ts'
+import { describeCheckError, describeCheckValue, runUserSql } from '../../postgres/verification-checks.ts'
 import { withResponse } from '../../process/http.ts'
 
 export interface ProbeOutcome {
@@ -51,7 +51,7 @@ async function runProbe(check: CheckConfig, options: ServiceCheckOptions, signal
   const timeout = AbortSignal.timeout(timeoutMs)
   const either = AbortSignal.any([signal, timeout])
   const probe = 'http' in check ? checkHttp(check, either) : checkSql(check.sql, connection, either, timeoutMs)
-  const outcome = await probe.catch((error: unknown) => ({ ok: false, detail: messageOf(error) }))
+  const outcome = await probe.catch((error: unknown) => ({ ok: false, detail: describeCheckError(error) }))
   return timeout.aborted && !outcome.ok ? { ok: false, detail: `no answer within ${timeoutMs / 1000} s` } : outcome
 }
 
@@ -74,6 +74,5 @@ async function checkSql(sql: string, connection: string, signal: AbortSignal, ti
   const [row] = rows
   if (rows.length !== 1 || row?.length !== 1)
     return { ok: false, detail: `the query returned ${rows.length} rows with ${row?.length ?? 0} columns instead of one boolean` }
-  if (typeof row[0] !== 'boolean') return { ok: false, detail: `the query returned ${JSON.stringify(row[0])} instead of a boolean` }
-  return { ok: row[0], detail: String(row[0]) }
+  return { ok: row[0] === true, detail: describeCheckValue(row[0]) }
 }
