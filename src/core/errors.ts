@@ -243,6 +243,8 @@ export interface FailureParts {
   reason?: string
   object?: string | undefined
   next?: string | undefined
+  /** True if a parked step must not be retried automatically after this failure. */
+  needsOperator?: boolean
 }
 
 /**

@@ -236,6 +236,28 @@ test('an open transaction parks the run with PgBouncer resumed, and a cancellati
   expect(requests).toEqual(['PUT /maintenance {"on":true}', 'PUT /maintenance {"on":false}'])
 })
 
+test('a run does not promote the standby after people have undone its fence with the runbook', async () => {
+  await awaitRedisReplica('east')
+  const handle = await start('failover', { mode: 'planned' })
+  const update = (name: string) => handle.executeUpdate(name, { args: [{ actor: 'bo', reason: 'test' }] })
+  await awaitParked(handle, 'go')
+  await getSite('west').query('select pg_wal_replay_pause()')
+  await act('complete-step', 'go')
+  const readLastStep = async () => (await handle.query(viewQuery)).steps.at(-1)?.name
+  await expect.poll(readLastStep, { timeout: 60_000, interval: 250 }).toBe('awaitReplay')
+  await update('pause')
+  await getSite('west').query('select pg_wal_replay_resume()')
+  await awaitParked(handle, 'pause')
+  await awaitRedisReplica('west')
+  await executeRunbook('west', 'Rollback of the planned')
+
+  await update('resume')
+  await expect(handle.result()).rejects.toMatchObject({ cause: { message: expect.stringMatching(/^(?!.*Rollback failed).*east was started again/s) } })
+  expect(await getSite('west').query('select pg_is_in_recovery() as standby')).toEqual([{ standby: true }])
+  await expectServiceAt('east')
+  await awaitStreaming(getSite('east'))
+})
+
 test('a planned switch runs all steps, no client of PgBouncer sees an error, and the history has no secret', async () => {
   await awaitRedisReplica('east')
   const handle = await withWriter(async () => {

@@ -16,7 +16,7 @@ import {
 } from '../../src/contract/updates-and-signals.ts'
 import { until } from '../../src/process/wait.ts'
 import { toFailure as shownBy } from '../../src/temporal/runs/convert-failure.ts'
-import { failoverGroupFakes, PLAN } from '../support/workflows/pair.ts'
+import { FACTS, failoverGroupFakes, PLAN } from '../support/workflows/pair.ts'
 import { failureOf, openStage, type Stage } from '../support/workflows/stage.ts'
 
 let stage: Stage
@@ -381,6 +381,39 @@ describe('a parked step', () => {
       const { steps, log } = await view(handle)
       expect(steps).toContainEqual(expect.objectContaining({ name, status: 'done', detail: expect.stringContaining('automatic retry') }))
       expect(log).toEqual([])
+    })
+  })
+
+  test('does not stop a primary that serves clients by itself', async () => {
+    let attempts = 0
+    const fenceOldPrimary = async (input: object) => {
+      if (++attempts === 1) throw ApplicationFailure.nonRetryable('mask failed', 'PROCESS_FAILED')
+      return failoverGroupFakes()['fenceOldPrimary']?.(input)
+    }
+    const inspect = async () => ({ ...FACTS, role: 'primary' })
+    await stage.play(failoverGroupFakes(NO_APPROVAL, { fenceOldPrimary, inspect }), async () => {
+      const handle = await start({ ...INPUT, mode: 'planned' })
+      const { awaiting } = await awaitView(handle, (v) => /only repeated/.test(v.awaiting?.reason ?? '') || attempts > 1)
+      expect(awaiting?.reason).toMatch(/east serves clients.*mask failed/)
+      await handle.executeUpdate(retryStep, { args: [{ actor: 'bo', reason: 'repaired', step: 'fenceOldPrimary' }] })
+      expect(await handle.result()).toMatchObject({ outcome: 'success' })
+    })
+  })
+
+  test('does not promote while the old primary runs again, and then no longer claims that nothing was lost', async () => {
+    let signs = ['its server answers']
+    let attempts = 0
+    const promoteReplica = async (input: object) => {
+      if (++attempts === 1) throw ApplicationFailure.nonRetryable('no answer', 'STANDBY_UNHEALTHY')
+      return failoverGroupFakes()['promoteReplica']?.(input)
+    }
+    await stage.play(failoverGroupFakes(NO_APPROVAL, { promoteReplica, signsOfLife: async () => ({ signs }) }), async () => {
+      const handle = await start()
+      const { awaiting } = await awaitView(handle, (v) => /only repeated/.test(v.awaiting?.reason ?? '') || attempts > 1)
+      expect(awaiting?.reason).toMatch(/east was started again.*terminate the run/s)
+      signs = []
+      await handle.executeUpdate(retryStep, { args: [{ actor: 'bo', reason: 'stopped', step: 'promoteReplica' }] })
+      expect(await handle.result()).toMatchObject({ outcome: 'degraded', fenceVerified: false, loss: { isZero: false } })
     })
   })
 

@@ -8,6 +8,8 @@ import { rootFailure, tolerate, workflowFailure } from '../lib/failure.ts'
 import type { RetryOptions, SwitchJob } from './step-runner.ts'
 
 const STEP_NAME = 'fenceOldPrimary'
+/** The age after which a fence is probed again, even if the run has not waited for people. Temporal or a worker may have been down. */
+const MAX_FENCE_AGE_MS = 60_000
 
 /**
  * Fences the old primary: ensures that it accepts no more writes. Retries until that succeeds or an operator aborts the failover. If the
@@ -36,7 +38,7 @@ export async function fenceOldPrimarySite(job: SwitchJob): Promise<FenceSummary>
         // Retries once without an operator. Fencing is idempotent, and the second attempt may succeed.
         canAutoRetry = false
       } else if (mode === 'planned' || isHostReachable) {
-        const outcome = await steps.park({ name: STEP_NAME, action: () => fenceOnHost(job), describe: describeFence }, error)
+        const outcome = await steps.park({ name: STEP_NAME, action: () => finishFence(job, problem), describe: describeFence }, error)
         if (typeof outcome === 'object') return outcome.result
       } else {
         const decision = await awaitManualConfirmation(job, problem)
@@ -45,6 +47,40 @@ export async function fenceOldPrimarySite(job: SwitchJob): Promise<FenceSummary>
         isHostReachable = true
       }
     }
+  }
+}
+
+/**
+ * Retries a failed fence automatically, unless the primary serves clients. Stopping it would start an outage at a time that nobody has
+ * chosen, and the standby may no longer be ready.
+ */
+async function finishFence(job: SwitchJob, problem: string): Promise<FenceSummary> {
+  const { group, from, fromHost } = job.plan
+  if ((await siteWorker(fromHost).inspect({ group, site: from }, from)).role !== 'primary') return fenceOnHost(job)
+  throw workflowFailure('NOT_READY', `${from} serves clients, and a retry would stop it. The fence had failed with ${problem}`, {
+    details: { needsOperator: true },
+  })
+}
+
+/**
+ * Returns a function that throws FENCE_UNVERIFIED if the old primary runs again, because people may undo a fence while the run waits. The
+ * function then also marks `fence` as unverified and unclean. It probes nothing in a switch that has not been delayed.
+ */
+export function watchFence({ run, steps, plan: { group, from, to, toHost } }: SwitchJob, fence: FenceSummary): () => Promise<void> {
+  const [fencedAt, waitedSeconds] = [Date.now(), run.waitingSeconds]
+  return async () => {
+    if (run.waitingSeconds === waitedSeconds && Date.now() - fencedAt < MAX_FENCE_AGE_MS) return
+    const { signs } = await siteWorker(toHost).signsOfLife({ group, site: from, standby: to, brief: true }, from)
+    if (signs.length === 0) return
+    if (fence.verified) steps.waive(STEP_NAME, `${from} was started after its fence, so ${to} may lack its later writes`)
+    Object.assign(fence, { verified: false, clean: false })
+    throw workflowFailure('FENCE_UNVERIFIED', `Cannot promote ${to}: ${from} was started again after its fence: ${signs.join('; ')}`, {
+      object: from,
+      details: { needsOperator: true },
+      next: run.view.isIrreversible
+        ? `stop ${from} and prevent its restart, then retry the step. To keep ${from} as the primary, check that ${to} is a standby, and terminate the run in Temporal`
+        : `check the group, then start the failover again if it is still needed: holdfast standby check ${group}`,
+    })
   }
 }
 

@@ -64,7 +64,8 @@ export function createStepRunner(run: Run, operator: OperatorControl | undefined
    */
   async function park<T>(step: Step<T>, error: unknown): Promise<{ result: T } | 'retry' | 'skip'> {
     if (!operator || isCancellation(error)) throw error
-    const { name, needsOperator = false, isSkippable = false } = step
+    const { name, isSkippable = false } = step
+    const needsOperator = step.needsOperator || isLeftToOperator(error)
     let success: { result: T } | undefined
     const scope = new CancellationScope()
     const retry = async () => {
@@ -118,7 +119,10 @@ export function createStepRunner(run: Run, operator: OperatorControl | undefined
   return { guaranteesLost, waive, park, skippable, required }
 }
 
-/** Repeats a parked step until it succeeds, and shows its latest error. Returns undefined if all retries failed. Waits while paused. */
+/**
+ * Repeats a parked step until it succeeds, and shows its latest error. Waits while the run is paused. Returns undefined if all retries
+ * failed, or after a failure with `needsOperator` in its details.
+ */
 async function retryWithBackoff<T>(run: Run, { name, action, describe }: Step<T>): Promise<{ result: T } | undefined> {
   for (const [index, delayMs] of RETRY_DELAYS_MS.entries()) {
     await sleep(delayMs)
@@ -129,12 +133,16 @@ async function retryWithBackoff<T>(run: Run, { name, action, describe }: Step<T>
       return { result }
     } catch (error) {
       if (isCancellation(error)) throw error
-      if (run.view.awaiting?.subject === name) run.view.awaiting.reason = describeProblem(error, index + 1 < RETRY_DELAYS_MS.length)
+      const isRetried = index + 1 < RETRY_DELAYS_MS.length && !isLeftToOperator(error)
+      if (run.view.awaiting?.subject === name) run.view.awaiting.reason = describeProblem(error, isRetried)
       run.refresh()
+      if (!isRetried) break
     }
   }
   return undefined
 }
+
+const isLeftToOperator = (error: unknown): boolean => rootFailure(error).details.needsOperator === true
 
 function describeProblem(error: unknown, isRetried: boolean): string {
   const { code, message } = rootFailure(error)

@@ -4,10 +4,10 @@ import { type DrainSummary, type FenceSummary, listFindings, type SwitchReport }
 import { plural } from '../../src/core/format.ts'
 import { measureRecovery } from '../../src/core/measurement.ts'
 import { control, siteWorker } from '../lib/activity-options.ts'
-import { tolerate } from '../lib/failure.ts'
+import { rootFailure, tolerate } from '../lib/failure.ts'
 import { unlessEmpty } from '../lib/run-state.ts'
 import { archiveInheritedWal, archiveRemainingWal, awaitStreamedWal, describeDataLoss, drainWal } from './drain-and-data-loss.ts'
-import { fenceOldPrimarySite, getPromotionRetryOptions, rollBackFence } from './fence-or-attest.ts'
+import { fenceOldPrimarySite, getPromotionRetryOptions, rollBackFence, watchFence } from './fence-or-attest.ts'
 import { measureSwitchLoss, type PhaseTimer } from './measure-switch.ts'
 import { PlanSteps } from './plan-steps.ts'
 import { beginRejoin, liftSynchronous, recordEvidence } from './rejoin.ts'
@@ -31,6 +31,7 @@ export async function switchOver(job: SwitchJob, clock: PhaseTimer): Promise<Swi
   await ownSteps.run('before')
   run.onRollback('unfence', () => rollBackFence(plan), 'FENCE_UNVERIFIED')
   const fence = await fenceOldPrimarySite(job)
+  const requireFence = watchFence(job, fence)
   clock.mark('fence')
 
   run.phase('drain')
@@ -39,9 +40,15 @@ export async function switchOver(job: SwitchJob, clock: PhaseTimer): Promise<Swi
   // The point of no return is passed before any irreversible activity is scheduled. Otherwise a lost reply could lead to unfencing the old
   // primary after a promotion.
   await operator.gate()
+  await requireFence().catch((error: unknown) => {
+    // A probe that could not run is repeated before the promotion.
+    if (rootFailure(error).code === 'FENCE_UNVERIFIED') throw error
+  })
+  // The run may have been aborted or cancelled during the probe.
+  await operator.gate()
   run.passPointOfNoReturn()
   // A cancellation from here on would leave the old primary fenced and no site promoted.
-  return CancellationScope.nonCancellable(() => completeSwitchOver({ ...job, ownSteps }, clock, fence, streamed))
+  return CancellationScope.nonCancellable(() => completeSwitchOver({ ...job, ownSteps, requireFence }, clock, fence, streamed))
 }
 
 /** Prepares the primary for a quick shutdown, to shorten a planned switchover. A failure is ignored, because it only costs time. */
@@ -55,7 +62,7 @@ async function prepareStop({ run, plan: { group, from: site, fromHost } }: Switc
 }
 
 async function completeSwitchOver(
-  job: SwitchJob & { ownSteps: PlanSteps },
+  job: SwitchJob & { ownSteps: PlanSteps; requireFence(): Promise<void> },
   clock: PhaseTimer,
   fence: FenceSummary,
   streamed?: DrainSummary,
@@ -70,7 +77,10 @@ async function completeSwitchOver(
   const mustReach = streamed && fence.lsn && fence.timeline ? { lsn: fence.lsn, timeline: fence.timeline } : undefined
   const promote = await steps.required(
     'promoteReplica',
-    () => siteWorker(toHost).promoteReplica({ group, site: to, epoch, mustReach, attested: !fence.verified }, `${to}, epoch ${epoch}`),
+    async () => {
+      await job.requireFence()
+      return siteWorker(toHost).promoteReplica({ group, site: to, epoch, mustReach, attested: !fence.verified }, `${to}, epoch ${epoch}`)
+    },
     ({ timeline }) => `timeline ${timeline}`,
     getPromotionRetryOptions(fence),
   )
