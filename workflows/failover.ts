@@ -18,12 +18,12 @@ import { withLocks } from './lib/with-locks.ts'
  */
 export const failover = defineWorkflow('failover', {
   kind: ({ mode }) => mode,
-  async execute({ group, mode, acceptLoss, failedAt, requestedBy, reason, scenario }, run) {
+  async execute({ group, mode, acceptLoss, skipSteps, failedAt, requestedBy, reason, scenario }, run) {
     const operator = createOperatorControl(run)
     const steps = createStepRunner(run, operator)
     const clock = createPhaseTimer(run, failedAt)
     const { sources, sites, objectives } = await control.describeGroup({ group, scenario })
-    const request = { group, sites, mode, acceptLoss, requestedBy, reason }
+    const request = { group, sites, mode, acceptLoss, skipSteps, requestedBy, reason }
     const lock = { operation: 'failover', description: `failover of ${group}` } as const
 
     // Does not wait for the group, because a second failover must not start when the first one ends.
@@ -36,6 +36,7 @@ export const failover = defineWorkflow('failover', {
         clock.mark('detect')
         const plan = await awaitApprovedPlan(run, operator, request, firstPlan)
         clock.mark('approval')
+        for (const name of skipSteps ?? []) steps.waive(name, `left out at the request of ${requestedBy}`)
         const job = { run, operator, steps, plan, mode, acceptLoss, objectives }
         return { job, result: await switchOver(job, clock) }
       })

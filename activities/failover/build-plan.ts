@@ -37,10 +37,13 @@ export interface PlanRequest {
   group: string
   mode: FailoverMode
   facts: FactsBySite
+  /** The names of the user's steps to leave out. */
+  skipSteps?: string[]
 }
 
 /** Builds the failover plan that operators approve, without changing either site. Approvals refer to the plan by its `hash`. */
-export async function buildPlan(config: Config, { group: name, mode, facts }: PlanRequest, signal: AbortSignal): Promise<FailoverPlan> {
+export async function buildPlan(config: Config, request: PlanRequest, signal: AbortSignal): Promise<FailoverPlan> {
+  const { group: name, mode, facts, skipSteps = [] } = request
   const group = getFailoverGroup(config, name)
   const decision = decideFailover({ group: name, mode, home: group.primary, facts: await probeUnreachableSites(group, facts, signal) })
   const { from, to, epoch } = decision
@@ -69,7 +72,7 @@ export async function buildPlan(config: Config, { group: name, mode, facts }: Pl
   const records = mode === 'rebuild' ? [] : await Promise.all(group.traffic.map((traffic) => inspectTraffic(traffic, signal)))
   checks.push(...records.flatMap((record) => record.checks))
   if (mode === 'planned' && group.clientConnection) checks.push(await checkClientConnection(group.clientConnection, signal))
-  const steps = isSwitch ? planSteps({ config, group, from, to, mode }) : []
+  const steps = isSwitch ? planSteps({ config, group, from, to, mode }, skipSteps) : []
 
   const { maxLag, approvals } = group
   const plan: Omit<FailoverPlan, 'hash'> = {
@@ -97,6 +100,7 @@ export async function buildPlan(config: Config, { group: name, mode, facts }: Pl
       ...describeSynchronousPlan(sites),
       ...group.traffic.map(({ record }) => `${record} to ${to}`),
       ...describeSteps(steps, 'after', mode),
+      ...skipSteps.map((step) => `${step}: left out at the request of the operator`),
       lag.text,
       ...listFindings(checks),
     ],

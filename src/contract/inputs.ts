@@ -243,6 +243,7 @@ export const WORKFLOWS = {
       requestedBy: person,
       failedAt: time.optional().describe('when the outage began; the report measures the downtime from this time'),
       acceptLoss: z.boolean().default(false).describe('continue even if the standby is or may be missing writes'),
+      skipSteps: z.array(z.string()).optional().describe("names of the group's own steps to leave out; the run then ends as degraded"),
       scenario,
     }),
     example: { group: 'orders', mode: 'unplanned', reason: 'east is down', requestedBy: 'ana' },

@@ -11,6 +11,7 @@ import { text } from 'node:stream/consumers'
 import type { WorkflowHandle } from '@temporalio/client'
 import pg from 'pg'
 import { afterAll, beforeAll, beforeEach, expect, onTestFinished, test, vi } from 'vitest'
+import { createPlanStepActivities } from '../../activities/failover/plan-steps.ts'
 import { getFailoverGroup, resolveSite } from '../../activities/failover/resolve-site.ts'
 import { DATABASE, RECORD, ZONE } from '../../scripts/quickstart/names.ts'
 import { awaitUnattendedResult } from '../../scripts/quickstart/session.ts'
@@ -28,6 +29,7 @@ import { writeCanaryThrough } from '../../src/failover/checks/canary.ts'
 import { run } from '../../src/process/run.ts'
 import { until } from '../../src/process/wait.ts'
 import { registerSearchAttributes } from '../../src/temporal/search-attributes.ts'
+import { inActivity } from '../support/activity.ts'
 import { answer, holdfast } from '../support/cli.ts'
 import { waitForWorkers } from '../support/workers-ready.ts'
 
@@ -208,6 +210,14 @@ test('the readiness check evaluates the precheck of every step, and changes noth
   expect(await redisCli('west', 'ROLE')).toMatch(/^slave/)
 })
 
+test('the precheck of PgBouncer fails if the pause would end before the TTL', async () => {
+  const config = structuredClone(stack.config)
+  for (const traffic of getFailoverGroup(config, 'shop').traffic) traffic.ttl = 300
+  const step = { group: 'shop', name: 'pooler', from: 'east', to: 'west', mode: 'planned' } as const
+  const check = await inActivity(() => createPlanStepActivities({ config }).checkPlanStep(step))
+  expect(check).toMatchObject({ ok: false, detail: expect.stringContaining('before the TTL of 300 s') })
+})
+
 test('the write through the address of the clients needs no privileges, and fails if that address leads to the standby', async () => {
   await getSite('east').query('create role app login')
   const site = await resolveSite(getFailoverGroup(stack.config, 'shop'), 'east')
@@ -313,8 +323,12 @@ test('an unplanned failover does not wait for a transaction in PgBouncer, and pr
   await (await connectThroughPooler()).query('begin')
   await awaitRedisReplica('east')
   await redis.east.stop()
-  const handle = await start('failover', { mode: 'unplanned' })
-  await awaitUnattendedResult(handle)
+  const failOver = (step: string) => holdfast(cli('failover', 'shop', '--skip-step', step, '--reason', 'test', '--by', 'ana'))
+  expect((await failOver('maintenace')).stderr).toContain('Cannot skip "maintenace"')
+  await failOver('maintenance')
+  const handle = stack.client.workflow.getHandle('failover/shop')
+  expect(await handle.result()).toMatchObject({ outcome: 'degraded', guaranteesLost: ['maintenance: left out at the request of ana'] })
+  expect(requests).toEqual([])
   await expectServiceAt('west')
   const details = Object.fromEntries((await handle.query(viewQuery)).steps.map(({ name, detail }) => [name, detail]))
   expect(details).toMatchObject({ pooler: expect.stringContaining('were dropped'), cache: expect.stringContaining('is not fenced') })

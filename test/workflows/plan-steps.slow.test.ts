@@ -88,6 +88,16 @@ test('parallel steps run at the same time, and their failures wait for an operat
   })
 })
 
+test('a pooler is resumed after maxPause even if the run was cancelled after the promotion', async () => {
+  await play([{ name: 'pool', maxPauseSeconds: 5 }], { updateDns: fail }, async (handle, calls) => {
+    await awaitParked(handle, 'updateDns')
+    await handle.cancel()
+    await expect.poll(() => calls, { timeout: 20_000 }).toEqual(['run pool', 'undo pool'])
+    await act(handle, 'skipStep', 'updateDns')
+    await handle.result()
+  })
+})
+
 test('a pooler is resumed after maxPause while a manual step times out, and the run ends as degraded', async () => {
   const steps = [
     { name: 'pool', maxPauseSeconds: 1 },

@@ -39,7 +39,8 @@ export async function precheckStep(direction: SwitchDirection, step: PlanStep, m
   const result = await worker
     .checkPlanStep(toStepRef(direction, step, step.mode ?? mode), step.name)
     .catch(tolerate(({ message }) => ({ ok: false, blocking: mode === 'planned', detail: message })))
-  return { name: `step ${step.name}`, ...result }
+  const advice = result.ok || mode === 'planned' ? '' : `. To fail over without this step, add --skip-step ${step.name}`
+  return { name: `step ${step.name}`, ...result, detail: result.detail + advice }
 }
 
 /**
@@ -134,7 +135,8 @@ export class PlanSteps {
   #limitHold(step: PlanStep, releaseAt = 0): void {
     const { name, maxPauseSeconds = 0 } = step
     const { steps } = this.#job
-    const timer = new CancellationScope()
+    // Must outlive a cancellation of the run, which has no effect after the point of no return.
+    const timer = new CancellationScope({ cancellable: true, parent: new CancellationScope({ cancellable: false }) })
     this.#holds.set(step, { releaseAt, timer })
     const resumeLater = async () => {
       await sleep(maxPauseSeconds * 1000)

@@ -42,6 +42,7 @@ interface SwitchRequest {
   sites: SiteHosts
   mode: 'planned' | 'unplanned'
   acceptLoss: boolean
+  skipSteps?: string[]
   requestedBy: string
   reason: string
 }
@@ -71,10 +72,10 @@ export async function probeAndPlan(
   group: string,
   sites: SiteHosts,
   mode: FailoverMode,
-  { isReadinessCheck = false } = {},
+  { isReadinessCheck = false, skipSteps }: { isReadinessCheck?: boolean; skipSteps?: string[] } = {},
 ): Promise<FailoverPlan> {
   const facts = await probeAllSites(group, sites, mode === 'unplanned' ? hasReachableStandby : areAllReachable)
-  const plan = await control.planSwitch({ group, mode, facts }, `${group} ${mode}`)
+  const plan = await control.planSwitch({ group, mode, facts, skipSteps }, `${group} ${mode}`)
   return mode === 'planned' || mode === 'unplanned' ? addStepChecks(plan, mode, isReadinessCheck) : plan
 }
 
@@ -84,8 +85,8 @@ export async function probeAndPlan(
  * @throws NOT_READY if a blocking check failed.
  * @throws LAG_TOO_LARGE if an unplanned failover exceeds the lag limit and `acceptLoss` is not set.
  */
-export async function buildReadyPlan({ group, sites, mode, acceptLoss }: SwitchRequest): Promise<FailoverPlan> {
-  const plan = await probeAndPlan(group, sites, mode)
+export async function buildReadyPlan({ group, sites, mode, acceptLoss, skipSteps }: SwitchRequest): Promise<FailoverPlan> {
+  const plan = await probeAndPlan(group, sites, mode, { skipSteps })
   const blocking = plan.checks.filter(({ blocking, ok }) => blocking && !ok).map(({ name, detail }) => `${name}: ${detail}`)
   if (blocking.length > 0)
     throw workflowFailure('NOT_READY', `Cannot fail over ${group}: ${blocking.join('; ')}`, {
@@ -102,8 +103,8 @@ export async function buildReadyPlan({ group, sites, mode, acceptLoss }: SwitchR
 
 /** Waits for operators to approve a failover plan, and returns the plan. If the plan changes during the wait, asks for approval again. */
 export async function awaitApprovedPlan(run: Run, operator: OperatorControl, request: SwitchRequest, first: FailoverPlan) {
-  const { group, sites, mode, requestedBy, reason } = request
-  const refresh = async () => describeSwitch(request, await probeAndPlan(group, sites, mode))
+  const { group, sites, mode, skipSteps, requestedBy, reason } = request
+  const refresh = async () => describeSwitch(request, await probeAndPlan(group, sites, mode, { skipSteps }))
   let plan = first
   while (true) {
     run.phase('approval')

@@ -16,10 +16,15 @@ export function addFailoverCommands(program: CliCommand): void {
     .option('--planned', 'switch without losing writes; both sites must be up', false)
     .option('--failed-at <time>', 'start of the outage, from which the report measures the recovery time')
     .option('--accept-loss', 'continue even if the standby lacks more writes than allowed', false)
+    .option('--skip-step <name...>', "leave out these of the group's own steps, for example because they need the failed site")
     .option(...SCENARIO_OPTION)
     .addOption(byOption())
     .option(...DETACH_OPTION)
-    .startsWorkflow('failover', undefined, ({ planned, ...input }) => ({ ...input, mode: planned ? 'planned' : 'unplanned' }))
+    .startsWorkflow('failover', undefined, ({ planned, skipStep, ...input }) => ({
+      ...input,
+      mode: planned ? 'planned' : 'unplanned',
+      skipSteps: skipStep,
+    }))
   program
     .command('failback <group>')
     .description('rebuild the failed site, and make it the primary again')

@@ -39,6 +39,12 @@ export const pgbouncerStep: StepType<Step> = {
     if (job.mode === 'unplanned') return 'the admin console answers'
     if (poolMode === 'session')
       throw unfit('uses session pooling, so PAUSE would wait for every client to disconnect', 'use transaction pooling, or remove the step')
+    const ttl = Math.max(0, ...job.group.traffic.map((traffic) => traffic.ttl))
+    if (step.waitForTtl && !isIP(host) && ttl >= Math.min(parseDurationSeconds(step.maxPause), parseDurationSeconds(step.timeout)))
+      throw unfit(
+        `would be resumed before the TTL of ${ttl} s has passed, and could still connect to the old site`,
+        'lower "ttl" of the traffic, or raise "maxPause" and "timeout" of the step',
+      )
     await requirePrimary(await resolvePooledConnection(step, job), job.signal)
     return `${step.database} reaches the primary through ${host}`
   },

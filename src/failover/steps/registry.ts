@@ -1,6 +1,7 @@
 /** Lists the step types, and selects the steps of a switch from the configuration. */
 import type { FailoverGroupConfig, StepConfig } from '../../config/schema.ts'
 import type { PlanStep } from '../../contract/failover.ts'
+import { errors } from '../../core/errors.ts'
 import { parseDurationSeconds } from '../../core/format.ts'
 import { applicationStep } from './application.ts'
 import { dnsStep } from './dns.ts'
@@ -33,9 +34,21 @@ export function listSteps({ steps }: FailoverGroupConfig): (Pick<PlanStep, 'phas
   )
 }
 
-/** Returns the steps for the direction of a switch, of both modes, in the form that the workflow needs. */
-export function planSteps(context: SwitchContext): PlanStep[] {
-  const applicable = listSteps(context.group).filter(({ step }) => (step.to ?? context.to) === context.to)
+/**
+ * Returns the steps for the direction of a switch, of both modes, in the form that the workflow needs.
+ *
+ * @param skipped - The names of the steps to leave out.
+ * @throws INPUT_INVALID if the group has no step with one of these names.
+ */
+export function planSteps(context: SwitchContext, skipped: string[] = []): PlanStep[] {
+  const all = listSteps(context.group)
+  const names = all.map(({ step }) => step.name)
+  const unknown = skipped.find((name) => !names.includes(name))
+  if (unknown !== undefined)
+    throw errors.inputInvalid(`Cannot skip "${unknown}": the group's own steps are ${names.join(', ') || 'none'}`, {
+      next: 'correct --skip-step',
+    })
+  const applicable = all.filter(({ step }) => (step.to ?? context.to) === context.to && !skipped.includes(step.name))
   return applicable.map(({ phase, stage, step }) => ({
     name: step.name,
     phase,

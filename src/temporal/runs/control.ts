@@ -61,9 +61,11 @@ export async function startRun(
     // A concurrent request with the same idempotency key may have started the run.
     const same = idempotency && (await findIdempotentRun(client, workflowId, idempotency))
     if (same) return same
+    const id = quoteShellArg(workflowId)
+    const shortcut = type === 'failover' ? `; if it only waits at awaitDnsExpiry, end it and try again: holdfast run cancel ${id}` : ''
     throw errors.busy(`Cannot start ${workflowId}: it is already running`, {
       object: workflowId,
-      next: `holdfast run follow ${quoteShellArg(workflowId)}`,
+      next: `holdfast run follow ${id}${shortcut}`,
       cause: error,
     })
   }
