@@ -30,6 +30,10 @@ export function isSatisfiedBy(setting: string, applicationNames: string[]): bool
   return applicationNames.filter((name) => listsStandby(setting, name)).length >= parseStandbyNames(setting).count
 }
 
+/** Returns the application names of the standbys that stream. */
+export const listStreaming = (standbys: { name: string; isStreaming: boolean }[]): string[] =>
+  standbys.filter(({ isStreaming }) => isStreaming).map(({ name }) => name)
+
 /** The custom setting that holds the value of `synchronous_standby_names` while it is lifted. ALTER SYSTEM would discard a comment. */
 export const LIFTED_SETTING = 'holdfast.lifted_standby_names'
 const LIFT_LINES = /^(synchronous_standby_names = ''\n)?holdfast\.lifted_standby_names = .*\n?/gm

@@ -1,6 +1,6 @@
 /**
- * Tests failovers with the user's own steps, and the exported runbook, on a real failover group with PgBouncer, BIND, Redis and an HTTP
- * server. The tests run in order, and each one starts from the state that the previous one left.
+ * Tests failovers with the user's own steps, and the exported runbook, on a real synchronous failover group with PgBouncer, BIND, Redis and
+ * an HTTP server. The tests run in order, and each one starts from the state that the previous one left.
  */
 import { once } from 'node:events'
 import { existsSync } from 'node:fs'
@@ -18,7 +18,7 @@ import { awaitUnattendedResult } from '../../scripts/quickstart/session.ts'
 import { createCleanup, type Stack, startStack } from '../../scripts/quickstart/stack.ts'
 import { resolveCurrentAddress } from '../../scripts/toolbox/dns.ts'
 import { findProgram } from '../../scripts/toolbox/find.ts'
-import { awaitStreaming } from '../../scripts/toolbox/pair.ts'
+import { awaitStreaming, SYNCHRONOUS_STANDBY_NAMES } from '../../scripts/toolbox/pair.ts'
 import { type PgBouncer, startPgBouncer } from '../../scripts/toolbox/pgbouncer.ts'
 import { freePort } from '../../scripts/toolbox/ports.ts'
 import { createAccessibleTempDir } from '../../scripts/toolbox/postgres.ts'
@@ -26,6 +26,7 @@ import { type RedisServer, startRedis } from '../../scripts/toolbox/redis.ts'
 import type { FailoverPlan, FailoverReport } from '../../src/contract/failover.ts'
 import { viewQuery } from '../../src/contract/updates-and-signals.ts'
 import { writeCanaryThrough } from '../../src/failover/checks/canary.ts'
+import { closeToClients } from '../../src/failover/rebuild/close-to-clients.ts'
 import { run } from '../../src/process/run.ts'
 import { until } from '../../src/process/wait.ts'
 import { registerSearchAttributes } from '../../src/temporal/search-attributes.ts'
@@ -101,6 +102,7 @@ beforeAll(async () => {
   const connection = `host=127.0.0.1 port=${port} user=postgres password=${SECRET}`
   const jobs = { type: 'command', stop: ['rm', '-f', runningFile], start: ['touch', runningFile], running: ['test', '-e', runningFile] }
   stack = await startStack(() => {}, cleanup, new AbortController().signal, {
+    synchronous: true,
     adjust(config) {
       const group = config.failoverGroups['shop'] as { traffic: object[]; database: object }
       Object.assign(config, { applications: { jobs: { ...jobs, host: 'here' } } })
@@ -262,7 +264,9 @@ test('a run does not promote the standby after people have undone its fence with
   await executeRunbook('west', 'Rollback of the planned')
 
   await update('resume')
-  await expect(handle.result()).rejects.toMatchObject({ cause: { message: expect.stringMatching(/^(?!.*Rollback failed).*east was started again/s) } })
+  await expect(handle.result()).rejects.toMatchObject({
+    cause: { message: expect.stringMatching(/^(?!.*Rollback failed).*east was started again/s) },
+  })
   expect(await getSite('west').query('select pg_is_in_recovery() as standby')).toEqual([{ standby: true }])
   await expectServiceAt('east')
   await awaitStreaming(getSite('east'))
@@ -308,14 +312,19 @@ test('the planned runbook moves the service without an error for clients, and le
   expect(requests).toEqual(['PUT /maintenance {"on":true}'])
 })
 
-test('the unplanned runbook moves the service, and Holdfast fails back afterwards', async () => {
+test('the unplanned runbook opens a closed site and moves the service, and a failback restores synchronous replication', async () => {
+  const resolve = (name: SiteName) => resolveSite(getFailoverGroup(stack.config, 'shop'), name)
+  await closeToClients(await resolve('west'), await resolve('east'), 0)
+  await getSite('west').query('select pg_reload_conf()')
   await executeRunbook('west', 'Unplanned')
   await expectServiceAt('west')
+  await pooler.query('insert into writes default values')
   expect((await getSite('east').supervise('start')).exitCode).not.toBe(0)
 
   await redisCli('east', 'REPLICAOF', '127.0.0.1', String(redis.west.port))
   await awaitRedisReplica('west')
   await awaitUnattendedResult(await start('failback'))
+  expect(await getSite('west').query('show synchronous_standby_names')).toEqual([{ synchronous_standby_names: SYNCHRONOUS_STANDBY_NAMES }])
   await expectServiceAt('east')
 })
 

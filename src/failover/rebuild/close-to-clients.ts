@@ -16,6 +16,8 @@ import { type Site, siteConnectionString } from '../site.ts'
 
 const BEGIN = '# Holdfast rejects clients until their DNS caches have expired, and then removes these lines'
 const END = '# end of the lines by Holdfast'
+/** The sed script that removes the rules, for the runbook. */
+export const REMOVE_RULES_SCRIPT = `/^${BEGIN}$/,/^${END}$/d`
 const removeRules = (text: string) => text.replace(new RegExp(`^${BEGIN}\n[^]*?^${END}\n`, 'gm'), '')
 
 /** Omits names that pg_hba.conf cannot express: those with a line break, and those that it would read as a regular expression. */

@@ -4,7 +4,9 @@ import type { SiteConfig } from '../../config/schema.ts'
 import { doubleQuote, quoteShellArg } from '../../core/shell.ts'
 import { formatConnection } from '../../postgres/conninfo.ts'
 import { quoteLiteral } from '../../postgres/sql.ts'
+import { LIFTED_SETTING } from '../../postgres/standby-names.ts'
 import { blockedControlFile, controlFile } from '../control-data.ts'
+import { REMOVE_RULES_SCRIPT } from '../rebuild/close-to-clients.ts'
 import { getRebuildPaths } from '../rebuild/progress-file.ts'
 import { formatDnsChange } from '../steps/dns.ts'
 import { getStepHost, getStepType, listSteps } from '../steps/registry.ts'
@@ -39,8 +41,9 @@ export function buildProcedure(context: SwitchContext): Procedure {
     ...before.map(({ run }) => run),
     ...(isPlanned ? stopCleanly(context) : fenceFailedSite(context)),
     promote(context),
+    admitClients(context),
     ...changeDns(context),
-    isPlanned ? rejoin(context) : liftSynchronousCommit(context),
+    ...(isPlanned ? [rejoin(context)] : []),
     ...before.flatMap(({ release }) => release ?? []),
     ...after.map(({ run }) => run),
     testService(context),
@@ -194,14 +197,26 @@ function rejoin(context: SwitchContext): RunbookStep {
   }
 }
 
-function liftSynchronousCommit(context: SwitchContext): RunbookStep {
-  const run = (sql: string) => query(context, context.to, sql)
+/** Removes the rules that a recent or terminated switch has left in pg_hba.conf. After a crash, also lifts synchronous replication. */
+function admitClients(context: SwitchContext): RunbookStep {
+  const { to, mode } = context
+  const site = getSite(context, to)
+  const script = quoteShellArg(REMOVE_RULES_SCRIPT)
+  const open = [
+    `hba=$(${query(context, to, 'show hba_file')})`,
+    `{ sed ${script} "$hba" | cmp -s - "$hba" || sed -i --follow-symlinks ${script} "$hba"; }`,
+  ]
+  // The same lines as those of `addLiftLines`, so that Holdfast restores the setting.
+  const liftLines = `select format(E'%s = %L\\n%s = %L', name, '', '${LIFTED_SETTING}', setting) from pg_settings where name = 'synchronous_standby_names' and setting <> ''`
+  const lift = `${query(context, to, liftLines)} >>${quoteShellArg(join(site.dataDir, 'postgresql.auto.conf'))}`
+  const isPlanned = mode === 'planned'
   return {
-    title: `let ${context.to} commit without a synchronous standby, if it has one`,
-    note: 'If this prints a value, write it down, and set it again when the standby streams.',
-    commands: [
-      `if ${run('show synchronous_standby_names')} | grep .; then\n  ${run("alter system set synchronous_standby_names = ''")} -c 'select pg_reload_conf()'\nfi`,
-    ],
+    title: `let ${to} accept clients${isPlanned ? '' : ', and commit without a synchronous standby'}`,
+    host: site.host,
+    note: isPlanned
+      ? `With synchronous replication, commits wait until ${context.from} is started as the standby.`
+      : '`holdfast failback` and `holdfast standby rebuild` restore `synchronous_standby_names`, if it was set.',
+    commands: [...open, ...(isPlanned ? [] : [lift]), query(context, to, 'select pg_reload_conf()')],
   }
 }
 
@@ -209,6 +224,8 @@ function testService(context: SwitchContext): RunbookStep {
   const { group, to } = context
   // A standby refuses to assign a transaction ID, and the function needs no privilege.
   const write = 'select txid_current()'
+  // The commit of that write has no data, so it never waits for a synchronous standby.
+  const canCommit = `current_setting('synchronous_standby_names') = '' or exists (select from pg_stat_replication where sync_state in ('sync', 'quorum'))`
   const checks = group.checks.map((check, index) =>
     'sql' in check
       ? `${query(context, to, check.sql)} | grep -x t`
@@ -216,7 +233,9 @@ function testService(context: SwitchContext): RunbookStep {
   )
   return {
     title: `test a write on ${to}${group.clientConnection ? ' through the address of the clients' : ''}, and run the checks`,
+    note: `If the first command fails, commits hang: \`synchronous_standby_names\` on ${to} lists no standby that streams.`,
     commands: [
+      requireTrue(context, to, canCommit),
       group.clientConnection ? formatPsql(group.clientConnection, 'client', doubleQuote(write)) : query(context, to, write),
       ...checks,
     ],

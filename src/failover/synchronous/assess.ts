@@ -2,7 +2,7 @@
 import type { FailoverMode, FailoverPlan, SiteFacts, SynchronousState } from '../../contract/failover.ts'
 import { formatDuration } from '../../core/format.ts'
 import { parseLsn } from '../../core/wal-lsns.ts'
-import { isSatisfiedBy, listsStandby, parseStandbyNames } from '../../postgres/standby-names.ts'
+import { isSatisfiedBy, listsStandby, listStreaming, parseStandbyNames } from '../../postgres/standby-names.ts'
 
 /** The sites of a plan. `from` is the primary, or was the primary until it failed. */
 export interface SynchronousInput {
@@ -59,12 +59,14 @@ export function checkSynchronous(input: SynchronousInput): FailoverPlan['checks'
 }
 
 function findPresentProblem({ group, from, to }: SynchronousInput, { names, isLifted, standbys }: SynchronousState): string | undefined {
-  const streaming = standbys.filter(({ isStreaming }) => isStreaming).map(({ name }) => name)
+  const streaming = listStreaming(standbys)
   const isSatisfied = isSatisfiedBy(names, streaming)
   const found = streaming.length === 0 ? 'no standby streams' : `the standbys stream as ${streaming.join(', ')}`
   if (isLifted)
     return `${quoteSetting(names)} is lifted on ${from}, so a crash can lose commits${isSatisfied ? '' : `; ${found}`}. It is restored when ${to} streams under a listed name: holdfast standby rebuild ${group}`
-  return isSatisfied ? undefined : `commits on ${from} hang, because it has ${quoteSetting(names)} and ${found}`
+  if (isSatisfied) return undefined
+  const next = `To release them: holdfast standby rebuild ${group}. If the host of ${to} is lost, clear the setting on ${from} until then`
+  return `commits on ${from} hang, because it has ${quoteSetting(names)} and ${found}. ${next}`
 }
 
 function describePresent({ from, to }: SynchronousInput, primary: SynchronousState): string {

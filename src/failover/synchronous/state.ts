@@ -4,7 +4,7 @@ import type { SiteFacts, SynchronousEvidence, SynchronousState } from '../../con
 import { queryRow } from '../../postgres/client.ts'
 import { editConfigFile, reloadConfigFiles } from '../../postgres/config-files.ts'
 import { parseConnection } from '../../postgres/conninfo.ts'
-import { addLiftLines, isSatisfiedBy, LIFTED_SETTING, removeLiftLines } from '../../postgres/standby-names.ts'
+import { addLiftLines, isSatisfiedBy, LIFTED_SETTING, listStreaming, removeLiftLines } from '../../postgres/standby-names.ts'
 import { until } from '../../process/wait.ts'
 import { readJson, writeDurably } from '../../repository/stores/durable-files.ts'
 import { readSiteSetting } from '../archive-status.ts'
@@ -78,8 +78,6 @@ async function readStoredState(site: Site): Promise<SiteFacts['storedSynchronous
   ])
   return { names, isLifted: false, exceptions: WAITING_LEVELS.includes(`'${level}'`) ? [] : [`synchronous_commit is ${level}`] }
 }
-
-const listStreaming = (standbys: SynchronousState['standbys']) => standbys.filter(({ isStreaming }) => isStreaming).map(({ name }) => name)
 
 /**
  * Stops the commits of a site from waiting for the other site, unless further standbys can confirm them. Must run on the site's host.
