@@ -46,7 +46,7 @@ export function checkSynchronous(input: SynchronousInput): FailoverPlan['checks'
   const check = (name: string, problem: string | undefined, fine: string, blocking = false) => [
     { name, ok: problem === undefined, blocking, detail: problem ?? fine },
   ]
-  const now = primary?.names ? check('synchronous replication', findPresentProblem(input, primary), describePresent(input, primary)) : []
+  const now = primary ? check('synchronous replication', findPresentProblem(input, primary), describePresent(input, primary)) : []
   if (!standby) return now
   const name = 'synchronous replication after a switch'
   if (!standby.names) {
@@ -59,6 +59,8 @@ export function checkSynchronous(input: SynchronousInput): FailoverPlan['checks'
 }
 
 function findPresentProblem({ group, from, to }: SynchronousInput, { names, isLifted, standbys }: SynchronousState): string | undefined {
+  if (names === '')
+    return `${from} has no synchronous_standby_names, unlike ${to}, so a crash can lose commits. Set it on ${from} to list ${to}`
   const streaming = listStreaming(standbys)
   const isSatisfied = isSatisfiedBy(names, streaming)
   const found = streaming.length === 0 ? 'no standby streams' : `the standbys stream as ${streaming.join(', ')}`

@@ -50,6 +50,7 @@ describe('the readiness of a synchronous group', () => {
     [{}, { names: 'west' }, 'does not list east, which streams as east or db1', true],
     [{}, { names: 'ANY 2 (east, west)' }, 'needs 2 standbys', true],
     [{}, { names: '' }, 'a switch would end synchronous replication', false],
+    [{ names: '' }, {}, 'east has no synchronous_standby_names, unlike west', false],
     [{ isLifted: true }, {}, 'is lifted on east', false],
     [{ standbys: [{ ...WEST, name: 'walreceiver' }] }, {}, 'the standbys stream as walreceiver', false],
   ])('names the problem of the primary %j and the standby %j', (primary, standby, detail, blocking) => {
