@@ -69,7 +69,7 @@ const HOST_STEPS = {
       inspectSynchronous(site, role),
     ])
     const server = { running, role, isFenced, epoch, reason, timeline, lsn, walLevel, ...synchronous }
-    return { ...server, reachable: true, walReadable, streaming: false, slots, settings, clusterManager }
+    return { ...server, reachable: true, walReadable, slots, settings, clusterManager }
   },
 
   /** Prepares a running primary for a quick shutdown. Returns the number of WAL segments that are still not archived. */

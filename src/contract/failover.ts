@@ -277,8 +277,6 @@ export interface SiteFacts {
   evidence?: SynchronousEvidence
   /** True if the site's pg_wal directory is readable. False after a disk failure, for example. */
   walReadable: boolean
-  /** True for a standby that is streaming. */
-  streaming: boolean
   /** The replication slots on disk. Undefined if they could not be listed. */
   slots?: { name: string; kind: 'logical' | 'physical'; synced: boolean }[]
   /**

@@ -112,7 +112,6 @@ async function planFor(mode: FailoverMode) {
     ...(await inspectSite(site)),
     reachable: true,
     walReadable: true,
-    streaming: true,
   })
   const facts = { east: await look(east), west: await look(west) }
   return (await inActivity(() => planSwitch({ group: 'shop', mode, facts }))).checks.find(({ name }) => name === 'standby replays')

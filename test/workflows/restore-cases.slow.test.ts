@@ -290,7 +290,6 @@ describe('a restore in a failover group', () => {
     isFenced: false,
     epoch: 4,
     walReadable: true,
-    streaming: false,
     ...more,
   })
   const fakes = (own: Fakes = {}, west: object = side('standby')): Fakes => ({

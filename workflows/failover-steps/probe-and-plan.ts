@@ -31,7 +31,6 @@ const UNREACHABLE_SITE: SiteFacts = {
   isFenced: false,
   epoch: 0,
   walReadable: false,
-  streaming: false,
 }
 
 /** The host of each site, by site name. */

@@ -27,7 +27,6 @@ export const FACTS: SiteFacts = {
   isFenced: false,
   epoch: 1,
   walReadable: true,
-  streaming: true,
 }
 
 export function failoverGroupFakes(plan: Partial<FailoverPlan> = {}, own: Fakes = {}): Fakes {

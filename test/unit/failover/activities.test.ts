@@ -81,7 +81,6 @@ describe('the failover plan', () => {
     isFenced: false,
     epoch: 0,
     walReadable: true,
-    streaming: false,
     timeline: 3,
     ...more,
   })

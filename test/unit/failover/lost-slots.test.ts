@@ -3,7 +3,7 @@ import { expect, it } from 'vitest'
 import type { SiteFacts } from '../../../src/contract/failover.ts'
 import { checkMissingSlots } from '../../../src/failover/direction-and-preconditions.ts'
 
-const FACTS: SiteFacts = { reachable: true, running: true, role: 'standby', isFenced: false, epoch: 0, walReadable: true, streaming: true }
+const FACTS: SiteFacts = { reachable: true, running: true, role: 'standby', isFenced: false, epoch: 0, walReadable: true }
 const slot = (name: string, kind: 'logical' | 'physical' = 'logical', synced = false) => ({ name, kind, synced })
 const checkSlots = (east: Partial<SiteFacts>, west: Partial<SiteFacts> = {}) =>
   checkMissingSlots({ from: 'east', to: 'west', own: 'pair', facts: { east: { ...FACTS, ...east }, west: { ...FACTS, ...west } } })

@@ -10,7 +10,6 @@ const facts = (role: SiteFacts['role'], more: Partial<SiteFacts> = {}): SiteFact
   isFenced: false,
   epoch: 0,
   walReadable: true,
-  streaming: false,
   timeline: 1,
   ...more,
 })
