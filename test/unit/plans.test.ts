@@ -76,7 +76,7 @@ describe.each(pages)('docs/plans/%s', (page) => {
     for (const row of rows) {
       expect.soft(row.cells, place(row)).toHaveLength(COLUMNS.length)
       const [, , shown = '', instead = ''] = row.cells
-      expect.soft(shown !== '' || /\bnot (yet|here): /.test(instead), place(row)).toBe(true)
+      expect.soft(shown !== '' || /\bnot here: /.test(instead), place(row)).toBe(true)
     }
   })
 

@@ -10,7 +10,7 @@ export function addAuditCommands(program: CliCommand): void {
     .command('audit')
     .description('check the audit log')
     .command('verify')
-    .description('check the signatures and the order of all audit records, and find changed and missing records')
+    .description('check the signed chains, and find changed and missing records')
     .handle(verifyAuditLog)
 }
 

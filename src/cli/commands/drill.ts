@@ -26,7 +26,7 @@ export function addDrillCommands(program: CliCommand): void {
   const drill = program.command('drill').description('test a restore or a failover, or hold a tabletop exercise')
   drill
     .command('run <name>')
-    .description('run a configured drill now; with --scope, test the source, set, failover group or scenario of this name')
+    .description('run a drill now, or with --scope test a source, set, group or scenario')
     .option('--scope <scope>', DRILL_SCOPES.join(', '), oneOf(DRILL_SCOPES))
     .option('--scenario <name>', 'with --scope: the scenario whose objectives apply')
     .option('--from <point>', 'with --scope restore: newest (default), random or random-time')

@@ -35,7 +35,7 @@ export function addFailoverCommands(program: CliCommand): void {
     .startsWorkflow('failback')
   program
     .command('plan <group>')
-    .description('print the steps of a planned and an unplanned failover; needs only the configuration')
+    .description('print the steps of a failover; needs only the configuration')
     .option('--to <site>', 'site that becomes the primary (default: the site that is normally the standby)')
     .option('--runbook', 'print a Markdown runbook with the commands for a failover without Holdfast', false)
     .handle(printPlan)

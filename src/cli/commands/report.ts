@@ -20,8 +20,8 @@ interface ReportOptions {
 export function addReportCommand(program: CliCommand): void {
   program
     .command('report [run]')
-    .description('report a drill, restore or failover by its run ID, workflow ID, drill name or "latest"')
-    .option('--since <date>', 'report on a period instead, for an auditor: coverage, due tests and failures since this date')
+    .description('report on a drill, restore or failover: a run ID, a drill name or "latest"')
+    .option('--since <date>', 'report on the period since this date instead, for an auditor')
     .option('--until <date>', 'last day of the period (default: now)')
     .option('--format <format>', 'html, markdown or json (default: by the file name, or markdown)', oneOf(['html', 'markdown', 'json']))
     .option('-o, --output <file>', 'write the report to this file instead of stdout')
