@@ -258,6 +258,17 @@ describe('a failover drill', () => {
     expect(audited).toMatchObject([{ verdict: 'cancelled', checks: [], cleanup: { ok: true } }])
   })
 
+  test('ends its stay for a restore in place, and does not fail back', async () => {
+    const resolveSource = async () => ({ group: 'shop' })
+    await playDrill({ ...switchingGroupFakes(), resolveSource }, '1h', async () => {
+      const drill = await startDrill()
+      await awaitStep(drill.workflowId, 'stay')
+      const restore = await start('restore', { source: 'orders', recoveryPoint: 'latest', target: 'in-place', confirm: 'system' })
+      expect(await drill.result()).toMatchObject({ verdict: 'interrupted', interruptedBy: 'restore of orders', recoveries: { length: 1 } })
+      await Promise.allSettled([restore.result()])
+    })
+  })
+
   test('does not start while a real failover runs', async () => {
     await playDrill(switchingGroupFakes({ approvals: 1 }), '1h', async () => {
       const real = await start('failover', REAL)
