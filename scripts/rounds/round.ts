@@ -27,6 +27,8 @@ export interface RoundReport {
   /** How the primary was taken down. */
   failureMode: 'planned' | 'killed' | 'killed with WAL loss'
   failover: ClientOutage
+  /** The seconds that each phase of the failover took, to explain an unusual outage. */
+  phases: FailoverReport['phases']
   failback: ClientOutage
   /** The same two switches by script. Empty unless the round is planned. */
   scripted: ClientOutage[]
@@ -68,7 +70,8 @@ export async function runRound(session: RoundsSession, { round, random, pauseMs 
 
   const scripted = failureMode === 'planned' ? [await measureScript(session), await measureScript(session)] : []
   await session.writer?.stop()
-  return { round, failureMode, failover: failover.outage, failback: failback.outage, scripted, failbackMethod, acknowledged, backup }
+  const outages = { failover: failover.outage, phases: failover.result.phases, failback: failback.outage, scripted }
+  return { round, failureMode, ...outages, failbackMethod, acknowledged, backup }
 }
 
 /** Runs the readiness check in place of its schedule. The check also records the evidence that the standby confirms every commit. */

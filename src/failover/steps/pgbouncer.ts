@@ -19,8 +19,6 @@ import type { StepJob, StepType } from './step-type.ts'
 type Step = PgBouncerStepConfig
 
 const RESUME_TIMEOUT_MS = 10_000
-/** An unplanned failover waits only briefly for transactions, because those on a dead primary never end. */
-const UNPLANNED_DRAIN_MS = 1_000
 /** Longer than PgBouncer's default `server_login_retry`, for which it does not reconnect after a failed connection. */
 const RECONNECT_TIMEOUT_MS = 30_000
 
@@ -59,7 +57,7 @@ export const pgbouncerStep: StepType<Step> = {
         const wait = { timeoutMs: Math.min(dnsMaxTtlMs, 15_000), label: 'the DNS cache of PgBouncer', signal: job.signal }
         if (isPlanned) await becomesTrue(hasExpired, wait)
         await job.requireCurrent()
-        const detail = await pause(step, job, admin)
+        const detail = await (isPlanned ? pause : dropConnections)(step, admin)
         const cacheSeconds = await withConsole(step, job.signal, (second) => readCacheSeconds(second, host))
         // PgBouncer rounds the remaining time down to whole seconds.
         return { detail, releaseAt: Date.now() + (cacheSeconds === undefined ? 0 : Math.min((cacheSeconds + 1) * 1000, dnsMaxTtlMs)) }
@@ -104,18 +102,22 @@ export const pgbouncerStep: StepType<Step> = {
 }
 
 /** Pauses the database, and waits until its server connections are closed. The console stays blocked if that takes too long. */
-async function pause(step: Step, { mode, signal }: StepJob, admin: Client): Promise<string> {
-  const drainMs = mode === 'planned' ? parseDurationSeconds(step.drainTimeout) * 1000 : UNPLANNED_DRAIN_MS
-  if (await Promise.race([admin.query(`PAUSE "${step.database}"`), delay(drainMs, false, { ref: false })]))
-    return `${step.database} is paused`
-  if (mode === 'planned')
-    throw errors.checkFailed(`Cannot pause ${step.database} in PgBouncer: a transaction was still open after ${step.drainTimeout}`, {
-      next: 'find it with SHOW SERVERS in the admin console, and end it or wait for it; then retry the step',
-      retryable: false,
-    })
-  // KILL leaves the database paused.
-  await withConsole(step, signal, (second) => second.query(`KILL "${step.database}"`))
-  return `${step.database} is paused; its connections to the old primary were dropped`
+async function pause({ database, drainTimeout }: Step, admin: Client): Promise<string> {
+  const drainMs = parseDurationSeconds(drainTimeout) * 1000
+  if (await Promise.race([admin.query(`PAUSE "${database}"`), delay(drainMs, false, { ref: false })])) return `${database} is paused`
+  throw errors.checkFailed(`Cannot pause ${database} in PgBouncer: a transaction was still open after ${drainTimeout}`, {
+    next: 'find it with SHOW SERVERS in the admin console, and end it or wait for it; then retry the step',
+    retryable: false,
+  })
+}
+
+/**
+ * Drops all connections of the database, and leaves it paused. PAUSE would wait for transactions on a dead primary, and would not end
+ * the wait of `server_login_retry` that began with the crash.
+ */
+async function dropConnections({ database }: Step, admin: Client): Promise<string> {
+  await admin.query(`KILL "${database}"`)
+  return `${database} is paused; its connections to the old primary were dropped`
 }
 
 /** Resumes the database. Has its own timeout, because it must also run after a cancellation. */
