@@ -45,7 +45,7 @@ const EXPIRY_MS = 10 * 60_000
 export function createRehearsalActivities(services: Services) {
   return {
     /**
-     * Reads the settings of the production primary, and selects the scratch host: by default that of the current standby.
+     * Reads the settings of the production primary, and selects the scratch host: by default the host of the current standby.
      *
      * @throws CONFIG_INVALID if the group has no physical source.
      * @throws SOURCE_UNREACHABLE if the group has no primary.

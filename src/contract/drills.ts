@@ -37,7 +37,7 @@ export interface TabletopAnswer {
 
 /** The findings of one drill scope. */
 export interface DrillFindings {
-  /** What the drill did, in one sentence. */
+  /** A summary of the drill in one sentence. */
   summary: string
   /** The recoveries that the drill measured, such as a failover and its failback. */
   recoveries: { name: string; measurement: RecoveryMeasurement }[]
@@ -51,7 +51,7 @@ export interface DrillFindings {
   cleanup?: { ok: boolean; detail: string }
   /** The real failover or restore that preempted the drill, if any. */
   interruptedBy?: string
-  /** Who cancelled the drill, and why. */
+  /** The person who cancelled the drill, and the reason. */
   cancelledBy?: string
 }
 

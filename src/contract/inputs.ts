@@ -21,7 +21,7 @@ const scenario = z
   .string()
   .min(1, 'use the name of a scenario in holdfast.yaml, like region-failure')
   .optional()
-  .describe('the scenario whose objectives apply; by default those of the source or failover group')
+  .describe('the scenario whose objectives apply; by default the source or failover group sets them')
 const retrieve = z.boolean().default(false).describe('retrieve recovery points from an archive storage class first, which takes hours')
 /** The error message must not quote the value, which may be a password. See src/config/restore-credentials.ts for the allowed files. */
 const credentials = z

@@ -12,7 +12,7 @@ export interface ObjectiveResult {
 
 /** The recovery time (RTO) and data loss (RPO) of one restore, failover or drill. */
 export interface RecoveryMeasurement {
-  /** The scenario whose objectives apply. If absent, the objectives are those of the source or failover group. */
+  /** The scenario whose objectives apply. If absent, the source or failover group sets the objectives. */
   scenario?: string
   /** `waitingSeconds` is the part of `seconds` that was spent waiting for people. */
   rto: ObjectiveResult & { waitingSeconds: number }

@@ -1,4 +1,4 @@
-/** Describes what is backed up now, and finds data that no backup contains. */
+/** Describes the current protection of each source, and finds data that no backup contains. */
 import { hostname } from 'node:os'
 import { listSourceRepositories } from '../config/lookup.ts'
 import { type Config, isCluster, isPostgres } from '../config/schema.ts'

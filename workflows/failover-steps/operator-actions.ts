@@ -104,7 +104,7 @@ export function createOperatorControl(run: Run) {
         decision.expiresAt = getExpiry()
         run.refresh()
         if (await condition(isDecided, Math.max(1, approval.deadline - Date.now()))) break
-        // A drill must not block backups until somebody notices it.
+        // A drill must not block backups until an operator notices it.
         if (drill) throw workflowFailure('CONFIRM_EXPIRED', `Nobody approved within ${formatDuration(withinMs / 1000)}`)
         approval.isExpired = true
         await waitForOperator('approval', `nobody approved within ${withinMs / 60_000} minutes`, ['resume', 'reject', 'abort'], isReopened)

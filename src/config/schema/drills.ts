@@ -20,7 +20,7 @@ export type ScenarioConfig = z.infer<typeof scenarioSchema>
 
 const group = name.describe('name of the failover group')
 const common = {
-  scenario: name.optional().describe('scenario whose objectives apply; by default those of the source or failover group'),
+  scenario: name.optional().describe('scenario whose objectives apply; by default the source or failover group sets them'),
   schedule: z
     .strictObject({
       calendar: z.string().describe('days and time, like "monthly 1 04:00", "quarterly 15 10:00" or "Mar,Sep 15 10:00"'),

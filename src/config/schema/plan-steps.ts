@@ -84,7 +84,7 @@ export type DnsStepConfig = z.infer<typeof dns>
 const manual = z.strictObject({
   type: z.literal('manual'),
   ...common,
-  timeout: duration.default('1h').describe('time after which the step fails if nobody has completed it'),
+  timeout: duration.default('1h').describe('time after which the step fails unless an operator has completed it'),
   instructions: z.string().min(1).describe('the task of the person, who then runs holdfast run complete-step'),
   undo: z.string().optional().describe('instructions that a rollback shows'),
 })

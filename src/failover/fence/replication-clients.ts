@@ -11,7 +11,7 @@ import { becomesTrue } from '../../process/wait.ts'
 import { listSitePids, querySite, type Site, withSite } from '../site.ts'
 import { refuseNewConnections } from './stop-server.ts'
 
-/** A client of the replication protocol. `pid` is that of its WAL sender on the primary. */
+/** A client of the replication protocol. `pid` identifies its WAL sender on the primary. */
 interface ReplicationClient {
   pid: number
   name: string
