@@ -16,7 +16,7 @@ export function addFailoverCommands(program: CliCommand): void {
     .option('--planned', 'switch without losing writes; both sites must be up', false)
     .option('--failed-at <time>', 'start of the outage, from which the report measures the recovery time')
     .option('--accept-loss', 'continue even if the standby lacks more writes than allowed', false)
-    .option('--skip-step <name...>', "leave out these of the group's own steps, for example because they need the failed site")
+    .option('--skip-step <name...>', 'skip these steps of the group, for example if they need the failed site')
     .option(...SCENARIO_OPTION)
     .addOption(byOption())
     .option(...DETACH_OPTION)
