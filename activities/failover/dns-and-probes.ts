@@ -1,5 +1,4 @@
 /** Failover activities that need only network access: DNS updates, test writes, fence commands and liveness probes. */
-import type { CommandFenceConfig } from '../../src/config/schema.ts'
 import { resolveSecret } from '../../src/config/secrets.ts'
 import type { FenceSummary, FirstWriteSummary, TrafficSummary } from '../../src/contract/failover.ts'
 import { errors, type HoldfastError } from '../../src/core/errors.ts'
@@ -8,7 +7,7 @@ import { FIRST_WRITE_NOTE, writeCanaryAsClient, writeCanaryThrough } from '../..
 import type { DnsRecordState } from '../../src/failover/dns/records.ts'
 import { type Site, siteConnectionString } from '../../src/failover/site.ts'
 import { findSignsOfLife, isListening } from '../../src/failover/fence/connection-probes.ts'
-import { fenceByCommand, releaseCommandFence } from '../../src/failover/fence/command-fence.ts'
+import { fenceByCommand, findFenceCommand, releaseCommandFence } from '../../src/failover/fence/command-fence.ts'
 import { createDnsProvider } from '../../src/failover/dns/provider.ts'
 import { withContext } from '../runtime/heartbeat-context.ts'
 import { buildPlan, type PlanRequest } from './build-plan.ts'
@@ -65,7 +64,7 @@ export function createFailoverActivities(services: Services) {
      * @throws FENCE_UNVERIFIED if the site has no such command.
      */
     fenceByCommand: withContext(async ({ group, site }: SiteRef, { signal }): Promise<FenceSummary> => {
-      const fence = findFenceCommand(config, group, site)
+      const fence = findFenceCommand(getFailoverGroup(config, group), site)
       if (!fence) throw await noFenceCommandError(await resolveSite(getFailoverGroup(config, group), site, signal))
       const started = Date.now()
       await fenceByCommand({ ...fence, signal })
@@ -79,7 +78,7 @@ export function createFailoverActivities(services: Services) {
      * @throws FENCE_UNVERIFIED if no release command is configured. An operator must then end the isolation.
      */
     releaseFence: withContext(async ({ group, site }: SiteRef, { signal }) => {
-      const fence = findFenceCommand(config, group, site)
+      const fence = findFenceCommand(getFailoverGroup(config, group), site)
       if (!fence) return
       if (!fence.release)
         throw errors.fenceUnverified(`Cannot end the isolation of the host of ${site}: its fence has no release command`, {
@@ -126,14 +125,6 @@ async function noFenceCommandError(site: Site): Promise<HoldfastError> {
     object: site.name,
     next: `start a worker there: holdfast worker --roles host:${site.host}; then holdfast run retry-step <run> <step> --reason <text>. Or abort: nothing has changed yet`,
   })
-}
-
-/**
- * Returns the fence command that is configured for the given site. Never falls back to the other site's command, which would isolate the
- * healthy host.
- */
-function findFenceCommand(config: Services['config'], group: string, site: string) {
-  return getFailoverGroup(config, group).fence.find((fence): fence is CommandFenceConfig => fence.type === 'command' && fence.site === site)
 }
 
 /**

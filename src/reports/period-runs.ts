@@ -13,7 +13,7 @@ const text = optional(z.string())
 /** The fields of a record's report that a period report uses. Each workflow has its own report, so any field may be absent. */
 const detailsSchema = z
   .object({
-    ...{ code: text, message: text, requestedBy: text, kind: text, depth: text, location: text, repository: text },
+    ...{ code: text, message: text, requestedBy: text, kind: text, depth: text, location: text },
     ...{ drill: text, scope: text, target: text, verdict: text, host: text, dueAt: text },
     verification: optional(z.object({ ok: z.boolean(), depth: z.string() })),
   })

@@ -51,7 +51,7 @@ const GRACE_SECONDS = 86_400
  * @param firstStartedAt - The earliest known time at which its schedule started a run, which may still be waiting.
  * @param now - The current time in epoch milliseconds.
  */
-export function assessDrill(
+function assessDrill(
   config: Config,
   [drill, settings]: [string, DrillConfig],
   { runs, firstStartedAt, now }: { runs: readonly DrillRun[]; firstStartedAt?: string; now: number },

@@ -1,4 +1,5 @@
 /** Fences a host from outside with configured commands, for example by powering it off or cutting its network. */
+import type { CommandFenceConfig, FailoverGroupConfig } from '../../config/schema.ts'
 import { errors, messageOf } from '../../core/errors.ts'
 import { secondsSince } from '../../core/format.ts'
 import { run, type RunResult } from '../../process/run.ts'
@@ -69,3 +70,11 @@ function readBack({ verify: command, signal }: CommandFence): Promise<RunResult>
 }
 
 const toCommand = ([program = '', ...args]: string[]) => ({ program, args })
+
+/**
+ * Returns the fence command that is configured for the given site. Never falls back to the other site's command, which would isolate the
+ * healthy host.
+ */
+export function findFenceCommand(group: FailoverGroupConfig, site: string): CommandFenceConfig | undefined {
+  return group.fence.find((fence): fence is CommandFenceConfig => fence.type === 'command' && fence.site === site)
+}

@@ -6,6 +6,7 @@ import { formatConnection } from '../../postgres/conninfo.ts'
 import { quoteLiteral } from '../../postgres/sql.ts'
 import { LIFTED_SETTING } from '../../postgres/standby-names.ts'
 import { blockedControlFile, controlFile } from '../control-data.ts'
+import { findFenceCommand } from '../fence/command-fence.ts'
 import { REMOVE_RULES_SCRIPT } from '../rebuild/close-to-clients.ts'
 import { getRebuildPaths } from '../rebuild/progress-file.ts'
 import { formatDnsChange } from '../steps/dns.ts'
@@ -120,14 +121,10 @@ function stopCleanly(context: SwitchContext): RunbookStep[] {
   ]
 }
 
-function findFenceCommand({ group }: SwitchContext, site: string) {
-  return group.fence.flatMap((fence) => (fence.type === 'command' && fence.site === site ? [fence] : []))[0]
-}
-
 function fenceFailedSite(context: SwitchContext): RunbookStep[] {
   const { from, to } = context
   const site = getSite(context, from)
-  const fence = findFenceCommand(context, from)
+  const fence = findFenceCommand(context.group, from)
   return [
     {
       title: `fence ${from}, if its host answers: stop it, and prevent its restart`,
@@ -244,7 +241,7 @@ function testService(context: SwitchContext): RunbookStep {
 
 function unfence(context: SwitchContext, name: string): RunbookStep[] {
   const site = getSite(context, name)
-  const release = context.mode === 'unplanned' ? findFenceCommand(context, name)?.release : undefined
+  const release = context.mode === 'unplanned' ? findFenceCommand(context.group, name)?.release : undefined
   const restoreControlFile = `{ test -e ${quoteShellArg(controlFile(site))} || ${unblockStart(site)}; }`
   return [
     ...(release ? [{ title: `end the isolation of ${name}, if it was isolated`, commands: [formatCommand(release)] }] : []),
