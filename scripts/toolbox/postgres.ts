@@ -22,7 +22,7 @@ export const OS_USER = process.getuid?.() === 0 ? 'postgres' : undefined
 /**
  * Versions that the toolbox can install in addition to the system's. `lookUpProgram('postgres-17')` shows whether a version is installed.
  */
-export type PostgresVersion = '15-security' | 14 | 16 | 17 | 18 | 19
+export type PostgresVersion = '15-security' | 14 | 16 | 17 | 18 | 19 | '17-extensions' | '18-extensions'
 
 /**
  * Returns the bin directory of a PostgreSQL version, by default the version installed on the system.

@@ -99,6 +99,28 @@ const OPTIONAL_RELEASES = {
   'valkey-check-rdb': ['forky', 'valkey-server', 'usr/bin/valkey-check-rdb'],
 } as const
 
+/** The suffixes of the Debian packages, such as `postgresql-17-age`, whose extensions are tested on PostgreSQL 17 and 18. */
+const EXTENSION_PACKAGES = [
+  'age',
+  'cron',
+  'hll',
+  'partman',
+  'pg-hint-plan',
+  'pgaudit',
+  'pglogical',
+  'pgq3',
+  'pgvector',
+  'pointcloud',
+  'postgis-3',
+  'postgis-3-scripts',
+  'rum',
+  'timescaledb',
+  'unit',
+]
+
+/** PostgreSQL servers with extensions. `postgres-17` and `postgres-18` have none, and stand for a worker that lacks an extension. */
+const EXTENSION_SERVERS = [withExtensions(17, 'trixie', ['periods']), withExtensions(18, 'forky', ['pg-ivm'])]
+
 /** Used in place of a Debian release name for packages from conda-forge. */
 export const CONDA = 'conda-forge'
 
@@ -117,6 +139,8 @@ export interface ReleasePackage {
   package: string
   /** Path of the executable inside the package, like `usr/bin/age`. */
   path: string
+  /** More packages to unpack into the same directory. */
+  extras?: readonly string[]
 }
 
 export interface ToolboxProgram {
@@ -158,6 +182,7 @@ export const OPTIONAL: readonly ToolboxProgram[] = [
   ...debianPrograms(CONTAINER_DEBIAN),
   ...pinnedPrograms(OPTIONAL_PINNED),
   ...releasePrograms(OPTIONAL_RELEASES),
+  ...EXTENSION_SERVERS,
 ]
 
 /** Every external program that `npm run toolbox` can install. */
@@ -179,4 +204,11 @@ function releasePrograms(programs: Readonly<Record<string, readonly [release: st
     from: { release, package: pkg, path },
     install: `npm run toolbox -- ${name}`,
   }))
+}
+
+function withExtensions(major: number, release: string, more: readonly string[]): ToolboxProgram {
+  const name = `postgres-${major}-extensions`
+  const extras = ['proj-data', ...[...EXTENSION_PACKAGES, ...more].map((suffix) => `postgresql-${major}-${suffix}`)]
+  const from = { release, package: `postgresql-${major}`, path: `usr/lib/postgresql/${major}/bin/postgres`, extras }
+  return { name, from, install: `npm run toolbox -- ${name}` }
 }

@@ -28,8 +28,8 @@ export function canUnpackDebian(): boolean {
 export const sharedCacheDir = (): string => (process.getuid?.() === 0 && !process.env.HOLDFAST_CACHE ? '/var/cache/holdfast' : cacheDir())
 
 /** Returns the directory that a package is unpacked into. */
-function packageDir({ release, package: name }: ReleasePackage): string {
-  return join(sharedCacheDir(), 'debian', release, name)
+function packageDir({ release, package: name, extras }: ReleasePackage): string {
+  return join(sharedCacheDir(), 'debian', release, extras ? `${name}-extras` : name)
 }
 
 /**
@@ -95,10 +95,12 @@ async function unpackAtomically(
   await rm(staging, { recursive: true, force: true })
   try {
     await mkdir(staging, { recursive: true })
-    await release.unpack(await release.resolveDependencies(from.package, 'patchelf'), staging)
+    await release.unpack(await release.resolveDependencies(from.package, ...(from.extras ?? []), 'patchelf'), staging)
     await chmod(staging, 0o755)
     // LLVM is omitted because it takes 150 MB. PostgreSQL skips JIT compilation only if the JIT module is missing too.
     for (const module of await globPaths(staging, 'usr/lib/postgresql/*/lib/llvmjit.so')) await rm(join(staging, module))
+    // PROJ, which PostGIS uses, looks for its database in `../share/proj`, relative to its library.
+    if (from.extras?.includes('proj-data')) await symlink('../share', join(staging, 'usr/lib/share'))
     await bindToLibraries(staging, folder, dirname(from.path), signal)
     await rm(join(staging, PATCHELF))
     await rename(staging, folder)
