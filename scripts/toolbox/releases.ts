@@ -5,8 +5,8 @@
  * system.
  */
 import { existsSync } from 'node:fs'
-import { chmod, glob, mkdir, readdir, readFile, rename, rm, symlink } from 'node:fs/promises'
-import { dirname, join } from 'node:path'
+import { chmod, glob, mkdir, readdir, readFile, rename, rm, symlink, writeFile } from 'node:fs/promises'
+import { basename, dirname, join } from 'node:path'
 import { cacheBin, cacheDir } from '../../src/process/command.ts'
 import { run } from '../../src/process/run.ts'
 import { createCondaEnvironment } from '../../src/programs/install-pinned.ts'
@@ -99,14 +99,25 @@ async function unpackAtomically(
     await chmod(staging, 0o755)
     // LLVM is omitted because it takes 150 MB. PostgreSQL skips JIT compilation only if the JIT module is missing too.
     for (const module of await globPaths(staging, 'usr/lib/postgresql/*/lib/llvmjit.so')) await rm(join(staging, module))
-    // PROJ, which PostGIS uses, looks for its database in `../share/proj`, relative to its library.
-    if (from.extras?.includes('proj-data')) await symlink('../share', join(staging, 'usr/lib/share'))
+    if (from.extras) await configureExtensions(staging, folder)
     await bindToLibraries(staging, folder, dirname(from.path), signal)
     await rm(join(staging, PATCHELF))
     await rename(staging, folder)
   } finally {
     await rm(staging, { recursive: true, force: true })
   }
+}
+
+/** Makes the PostgreSQL extensions in `root` usable without installing them. `target` is the final path of `root`. */
+async function configureExtensions(root: string, target: string): Promise<void> {
+  // PROJ, which PostGIS uses, looks for its database in `../share/proj`, relative to its library.
+  await symlink('../share', join(root, 'usr/lib/share'))
+  // Debian creates these links of PostGIS with update-alternatives.
+  for (const file of await globPaths(root, 'usr/share/postgresql/*/extension/*-3.control'))
+    await symlink(basename(file), join(root, file.replace(/-3\.control$/, '.control')))
+  // The script of the extension `unit` reads its data files by their absolute paths.
+  for (const file of await globPaths(root, 'usr/share/postgresql/*/extension/unit--*.sql'))
+    await writeFile(join(root, file), (await readFile(join(root, file), 'utf8')).replaceAll("'/usr/share/", `'${target}/usr/share/`))
 }
 
 /**
