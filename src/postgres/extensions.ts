@@ -11,5 +11,7 @@ export interface ExtensionSupport {
 /** The supported extensions, by their name in `pg_extension`. */
 export const EXTENSIONS: Readonly<Record<string, ExtensionSupport>> = {
   pg_cron: { preload: 'pg_cron', scratchSettings: (database) => ({ 'cron.database_name': database }) },
+  pg_stat_statements: { preload: 'pg_stat_statements' },
+  pgaudit: { preload: 'pgaudit' },
   timescaledb: { preload: 'timescaledb' },
 }

@@ -1,6 +1,6 @@
 /**
- * Starts, finds and destroys isolated PostgreSQL instances: private socket only, no archiving, no replication, and no libraries with
- * external effects.
+ * Starts, finds and destroys isolated PostgreSQL instances: private socket only, no archiving, no replication, and no background
+ * jobs.
  *
  * A restarted worker finds a running instance through its pid file. Stopping an instance also removes its shared memory.
  */
@@ -17,6 +17,8 @@ import { until } from '../process/wait.ts'
 import { currentWatchdog } from '../process/watchdog.ts'
 import { ifMissing, pathExists } from '../repository/stores/missing-files.ts'
 import { parseMajorVersion, readDataDirVersion } from './programs.ts'
+import { readScratchSettings, selectPreloadSettings } from './scratch-settings.ts'
+import { formatSettings, type ServerSettings } from './server-settings.ts'
 
 export interface InstanceOptions {
   dataDir: string
@@ -88,8 +90,9 @@ export async function startInstance(options: InstanceOptions): Promise<PostgresI
 
   await cleanUpAfterCrash(dataDir, socket)
   await makePostgresFolder(socketDir, options.osUser)
-  const files = await writeConfigFiles(dataDir, options.osUser)
-  const own = { shared_preload_libraries: await readPreloadLibraries(dataDir), unix_socket_directories: socketDir }
+  const saved = await readScratchSettings(dataDir)
+  const files = await writeConfigFiles(dataDir, saved, options.osUser)
+  const own = { ...selectPreloadSettings(saved), unix_socket_directories: socketDir }
   const version = await readDataDirVersion(dataDir)
   const newer = version !== undefined && parseMajorVersion(version) >= 15 ? { archive_library: '' } : {}
   const settings = { ...ISOLATION_SETTINGS, ...newer, ...files, ...options.settings, ...own }
@@ -211,16 +214,16 @@ async function removeSharedMemory(pidFile: string[] | undefined): Promise<void> 
  * Writes minimal configuration files, because the source's files refer to paths, certificates and access rules that must not apply to a
  * scratch instance. Returns their paths by setting name.
  */
-async function writeConfigFiles(dataDir: string, osUser: string | undefined): Promise<Record<string, string>> {
+async function writeConfigFiles(dataDir: string, settings: ServerSettings, osUser: string | undefined): Promise<Record<string, string>> {
   const files = {
-    config_file: ['holdfast.conf', '# settings are on the command line\n'],
+    config_file: ['holdfast.conf', formatSettings(settings)],
     hba_file: ['holdfast_hba.conf', '# the socket folder is private to the user\nlocal all all trust\n'],
     ident_file: ['holdfast_ident.conf', ''],
   } as const
   const paths: Record<string, string> = {}
   for (const [setting, [name, text]] of Object.entries(files)) {
     const path = join(dataDir, name)
-    await writeFile(path, text)
+    await writeFile(path, text, { mode: 0o600 })
     await giveToPostgres(path, osUser)
     paths[setting] = path
   }
@@ -275,44 +278,4 @@ export async function makePostgresFolder(path: string, osUser?: string): Promise
 export async function giveToPostgres(path: string, osUser?: string): Promise<void> {
   const user = resolvePostgresUser(osUser)
   if (user) await lchown(path, lookUpOsUser(user).uid, -1)
-}
-
-/**
- * Preload libraries that are safe in a restored instance, because they only observe the server. Any other library could affect outside
- * systems.
- */
-const SAFE_PRELOAD_LIBRARIES = ['pg_stat_statements', 'pgaudit']
-/** File in the data directory that lists the libraries to preload at every start. */
-const PRELOAD_FILE = 'holdfast.preload'
-
-/**
- * Chooses the `shared_preload_libraries` for a temporary PostgreSQL instance, and saves the list in `dataDir`. The list contains the
- * libraries of the backed-up server's extensions. Libraries that are not known to be safe, or are not installed, are left out.
- *
- * @param versions - The versions recorded in the backup's manifest, with keys such as `extension pgaudit`.
- * @param more - Additional libraries to treat as safe. The caller must prevent their side effects.
- */
-export async function configurePreloadLibraries(
-  dataDir: string,
-  binDir: string,
-  versions: Readonly<Record<string, string>>,
-  more: readonly string[] = [],
-): Promise<void> {
-  const used = [...SAFE_PRELOAD_LIBRARIES, ...more].filter((name) => versions[`extension ${name}`] !== undefined)
-  const installed = used.length > 0 ? await listInstalledLibraries(binDir) : []
-  await writeFile(join(dataDir, PRELOAD_FILE), used.filter((name) => installed.includes(`${name}.so`)).join())
-}
-
-export const readPreloadLibraries = (dataDir: string): Promise<string> => readFile(join(dataDir, PRELOAD_FILE), 'utf8').catch(() => '')
-
-/**
- * Lists the files in the library folder of a PostgreSQL installation. The location differs between packages, so the folder is recognized by
- * `plpgsql.so`, which every server has.
- */
-async function listInstalledLibraries(binDir: string): Promise<string[]> {
-  for (const folder of ['lib', 'lib/postgresql', 'lib64/pgsql']) {
-    const found = await readdir(join(binDir, '..', folder)).catch(() => [] as string[])
-    if (found.includes('plpgsql.so')) return found
-  }
-  return []
 }

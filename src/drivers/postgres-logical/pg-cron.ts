@@ -1,16 +1,8 @@
 /** Handles pg_cron, which can be created only if its library is preloaded, and only in the database that `cron.database_name` names. */
-import { appendFile } from 'node:fs/promises'
-import { join } from 'node:path'
 import type { Manifest } from '../../core/records.ts'
 import type { TocEntry } from '../../postgres/dump-toc.ts'
 
 export const hasCron = ({ versions }: Manifest): boolean => versions['extension pg_cron'] !== undefined
-
-/** Configures an isolated instance so that the pg_cron extension can be created. Background workers are disabled, so no cron job runs. */
-export async function allowCron(dataDir: string, database: string): Promise<void> {
-  const name = database.replaceAll('\\', '\\\\').replaceAll("'", "''")
-  await appendFile(join(dataDir, 'postgresql.auto.conf'), `cron.database_name = '${name}'\nmax_worker_processes = 0\n`)
-}
 
 /** Returns true if an archive entry belongs to the pg_cron extension. User objects in the `cron` schema do not count. */
 export const isCronEntry = ({ kind, schema, name }: TocEntry): boolean =>

@@ -3,13 +3,13 @@ import { join } from 'node:path'
 import { formatConnection, queryRows, queryValue, withClient } from '../../postgres/client.ts'
 import { databaseArgument } from '../../postgres/conninfo.ts'
 import {
-  configurePreloadLibraries,
   makePostgresFolder,
   makeScratchFolder,
   resolvePostgresUser,
   scratchSocketDir,
   startInstance,
 } from '../../postgres/isolated-instance.ts'
+import { configureScratchInstance } from '../../postgres/scratch-settings.ts'
 import { longRunningEnvironment } from '../../postgres/session-settings.ts'
 import { quoteIdentifier } from '../../postgres/sql.ts'
 import { run } from '../../process/run.ts'
@@ -20,7 +20,6 @@ import { findRestoreBinDir, readRecordedSource } from './database-info.ts'
 import { estimateDumpFraction } from './load/load-archive.ts'
 import type { LoadJob } from './load/load-job.ts'
 import { loadDatabase, loadRoles } from './load/roles-and-database.ts'
-import { allowCron, hasCron } from './pg-cron.ts'
 
 /**
  * The `max_wal_size` of a restored instance, in MB. The value is small so that WAL files are recycled, because they share the disk with the
@@ -119,8 +118,7 @@ async function initScratchInstance(job: RestoreJob<LogicalSourceConfig>, binDir:
   // Use the source's bootstrap superuser, so that system objects have the same owner.
   const args = ['-D', dataDir, '-U', bootstrapRole, '-A', 'trust', '-N', '-E', 'UTF8', '--locale=C', '--no-instructions']
   await run({ program: join(binDir, 'initdb'), args, user: resolvePostgresUser(config.osUser), cwd: dir }, { signal })
-  if (hasCron(manifest)) await allowCron(dataDir, name)
-  await configurePreloadLibraries(dataDir, binDir, manifest.versions, ['pg_cron'])
+  await configureScratchInstance(job, { dataDir, binDir, database: name })
   await startScratchInstance(job, binDir)
 }
 

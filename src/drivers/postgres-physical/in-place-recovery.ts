@@ -6,6 +6,8 @@ import { describeTarget, isInTimelineHistory } from '../../core/pitr-plan.ts'
 import type { Manifest } from '../../core/records.ts'
 import { listBranchTimelines, newestSegment, type WalArchiveListing } from '../../core/wal-lsns.ts'
 import { giveToPostgres } from '../../postgres/isolated-instance.ts'
+import { SCRATCH_SETTINGS_FILE } from '../../postgres/scratch-settings.ts'
+import { formatSettings } from '../../postgres/server-settings.ts'
 import { run } from '../../process/run.ts'
 import { renameDurably, writeSynced } from '../../repository/stores/durable-files.ts'
 import { pathExists } from '../../repository/stores/missing-files.ts'
@@ -13,7 +15,7 @@ import type { ReplayStopTarget, RestoreJob } from '../job.ts'
 import { preferBundledWal } from './bundled-wal.ts'
 import type { WalArchive } from './engine.ts'
 import { pitrBaseFromManifest } from './pitr-bases.ts'
-import { formatSettings, type RecoveryStop, recoverySettings, type TargetTimeline } from './recovery-settings.ts'
+import { type RecoveryStop, recoverySettings, type TargetTimeline } from './recovery-settings.ts'
 import { planReplay, RESTORED_SETTINGS, toRestoreTarget, toTargetTimeline } from './restore.ts'
 
 /** The position and timeline at which a server stops WAL replay. */
@@ -92,7 +94,7 @@ function findNewestTimeline(listing: WalArchiveListing, manifest: Manifest): num
 const AUTO_CONF = 'postgresql.auto.conf'
 /** Configuration files that a restore in place copies from the replaced data directory, to preserve ports, addresses and access rules. */
 const PRESERVED_CONFIG_FILES = ['postgresql.conf', 'pg_hba.conf', 'pg_ident.conf']
-export const STAGING_CONFIG_FILES = ['holdfast.conf', 'holdfast_hba.conf', 'holdfast_ident.conf', 'holdfast.preload']
+export const STAGING_CONFIG_FILES = ['holdfast.conf', 'holdfast_hba.conf', 'holdfast_ident.conf', SCRATCH_SETTINGS_FILE]
 const RECOVERY_BLOCK_BEGIN = '# recovery by Holdfast; these lines are removed when the server accepts writes'
 const RECOVERY_BLOCK_END = '# end of recovery by Holdfast'
 

@@ -10,6 +10,7 @@ import { run } from '../../process/run.ts'
 import type { ReplayStopTarget } from '../job.ts'
 import { giveToPostgres, resolvePostgresUser } from '../../postgres/isolated-instance.ts'
 import { parseControlData } from '../../postgres/programs.ts'
+import { formatSettings } from '../../postgres/server-settings.ts'
 
 /** Where replay stops: at a restore target, or at the end of the backup (`immediate`). */
 export type RecoveryStop = ReplayStopTarget | { immediate: true }
@@ -48,12 +49,6 @@ export async function writeAutoConf(dataDir: string, settings: Record<string, st
   await chmod(file, 0o600)
   await giveToPostgres(file, osUser)
 }
-
-/** Formats settings as the lines of a PostgreSQL configuration file. */
-export const formatSettings = (settings: Record<string, string>): string =>
-  Object.entries(settings)
-    .map(([name, value]) => `${name} = '${value.replaceAll('\\', '\\\\').replaceAll("'", "''")}'\n`)
-    .join('')
 
 /** Quotes a word for the shell, and escapes `%`, which PostgreSQL expands in `restore_command`. */
 export const quoteCommandWord = (word: string): string => quoteShellArg(word).replaceAll('%', '%%')

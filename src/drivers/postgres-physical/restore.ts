@@ -7,16 +7,10 @@ import { choosePitrBase, describeTarget, parseRecoveryTarget } from '../../core/
 import type { Manifest, Omission } from '../../core/records.ts'
 import { newestSegment, parseLsn, segmentName, segmentNumberBefore, timelineAt, type WalArchiveListing } from '../../core/wal-lsns.ts'
 import { formatConnection, withClient } from '../../postgres/client.ts'
-import {
-  configurePreloadLibraries,
-  makePostgresFolder,
-  makeScratchFolder,
-  scratchSocketDir,
-  startInstance,
-  stopInstance,
-} from '../../postgres/isolated-instance.ts'
+import { makePostgresFolder, makeScratchFolder, scratchSocketDir, startInstance, stopInstance } from '../../postgres/isolated-instance.ts'
 import { listCollationWarnings } from '../../postgres/collations-and-extensions.ts'
 import { findBinDir } from '../../postgres/programs.ts'
+import { configureScratchInstance } from '../../postgres/scratch-settings.ts'
 import { listPhysicalOmissions } from '../../postgres/table-selection.ts'
 import type { DriverRestoreOptions, ReplayStopTarget, RestoredInstance, RestoreJob, RestoreOutput } from '../job.ts'
 import { requireFreeSpace } from '../kit/free-space.ts'
@@ -120,7 +114,7 @@ export async function restoreAndReplay(job: PhysicalRestoreJob, backup: Restorab
   await backup.restoreFiles(dirs, job)
   await copyFile(join(dirs.dataDir, 'postgresql.auto.conf'), join(dir, RESTORED_SETTINGS))
   const guard = await installGuard(dirs, osUser)
-  await configurePreloadLibraries(dirs.dataDir, binDir, manifest.versions)
+  await configureScratchInstance(job, { dataDir: dirs.dataDir, binDir, database: backup.database })
 
   const { role, database } = backup
   const connection = formatConnection({ host: scratchSocketDir(dir), port: '5432', user: role, dbname: database, sslmode: 'disable' })

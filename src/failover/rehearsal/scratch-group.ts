@@ -11,15 +11,11 @@ import { failoverGroup } from '../../config/schema/failover-groups.ts'
 import type { FailoverGroupConfig, SiteConfig } from '../../config/schema.ts'
 import { findFreePorts } from '../../drivers/kit/scratch-server.ts'
 import { STAGING_CONFIG_FILES } from '../../drivers/postgres-physical/in-place-recovery.ts'
-import { formatSettings, getRequiredSettings, readControlData } from '../../drivers/postgres-physical/recovery-settings.ts'
+import { getRequiredSettings, readControlData } from '../../drivers/postgres-physical/recovery-settings.ts'
 import { queryColumn, withClient } from '../../postgres/client.ts'
-import {
-  giveToPostgres,
-  ISOLATION_SETTINGS,
-  readPreloadLibraries,
-  resolvePostgresUser,
-  stopInstance,
-} from '../../postgres/isolated-instance.ts'
+import { giveToPostgres, ISOLATION_SETTINGS, resolvePostgresUser, stopInstance } from '../../postgres/isolated-instance.ts'
+import { readScratchSettings, selectPreloadSettings } from '../../postgres/scratch-settings.ts'
+import { formatSettings } from '../../postgres/server-settings.ts'
 import { quoteIdentifier, quoteLiteral } from '../../postgres/sql.ts'
 import { resolveRunAsUser } from '../../process/launch.ts'
 import { writeDurably } from '../../repository/stores/durable-files.ts'
@@ -129,11 +125,13 @@ async function prepareDatabase({ database, signal }: Site, connection: string): 
 }
 
 async function replaceConfigFiles({ dataDir, binDir, osUser, address, port, database }: Site, inherited: Record<string, string>) {
+  const saved = await readScratchSettings(dataDir)
   const settings = {
     ...getRequiredSettings(await readControlData(dataDir, binDir, osUser)),
     ...inherited,
     ...ISOLATION_SETTINGS,
-    shared_preload_libraries: await readPreloadLibraries(dataDir),
+    ...saved,
+    ...selectPreloadSettings(saved),
     listen_addresses: address,
     port: String(port),
     unix_socket_directories: '',

@@ -2,7 +2,6 @@ import { mkdir, mkdtemp, rm, symlink, writeFile } from 'node:fs/promises'
 import { tmpdir } from 'node:os'
 import { join } from 'node:path'
 import { afterAll, beforeAll, describe, expect, it } from 'vitest'
-import { configurePreloadLibraries, readPreloadLibraries } from '../../../src/postgres/isolated-instance.ts'
 import { selectInstallation, type PostgresInstallation, listInstallations } from '../../../src/postgres/programs.ts'
 
 let root: string
@@ -50,11 +49,4 @@ describe('PostgreSQL programs', () => {
   ])('%s', (_, need, folder) => {
     expect(selectInstallation(all, need)?.folder).toBe(folder)
   })
-})
-
-it('a private instance preloads pgaudit, but no library that is missing or could access the network', async () => {
-  await install('audited/lib', '15.18', ['plpgsql.so', 'pgaudit.so', 'pg_net.so'])
-  const versions = { 'extension pgaudit': '1.7', 'extension pg_stat_statements': '1.10', 'extension pg_net': '0.14' }
-  await configurePreloadLibraries(root, join(root, 'audited/bin'), versions)
-  expect(await readPreloadLibraries(root)).toBe('pgaudit')
 })
