@@ -6,7 +6,7 @@ import type { Artifact, Manifest } from '../core/records.ts'
 import { quoteShellArg } from '../core/shell.ts'
 import type { ArtifactSource } from '../repository/stream/artifact-source.ts'
 import type { Progress } from '../core/progress.ts'
-import { findSplitArchive, assembleArchive } from '../drivers/postgres-logical/dump/split-and-reuse-tables.ts'
+import { createArchiveFile, findSplitArchive } from '../drivers/postgres-logical/dump/split-and-reuse-tables.ts'
 
 export interface OfflineTarget {
   /** The target directory, which the restore creates. */
@@ -21,7 +21,8 @@ export async function restoreFiles(manifest: Manifest, source: ArtifactSource, {
   if (pieces) {
     const file = join(into, 'database')
     onProgress({ phase: 'download database' })
-    await assembleArchive(pieces, { source, file })
+    const download = await createArchiveFile(pieces, source, file)
+    await download()
     files.push(file)
   }
   for (const artifact of pieces ? pieces.others : manifest.artifacts) {

@@ -5,6 +5,8 @@ import { afterAll, beforeAll, describe, expect, it } from 'vitest'
 import { formatPointId } from '../../src/core/ids.ts'
 import type { Artifact, Manifest } from '../../src/core/records.ts'
 import { findReusablePieces } from '../../src/drivers/postgres-logical/dump/split-and-reuse-tables.ts'
+import { formatConnection, queryValue } from '../../src/postgres/client.ts'
+import { scratchSocketDir } from '../../src/postgres/isolated-instance.ts'
 import { run } from '../../src/process/run.ts'
 import { readObject } from '../../src/repository/stores/store.ts'
 import type { ArtifactSource } from '../../src/repository/stream/artifact-source.ts'
@@ -79,6 +81,24 @@ describe('a dump stored in pieces', () => {
     const pieces = manifest.artifacts.filter(({ role }) => role === 'archive-data')
     expect(pieces.some(({ blocks = [] }) => blocks.length > 3)).toBe(true)
     expect(pieces.filter(({ blocks = [] }) => blocks[0]?.id === undefined).length).toBeGreaterThan(2)
+  })
+
+  it('loads the first rows of a large table before it downloads the last, and fails if the last object is damaged', async () => {
+    const dir = join(root, 'streamed')
+    await cluster.query('create database streamed')
+    await cluster.query('create table large as select md5(i::text) from generate_series(1, 40000) i', 'streamed')
+    const streamed = driverOf({ jobs: 1 }, cluster.connection('streamed'), { splitSizes: { own: 50_000, object: 500_000 } })
+    const manifest = await takePoint(streamed, repository, nextRequest())
+    const last = manifest.artifacts.findLast(({ role }) => role === 'archive-data')
+    const scratch = formatConnection({ host: scratchSocketDir(dir), port: '5432', user: cluster.user, dbname: 'streamed' })
+    const from = source()
+    const read: ArtifactSource['read'] = async (artifact) => {
+      if (artifact.key !== last?.key) return from.read(artifact)
+      await expect.poll(() => queryValue(scratch, `select bytes_processed > 0 from pg_stat_progress_copy`)).toBe(true)
+      return from.read({ ...artifact, blake3: '0'.repeat(64) })
+    }
+    const restore = streamed.restore(contextFor(), manifest, { ...from, read }, { dir })
+    await expect(restore.finally(() => streamed.destroy({ dir }))).rejects.toMatchObject({ code: 'INTEGRITY', object: last?.key })
   })
 
   it('restores one table with its privileges and policies without reading other tables', async () => {

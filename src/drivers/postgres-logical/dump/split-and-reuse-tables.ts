@@ -5,8 +5,9 @@
  * reused from an earlier recovery point.
  */
 import { closeSync, openSync, readdirSync, writeFileSync } from 'node:fs'
-import { mkdir, open, rm } from 'node:fs/promises'
+import { mkdir, open, rm, writeFile } from 'node:fs/promises'
 import { join } from 'node:path'
+import { Readable } from 'node:stream'
 import { buffer } from 'node:stream/consumers'
 import { Blake3Hasher } from '@napi-rs/blake-hash'
 import { errors } from '../../../core/errors.ts'
@@ -15,7 +16,7 @@ import type { Artifact, DumpBlock, Manifest } from '../../../core/records.ts'
 import { createTocParser, type DataOffsetLookup, type TocEntry } from '../../../postgres/dump-toc.ts'
 import { startChain } from '../../../process/pipeline.ts'
 import type { Command } from '../../../process/command.ts'
-import { mapConcurrently, mapOrdered } from '../../../process/concurrency.ts'
+import { forEachConcurrently, mapOrdered } from '../../../process/concurrency.ts'
 import { parsePointKey } from '../../../repository/catalog/layout.ts'
 import type { ArtifactSource } from '../../../repository/stream/artifact-source.ts'
 import type { BackupJob } from '../../job.ts'
@@ -237,46 +238,38 @@ export function findSplitArchive({ artifacts }: Pick<Manifest, 'artifacts'>): Sp
   return contents && { contents, data: artifacts.filter(({ role }) => role === DATA_ROLE), others }
 }
 
-interface AssembleOptions {
-  source: ArtifactSource
-  file: string
-  /** Selects the pg_dump archive entries, such as tables, whose data to download, and returns their IDs. By default, all are downloaded. */
-  choose?: (entries: readonly TocEntry[]) => ReadonlySet<number>
-  /**
-   * Number of padding bytes to insert after the archive's table of contents, so that the caller can enlarge the table of contents later.
-   * pg_restore must read a padded archive from a file, because skipping the padding requires a seek.
-   */
-  gap?: number
-}
+/** Downloads the data of the given entries of an archive, by default of all entries. Objects that are already local are skipped. */
+export type DownloadEntries = (entries?: readonly TocEntry[]) => Promise<void>
 
 /**
- * Downloads a split archive into a new file that pg_restore can read, and writes each entry's data offset into the TOC.
- *
- * @returns The length of the header and TOC in bytes.
+ * Creates a file that pg_restore can read, with the table of contents of a split archive and the offset of each entry's data. The data
+ * itself is a hole in the file until the returned function downloads it.
  */
-export async function assembleArchive(archive: SplitArchive, { file, ...options }: AssembleOptions) {
-  const { source } = options
-  const { head, reading } = await planArchive(archive, options)
-  const written = await open(file, 'wx', 0o600)
-  try {
-    await written.write(head, 0, head.length, 0)
-    const read = async ({ artifact, slices }: (typeof reading)[number]): Promise<void> => {
+export async function createArchiveFile(archive: SplitArchive, source: ArtifactSource, file: string): Promise<DownloadEntries> {
+  const { head, reading } = await planArchive(archive, source)
+  await writeFile(file, head, { flag: 'wx', mode: 0o600 })
+  const missing = new Set(reading)
+  return async (entries) => {
+    const ids = entries && new Set(entries.map(({ id }) => id))
+    const needed = [...missing].filter(({ slices }) => !ids || slices.some(({ id }) => ids.has(id)))
+    const written = await open(file, 'r+')
+    await forEachConcurrently<(typeof reading)[number]>(Readable.from(needed), TRANSFER_CONCURRENCY, async (object) => {
+      const { artifact, slices } = object
       const [first] = slices
       for (const { before, at } of slices) if (before) await written.write(before, 0, before.length, at)
-      if (first && first.bytes === artifact.plainBytes) return source.feed(artifact, writeAtCommand(file, sliceDataOffset(first)))
-      const bytes = await readArtifact(source, artifact)
-      for (const slice of slices) await written.write(bytes, slice.from, slice.bytes, sliceDataOffset(slice))
-    }
-    await mapConcurrently(reading, read, TRANSFER_CONCURRENCY)
-    return head.length
-  } finally {
-    await written.close()
+      if (first && first.bytes === artifact.plainBytes) await source.feed(artifact, writeAtCommand(file, sliceDataOffset(first)))
+      else {
+        const bytes = await readArtifact(source, artifact)
+        for (const slice of slices) await written.write(bytes, slice.from, slice.bytes, sliceDataOffset(slice))
+      }
+      missing.delete(object)
+    }).finally(() => written.close())
   }
 }
 
-/** Yields the same bytes as {@link assembleArchive} writes for a whole archive, in order and without a file. */
+/** Yields the same bytes as {@link createArchiveFile} writes for a whole archive, in order and without a file. */
 export async function* streamArchive(archive: SplitArchive, source: ArtifactSource): AsyncGenerator<Buffer> {
-  const { head, reading } = await planArchive(archive, { source })
+  const { head, reading } = await planArchive(archive, source)
   yield head
   for (const { artifact, slices } of reading) {
     const truncated = () => errors.integrity(`${artifact.key} is shorter than its manifest says`, { object: artifact.key })
@@ -290,29 +283,25 @@ export async function* streamArchive(archive: SplitArchive, source: ArtifactSour
   }
 }
 
-/** Returns the header and TOC with the data offsets filled in, and the position of each slice of the objects that must be read. */
-async function planArchive({ contents, data }: SplitArchive, { source, choose, gap = 0 }: Omit<AssembleOptions, 'file'>) {
+/** Returns the header and TOC with the data offsets filled in, and the position of each slice of the objects in the archive. */
+async function planArchive({ contents, data }: SplitArchive, source: ArtifactSource) {
   const head = await readArtifact(source, contents)
-  const chosen = choose?.(parseToc(head))
   const offsets = new Map<number, number>()
-  const reading: { artifact: Artifact; slices: Slice[] }[] = []
-  let end = head.length + gap
-  let isChosen = false
-  for (const artifact of data) {
+  let end = head.length
+  let current = 0
+  const reading = data.map((artifact) => {
     const slices: Slice[] = []
     let from = 0
     for (const { id, kind = 0, bytes } of artifact.blocks ?? []) {
-      if (id !== undefined) isChosen = chosen?.has(id) ?? true
-      if (isChosen) {
-        if (id !== undefined) offsets.set(id, end)
-        const before = id === undefined ? undefined : encodeBlockHeader({ kind, id })
-        slices.push({ from, bytes, at: end, before })
-        end += bytes + (before ? BLOCK_HEADER_BYTES : 0)
-      }
+      if (id !== undefined) offsets.set(id, end)
+      current = id ?? current
+      const before = id === undefined ? undefined : encodeBlockHeader({ kind, id })
+      slices.push({ id: current, from, bytes, at: end, before })
+      end += bytes + (before ? BLOCK_HEADER_BYTES : 0)
       from += bytes
     }
-    if (slices.length > 0) reading.push({ artifact, slices })
-  }
+    return { artifact, slices }
+  })
   parseToc(head, (id) => offsets.get(id))
   return { head, reading }
 }
@@ -320,18 +309,16 @@ async function planArchive({ contents, data }: SplitArchive, { source, choose, g
 export const readTocEntries = async ({ contents }: SplitArchive, source: ArtifactSource): Promise<TocEntry[]> =>
   parseToc(await readArtifact(source, contents))
 
-/**
- * Returns the stored size of each entry of a pg_dump archive, such as a table, keyed by entry ID. A large entry spans several repository
- * objects, so each value is a list with the entry's bytes in each object.
- */
-export function sizesByEntry(data: readonly Artifact[]): Map<number, number[]> {
-  const found = new Map<number, number[]>()
+/** Returns the repository objects that contain the data of each archive entry, such as a table, in order and keyed by entry ID. */
+export function groupObjectsByEntry(data: readonly Artifact[]): Map<number, Artifact[]> {
+  const found = new Map<number, Artifact[]>()
   let current = 0
-  for (const { id, bytes } of data.flatMap(({ blocks = [] }) => blocks)) {
-    current = id ?? current
-    if (id !== undefined) found.set(id, [])
-    found.get(current)?.push(bytes)
-  }
+  for (const artifact of data)
+    for (const { id } of artifact.blocks ?? []) {
+      current = id ?? current
+      if (id !== undefined) found.set(id, [])
+      found.get(current)?.push(artifact)
+    }
   return found
 }
 
@@ -345,6 +332,8 @@ function parseToc(bytes: Buffer, findDataOffset?: DataOffsetLookup): TocEntry[] 
 }
 
 interface Slice {
+  /** The ID of the archive entry that the slice belongs to. */
+  id: number
   /** Byte offset of the slice in the repository object. */
   from: number
   bytes: number

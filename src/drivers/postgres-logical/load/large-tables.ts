@@ -1,95 +1,144 @@
-/** Speeds up the load of large tables, with COPY FREEZE or by spreading one table over several sessions. */
-import { createReadStream } from 'node:fs'
-import { writeFile } from 'node:fs/promises'
-import { join } from 'node:path'
-import { buffer } from 'node:stream/consumers'
+/** Loads the large tables of a dump while they download. Their rows go from the repository to COPY, without a local file. */
+import { Readable } from 'node:stream'
 import { pipeline } from 'node:stream/promises'
-import pg from 'pg'
 import { from as copyFrom } from 'pg-copy-streams'
+import { errors, HoldfastError } from '../../../core/errors.ts'
 import type { Artifact } from '../../../core/records.ts'
 import { type Client, closeSession, connect } from '../../../postgres/client.ts'
-import { isLoadedDirectly, NUMBER_BYTES, parseCopyTarget, qualifiedEntryName, type TocEntry } from '../../../postgres/dump-toc.ts'
-import { startChain } from '../../../process/pipeline.ts'
-import { runAllOrStop } from '../../../process/concurrency.ts'
-import { sizesByEntry } from '../dump/split-and-reuse-tables.ts'
-import type { LoadJob, LocalArchive } from './load-job.ts'
+import {
+  hasInserts,
+  isLoadedDirectly,
+  loadTargetName,
+  NUMBER_BYTES,
+  qualifiedEntryName,
+  type TocEntry,
+} from '../../../postgres/dump-toc.ts'
+import { forEachConcurrently, runAllOrStop } from '../../../process/concurrency.ts'
+import { groupObjectsByEntry } from '../dump/split-and-reuse-tables.ts'
+import type { LoadJob } from './load-job.ts'
+
+export interface LargeTable {
+  entry: TocEntry
+  /** The repository objects with the table's rows, in order. They contain no other data. */
+  objects: Artifact[]
+  /** The uncompressed size of the objects. */
+  bytes: number
+}
 
 /**
- * Returns the pg_dump table-of-contents entries of the large tables. The backup packs small tables together into one repository object, so
- * a table that has an object to itself counts as large.
+ * Returns the large tables among the entries of a pg_dump archive, largest first. The backup packs small tables together into one
+ * repository object, so a table that has objects to itself counts as large.
  */
-export function selectLargeTables(entries: readonly TocEntry[], data: readonly Artifact[]): TocEntry[] {
-  const unsharedIds = new Set(data.map(({ blocks = [] }) => (blocks.length === 1 ? blocks[0]?.id : undefined)))
+export function selectLargeTables(entries: readonly TocEntry[], data: readonly Artifact[]): LargeTable[] {
+  const objectsByEntry = groupObjectsByEntry(data)
   // Skip extension tables, which already have rows and unique indexes. They must not be truncated, and parallel sessions could deadlock on
   // them.
   const created = new Set(entries.filter(({ kind }) => kind === 'TABLE').map(qualifiedEntryName))
-  return entries.filter((entry) => unsharedIds.has(entry.id) && created.has(qualifiedEntryName(entry)))
+  return entries
+    .filter((entry) => entry.kind === 'TABLE DATA' && !hasInserts(entry) && created.has(qualifiedEntryName(entry)))
+    .map((entry) => ({ entry, objects: objectsByEntry.get(entry.id) ?? [] }))
+    .filter(({ objects }) => objects[0]?.blocks?.length === 1)
+    .map((table) => ({ ...table, bytes: table.objects.reduce((sum, { plainBytes = 0 }) => sum + plainBytes, 0) }))
+    .sort((a, b) => b.bytes - a.bytes)
 }
 
 /**
- * Returns the tables that should be loaded through several sessions. A table qualifies if it spans several repository objects and is larger
- * than 1.25 × (total data size / `jobs`). pg_restore would load such a table in one session while its other jobs are idle.
+ * Loads the tables with at most `load.jobs` sessions at a time. No foreign key may refer to these tables yet.
+ *
+ * @param encodingSql - The archive's statement that sets the client encoding.
+ * @returns The entries that were loaded. The other tables are still empty, and a later pg_restore run retries them and reports the reason.
+ * @throws INTEGRITY or a store error if a download fails.
  */
-export function selectTablesToSplit(entries: readonly TocEntry[], data: readonly Artifact[], jobs: number): TocEntry[] {
-  const objects = sizesByEntry(data)
-  const entryBytes = ({ id }: TocEntry) => (objects.get(id) ?? []).reduce((sum, bytes) => sum + bytes, 0)
-  const share = entries.reduce((sum, entry) => sum + entryBytes(entry), 0) / jobs
-  return selectLargeTables(entries, data).filter((entry) => (objects.get(entry.id)?.length ?? 0) > 1 && entryBytes(entry) > 1.25 * share)
+export async function loadLargeTables(load: LoadJob, tables: readonly LargeTable[], encodingSql: string): Promise<Set<TocEntry>> {
+  const loaded = new Set<TocEntry>()
+  const loadWith = (sessions: number) => async (table: LargeTable) =>
+    (await loadTable(load, table, sessions, encodingSql)) && loaded.add(table.entry)
+  // A table with much more than one job's share of the data is spread over all sessions, which would otherwise be idle.
+  const share = tables.reduce((sum, { bytes }) => sum + bytes, 0) / load.jobs
+  const { spread = [], single = [] } = Object.groupBy(tables, ({ objects, bytes }) =>
+    objects.length > 1 && bytes > 1.25 * share ? 'spread' : 'single',
+  )
+  for (const table of spread) await loadWith(load.jobs)(table)
+  await forEachConcurrently(Readable.from(single), load.jobs, loadWith(1))
+  return loaded
 }
 
-/**
- * Loads one table through `jobs` parallel COPY sessions. Returns false if the server rejected a row. The table is then still empty, and the
- * later pg_restore run reports the reason.
- */
-export async function loadTableInParallel(load: LoadJob, archive: LocalArchive, entry: TocEntry): Promise<boolean> {
-  const { signal } = load
-  const list = join(load.dir, `large-${entry.id}`)
-  await writeFile(list, `${entry.id};\n`)
-  const args = ['--file=-', `--use-list=${list}`, archive.tocFile]
-  const script = startChain([{ program: join(load.binDir, 'pg_restore'), args }], { signal })
-  const batches = readRowBatches(script.stdout)
-  const encoding = archive.entries.find(({ kind }) => kind === 'ENCODING')?.sql ?? ''
+/** Loads one table through parallel COPY sessions, which commit only after the last object's digest has matched. */
+async function loadTable(load: LoadJob, { entry, objects }: LargeTable, sessionCount: number, encodingSql: string): Promise<boolean> {
+  // With FREEZE, later index builds and VACUUM do not rewrite every page. It requires a TRUNCATE in the same transaction.
+  const freezes = sessionCount === 1 && isLoadedDirectly(entry)
+  const begin = `${encodingSql} set xmloption = content; begin read write; ${freezes ? `truncate only ${loadTargetName(entry)}` : ''}`
+  const copy = freezes ? entry.copy.replace(/;\n$/, ' (FREEZE)') : entry.copy
+  const batches = readRowBatches(readObjects(load, objects))
   const failed = new AbortController()
   const sessions: Client[] = []
   const fill = (client: Client) => async () => {
+    await client.query(begin)
     // The iterator has no `return` method, so a session that ends does not close the generator that all sessions share.
-    await pipeline({ [Symbol.asyncIterator]: () => ({ next: () => batches.next() }) }, client.query(copyFrom(entry.copy)))
+    await pipeline({ [Symbol.asyncIterator]: () => ({ next: () => batches.next() }) }, client.query(copyFrom(copy)))
   }
   try {
-    const options = { database: load.database, signal: AbortSignal.any([signal, failed.signal]) }
-    while (sessions.length < load.jobs) sessions.push(await connect(load.connection, options))
-    for (const client of sessions) await client.query(`${encoding} set xmloption = content; begin read write`)
+    const options = { database: load.database, signal: AbortSignal.any([load.signal, failed.signal]) }
+    while (sessions.length < sessionCount) sessions.push(await connect(load.connection, options))
     const isFilled = await runAllOrStop(sessions.map(fill), async () => failed.abort()).then(
       () => true,
-      (error: unknown) => (error instanceof pg.DatabaseError ? false : Promise.reject(error)),
+      (error: unknown) => (error instanceof HoldfastError || load.signal.aborted ? Promise.reject(error) : false),
     )
     if (isFilled) for (const client of sessions) await client.query('commit')
     return isFilled
   } finally {
-    await Promise.all([script.stop(), ...sessions.map(closeSession)])
+    await Promise.all([batches.return(undefined).catch(() => {}), ...sessions.map(closeSession)])
   }
+}
+
+async function* readObjects({ artifacts }: LoadJob, objects: readonly Artifact[]): AsyncGenerator<Buffer> {
+  for (const object of objects) yield* await artifacts.read(object)
 }
 
 const BATCH_BYTES = 256 * 1024
 const NEWLINE = 10
-const BEGIN = ' FROM stdin;\n'
-const END = '\\.\n'
+const END_OF_DATA = '\\.\n'
 
-/** Yields batches of whole rows from the single COPY in a pg_restore script. Throws if the script ends before the end-of-data marker. */
-export async function* readRowBatches(script: AsyncIterable<Buffer>, batchBytes = BATCH_BYTES): AsyncGenerator<Buffer> {
-  let hasBegun = false
-  for await (let lines of batchWholeLines(script, batchBytes)) {
-    if (!hasBegun) {
-      hasBegun = lines.includes(BEGIN)
-      if (!hasBegun) continue
-      lines = lines.subarray(lines.indexOf(BEGIN) + BEGIN.length)
-    }
-    let end = lines.indexOf(END)
-    while (end > 0 && lines[end - 1] !== NEWLINE) end = lines.indexOf(END, end + 1)
-    yield end < 0 ? lines : lines.subarray(0, end)
-    if (end >= 0) return
+/**
+ * Yields batches of whole rows from the data block of a table in an uncompressed pg_dump archive, without the end-of-data marker. Reads
+ * the stream to its end, because a download checks its digest there.
+ *
+ * @throws INTEGRITY if the block has no end-of-data marker.
+ */
+export async function* readRowBatches(block: AsyncIterable<Buffer>, batchBytes = BATCH_BYTES): AsyncGenerator<Buffer> {
+  let hasEnded = false
+  for await (const lines of batchWholeLines(removeLengthPrefixes(block), batchBytes)) {
+    if (hasEnded) continue
+    let end = lines.indexOf(END_OF_DATA)
+    while (end > 0 && lines[end - 1] !== NEWLINE) end = lines.indexOf(END_OF_DATA, end + 1)
+    hasEnded = end >= 0
+    yield hasEnded ? lines.subarray(0, end) : lines
   }
-  throw new Error('the output of pg_restore ended in the middle of table data')
+  if (!hasEnded) throw errors.integrity('The dump ends in the middle of table data')
+}
+
+/** Yields the content of a data block, which pg_dump writes as pieces with a length prefix each. Overwrites the input buffers. */
+async function* removeLengthPrefixes(block: AsyncIterable<Buffer>): AsyncGenerator<Buffer> {
+  let remaining = 0
+  /** The first bytes of a prefix that continues in the next chunk. */
+  let partial: Buffer = Buffer.alloc(0)
+  for await (const input of block) {
+    const chunk = partial.length > 0 ? Buffer.concat([partial, input]) : input
+    let [at, length] = [0, 0]
+    while (at < chunk.length && (remaining > 0 || at + NUMBER_BYTES <= chunk.length)) {
+      if (remaining === 0) {
+        remaining = chunk.readUInt32LE(at + 1)
+        at += NUMBER_BYTES
+      }
+      const count = Math.min(remaining, chunk.length - at)
+      chunk.copyWithin(length, at, at + count)
+      at += count
+      length += count
+      remaining -= count
+    }
+    partial = chunk.subarray(at)
+    yield chunk.subarray(0, length)
+  }
 }
 
 async function* batchWholeLines(stream: AsyncIterable<Buffer>, batchBytes: number): AsyncGenerator<Buffer> {
@@ -106,47 +155,4 @@ async function* batchWholeLines(stream: AsyncIterable<Buffer>, batchBytes: numbe
     chunks.push(chunk.subarray(end))
   }
   yield Buffer.concat(chunks)
-}
-
-/**
- * Bytes to reserve per table for rewriting its COPY statement to `TRUNCATE …; COPY … (FREEZE)`. Covers the added keywords and the longest
- * possible quoted schema and table name.
- */
-export const FREEZE_BYTES = 300
-
-/**
- * Runs `restore` while the archive is temporarily patched to truncate the given tables and load them with COPY FREEZE. No foreign key may
- * refer to these tables yet.
- *
- * FREEZE saves I/O, because later index builds and VACUUM do not have to rewrite every page. pg_restore has no FREEZE option, so this
- * function edits the COPY statements that are stored in the archive.
- */
-export async function withFreeze<T>({ path, tocBytes }: LocalArchive, tables: readonly TocEntry[], restore: () => Promise<T>): Promise<T> {
-  if (tocBytes === undefined || tables.length === 0) return restore()
-  const head = await buffer(createReadStream(path, { end: tocBytes - 1 }))
-  await writeFile(path, addFreezeToToc(head, tables), { flag: 'r+' })
-  return restore().finally(() => writeFile(path, head, { flag: 'r+' }))
-}
-
-function addFreezeToToc(head: Buffer, tables: readonly TocEntry[]): Buffer {
-  const parts: Buffer[] = []
-  let from = 0
-  for (const { copy } of tables.filter(isLoadedDirectly)) {
-    const plain = encodeArchiveString(copy)
-    const at = head.indexOf(plain, from)
-    // Not found if the table name is not valid UTF-8.
-    if (at < 0) continue
-    // FREEZE requires the TRUNCATE in the same transaction, so both are sent as one query.
-    const frozen = `TRUNCATE ONLY ${parseCopyTarget(copy).name}; ${copy.replace(/;\n$/, ' (FREEZE);\n')}`
-    parts.push(head.subarray(from, at), encodeArchiveString(frozen))
-    from = at + plain.length
-  }
-  return Buffer.concat([...parts, head.subarray(from)])
-}
-
-/** Encodes a string in the archive format, with a length prefix. */
-function encodeArchiveString(text: string): Buffer {
-  const length = Buffer.alloc(NUMBER_BYTES)
-  length.writeUInt32LE(Buffer.byteLength(text), 1)
-  return Buffer.concat([length, Buffer.from(text)])
 }

@@ -15,8 +15,8 @@ import {
 } from '../../../postgres/dump-toc.ts'
 import { unquoteIdentifier } from '../../../postgres/sql.ts'
 import type { RestoreJob } from '../../job.ts'
-import { findSplitArchive, readTocEntries, sizesByEntry } from '../dump/split-and-reuse-tables.ts'
-import { loadTableInParallel, selectLargeTables, selectTablesToSplit, withFreeze } from './large-tables.ts'
+import { findSplitArchive, groupObjectsByEntry, readTocEntries } from '../dump/split-and-reuse-tables.ts'
+import { loadLargeTables, selectLargeTables } from './large-tables.ts'
 import { loadEnvironment, type LoadJob, type LocalArchive, withLoadSession } from './load-job.ts'
 import { matchRejectedDefinitions, prepareReload, runPgRestore } from './parse-restore-errors.ts'
 import {
@@ -40,8 +40,6 @@ interface RestorePass {
   creates?: boolean
   /** If true, triggers are disabled during the load. This is needed if foreign keys already exist but the referenced rows do not. */
   withoutTriggers?: boolean
-  /** The table data entries to load with COPY FREEZE. */
-  frozen?: readonly TocEntry[]
 }
 
 /**
@@ -49,16 +47,14 @@ interface RestorePass {
  * warning for each object that is missing or NOT VALID.
  */
 export async function runRestorePass(load: LoadJob, archive: LocalArchive, pass: RestorePass): Promise<string[]> {
-  const { section, creates, withoutTriggers, frozen = [] } = pass
+  const { section, creates, withoutTriggers } = pass
   const restore = (run: RestoreRun) => restoreEntries(load, archive, { creates, withoutTriggers, ...run })
   if (archive.entries.length === 0) return formatMissingWarnings((await restore({ args: section ? [`--section=${section}`] : [] })).refused)
 
   const selected = (pass.entries ?? archive.entries).filter((entry) => (!section || entry.section === section) && !load.shouldSkip?.(entry))
   const inParallel = async (entries: readonly TocEntry[]) => (await restore({ entries, args: [`--jobs=${load.jobs}`] })).isClean
-  const { rest, refused } = await withFreeze(archive, frozen, async () => {
-    const entries = load.jobs > 1 ? await restoreInParallel(load, selected, inParallel) : selected
-    return { rest: entries, refused: entries.length > 0 ? (await restore({ entries })).refused : [] }
-  })
+  const rest = load.jobs > 1 ? await restoreInParallel(load, selected, inParallel) : selected
+  const refused = rest.length > 0 ? (await restore({ entries: rest })).refused : []
 
   const loadRows = async (entry: TocEntry) =>
     (await restore({ entries: [entry], args: entry.owner === '' ? [] : [`--role=${entry.owner}`], withoutTriggers: true })).refused[0]
@@ -72,8 +68,9 @@ export async function runRestorePass(load: LoadJob, archive: LocalArchive, pass:
 
 type RestoreRun = Pick<RestorePass, 'entries' | 'creates' | 'withoutTriggers'> & { args?: string[] }
 
-async function restoreEntries(load: LoadJob, { path }: LocalArchive, run: RestoreRun) {
+async function restoreEntries(load: LoadJob, { path, download }: LocalArchive, run: RestoreRun) {
   const { binDir, database, dir, isIsolated } = load
+  await download?.(run.entries)
   const args = [...(run.args ?? []), ...(run.creates ? ['--create', '--dbname=template1'] : [`--dbname=${databaseArgument(database)}`])]
   if (isIsolated) args.push('--no-tablespaces')
   if (run.entries) {
@@ -113,12 +110,12 @@ export async function restoreContents(load: LoadJob, archive: LocalArchive): Pro
 }
 
 async function restoreRows(load: LoadJob, archive: LocalArchive, selected: readonly TocEntry[]): Promise<string[]> {
-  const data = findSplitArchive(load.manifest)?.data ?? []
-  let remaining = selected
-  for (const table of selectTablesToSplit(selected, data, load.jobs))
-    if (await loadTableInParallel(load, archive, table)) remaining = remaining.filter((entry) => entry !== table)
+  const candidates = selected.filter((entry) => !load.shouldSkip?.(entry))
+  const large = selectLargeTables(candidates, findSplitArchive(load.manifest)?.data ?? [])
+  const loaded = await loadLargeTables(load, large, archive.entries.find(({ kind }) => kind === 'ENCODING')?.sql ?? '')
+  const remaining = selected.filter((entry) => !loaded.has(entry))
   return [
-    ...(await runRestorePass(load, archive, { section: 'data', entries: remaining, frozen: selectLargeTables(remaining, data) })),
+    ...(await runRestorePass(load, archive, { section: 'data', entries: remaining })),
     ...(await runRestorePass(load, archive, { section: 'post-data', entries: remaining })),
   ]
 }
@@ -266,9 +263,10 @@ export function findDataEntryIds(entries: readonly TocEntry[], names: readonly s
 export async function estimateDumpFraction({ manifest, artifacts }: RestoreJob<unknown>, names: readonly string[]): Promise<number> {
   const pieces = findSplitArchive(manifest)
   if (!pieces) return 1
-  const sizes = sizesByEntry(pieces.data)
+  const objects = groupObjectsByEntry(pieces.data)
   const ids = [...findDataEntryIds(await readTocEntries(pieces, artifacts), names, manifest)]
-  return ids.flatMap((id) => sizes.get(id) ?? []).reduce((sum, bytes) => sum + bytes, 0) / manifest.sizeBytes
+  const needed = new Set(ids.flatMap((id) => objects.get(id) ?? []))
+  return [...needed].reduce((sum, { plainBytes = 0 }) => sum + plainBytes, 0) / manifest.sizeBytes
 }
 
 const QUALIFIED_NAME = /^(?:("(?:[^"]|"")+"|[^".]+)\.)?("(?:[^"]|"")+"|[^".]+)$/

@@ -6,6 +6,7 @@ import type { TocEntry } from '../../../postgres/dump-toc.ts'
 import { parseMajorVersion } from '../../../postgres/programs.ts'
 import { NO_EVENT_TRIGGERS, programEnvironment } from '../../../postgres/session-settings.ts'
 import type { RestoreJob } from '../../job.ts'
+import type { DownloadEntries } from '../dump/split-and-reuse-tables.ts'
 
 export interface LoadJob extends Pick<RestoreJob<unknown>, 'manifest' | 'artifacts' | 'signal' | 'onProgress'> {
   binDir: string
@@ -39,11 +40,8 @@ export interface LocalArchive {
   entries: readonly TocEntry[]
   /** The REFRESH statements for materialized views, which run last. */
   views: string[]
-  /**
-   * Length in bytes of the header and table of contents of the pg_dump archive. Set only if padding follows the table of contents. The
-   * padding leaves room to add the FREEZE option to the COPY statements, which speeds up the load.
-   */
-  tocBytes?: number
+  /** Set if the file does not contain table data yet. Must be called before pg_restore reads the entries. */
+  download?: DownloadEntries
 }
 
 /**

@@ -6,14 +6,12 @@ import { errors } from '../../../core/errors.ts'
 import type { Artifact, Manifest } from '../../../core/records.ts'
 import { queryColumn, queryRows, queryValue, withClient } from '../../../postgres/client.ts'
 import { withDatabase } from '../../../postgres/conninfo.ts'
-import type { TocEntry } from '../../../postgres/dump-toc.ts'
 import { psqlEnvironment } from '../../../postgres/session-settings.ts'
 import { quoteIdentifier, quoteLiteral, unquoteIdentifier } from '../../../postgres/sql.ts'
 import { run } from '../../../process/run.ts'
 import { readPart } from '../../kit/manifest.ts'
 import { createDatabaseSql, readRecordedSource } from '../database-info.ts'
-import { assembleArchive, findSplitArchive } from '../dump/split-and-reuse-tables.ts'
-import { FREEZE_BYTES } from './large-tables.ts'
+import { createArchiveFile, findSplitArchive } from '../dump/split-and-reuse-tables.ts'
 import { findDataEntryIds, restoreContents, runRestorePass } from './load-archive.ts'
 import type { LoadJob, LocalArchive } from './load-job.ts'
 import { loadScript } from './load-script.ts'
@@ -123,16 +121,14 @@ async function createDatabase({ manifest, connection, database }: LoadJob): Prom
  * and the data as `rows`.
  */
 async function fetchArchives(load: LoadJob): Promise<{ archive: LocalArchive; rows?: LocalArchive }> {
-  const { manifest, tables } = load
+  const { manifest } = load
   const files = manifest.artifacts.filter(({ role }) => role === 'directory-entry')
   if (files.length > 0) return { archive: await fetchDirectory(load, files) }
   const pieces = findSplitArchive(manifest)
   if (pieces) {
     const file = join(load.dir, 'database')
-    load.onProgress({ phase: 'download database' })
-    const choose = tables && ((entries: readonly TocEntry[]) => findDataEntryIds(entries, tables, manifest))
-    const tocBytes = await assembleArchive(pieces, { source: load.artifacts, file, gap: FREEZE_BYTES * pieces.data.length, choose })
-    return { archive: { ...(await prepareArchive(file)), tocBytes } }
+    const download = await createArchiveFile(pieces, load.artifacts, file)
+    return { archive: { ...(await prepareArchive(file)), download } }
   }
   const [whole, schema, data] = ['database', 'schema', 'data'].map((role) => findArtifact(manifest, role))
   const definitions = whole ?? schema
