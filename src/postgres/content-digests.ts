@@ -63,7 +63,7 @@ export async function measureContent(clients: Client | readonly Client[], option
   const [first] = readers as [Client, ...Client[]]
   // Resolve the selection first, because unqualified names refer to the user's search path.
   const selectedRelations = await listRelations(first, options.selection)
-  const sequences = options.sequences === false ? [] : await listSequences(first, options.selection)
+  const sequences = options.sequences === false ? [] : await listSequences(first, options.selection, options.backupKind)
   for (const reader of readers) await reader.query(digestSettingsSql())
   const { selection, signal, backupKind = 'physical', tables: filter = () => true } = options
   const relations = selectedRelations
@@ -87,15 +87,22 @@ export async function measureContent(clients: Client | readonly Client[], option
 async function measureTables(readers: readonly Client[], relations: Relation[], options: ContentOptions) {
   const found: DatabaseContent['tables'] = {}
   const queue = [...relations]
+  const conditions = options.backupKind === 'logical' ? await readDumpConditions(readers[0] as Client) : undefined
   const read = async (client: Client): Promise<void> => {
     for (let relation = queue.shift(); relation; relation = queue.shift()) {
       options.signal?.throwIfAborted()
-      found[relation.name] = await measureTable(client, relation, options.depth)
+      found[relation.name] = await measureTable(client, relation, options.depth, conditions?.get(relation.oid))
       options.onTable?.(relations.length - queue.length, relations.length)
     }
   }
   await Promise.all(readers.map(read))
   return Object.fromEntries(Object.entries(found).sort(([a], [b]) => (a < b ? -1 : 1)))
+}
+
+/** Returns the WHERE clauses by which pg_dump selects the rows of extensions' tables, by table OID. CREATE EXTENSION inserts the others. */
+async function readDumpConditions(client: Client): Promise<Map<number, string>> {
+  const sql = 'select unnest(extconfig)::int8::float8 as oid, unnest(extcondition) as condition from pg_extension'
+  return new Map((await queryRows<{ oid: number; condition: string }>(client, sql)).map(({ oid, condition }) => [oid, condition]))
 }
 
 /**
@@ -104,9 +111,10 @@ async function measureTables(readers: readonly Client[], relations: Relation[], 
  */
 const TABLE_DIGEST_SQL = `coalesce(sum(hashtextextended(textin(record_out(holdfast_row.*)) collate "C", 0)), 0)::text`
 
-async function measureTable(client: Client, { kind, name }: Relation, depth: ContentOptions['depth'] = 'digests') {
+async function measureTable(client: Client, { kind, name }: Relation, depth: ContentOptions['depth'] = 'digests', condition = '') {
   const digest = depth === 'digests' ? TABLE_DIGEST_SQL : `''`
-  const sql = `select count(*) as rows, ${digest} as digest from ${kind === 'table' ? 'only ' : ''}${name} as holdfast_row`
+  const rows = `${kind === 'table' ? 'only ' : ''}${name}`
+  const sql = `select count(*) as rows, ${digest} as digest from ${condition ? `(select * from ${rows} ${condition})` : rows} as holdfast_row`
   const measured = await queryRow<{ rows: string; digest: string }>(client, sql)
   return { rows: Number(measured.rows), digest: measured.digest }
 }
@@ -164,8 +172,8 @@ interface SequenceDefinition {
   increment: string
 }
 
-/** Lists the selected sequences. As in pg_dump, a sequence that a column owns is selected with its table. */
-async function listSequences(client: Client, selection: TableSelection = {}): Promise<SequenceDefinition[]> {
+/** Lists the selected sequences. As in pg_dump, a sequence that a column owns is selected with its table, and a logical backup has the sequences that extensions register for it. */
+async function listSequences(client: Client, selection: TableSelection = {}, backupKind = 'physical'): Promise<SequenceDefinition[]> {
   const values: string[] = []
   const { rows } = await client.query<SequenceDefinition>(
     `select format('%I.%I', qn.nspname, q.relname) as name, s.seqincrement::text as increment
@@ -177,7 +185,8 @@ async function listSequences(client: Client, selection: TableSelection = {}): Pr
        join pg_catalog.pg_class c on c.oid = coalesce(owned.refobjid, q.oid)
        join pg_catalog.pg_namespace n on n.oid = c.relnamespace
      where q.relpersistence <> 't' and qn.nspname !~ '^pg_' and qn.nspname <> 'information_schema'
-       and not exists (select from pg_catalog.pg_depend d where d.classid = 'pg_catalog.pg_class'::regclass and d.objid in (q.oid, c.oid) and d.deptype = 'e')
+       and (not exists (select from pg_catalog.pg_depend d where d.classid = 'pg_catalog.pg_class'::regclass and d.objid in (q.oid, c.oid) and d.deptype = 'e')
+         or ${backupKind === 'logical'} and q.oid in (select unnest(extconfig) from pg_catalog.pg_extension))
        and ${selectionCondition(selection, values)}
      order by 1`,
     values,

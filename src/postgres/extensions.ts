@@ -1,4 +1,11 @@
-/** Lists what Holdfast knows about PostgreSQL extensions. Supporting another extension takes one entry in `EXTENSIONS`. */
+/**
+ * Lists what Holdfast knows about PostgreSQL extensions. Supporting another extension takes one entry in `EXTENSIONS`.
+ *
+ * The SQL in this file runs as a superuser, with only system schemas on the search path. `@extschema@` stands for the schema of the
+ * extension, as in an extension's own scripts.
+ */
+import type { Manifest } from '../core/records.ts'
+import { type Client, queryRows } from './client.ts'
 
 /** What a restore and a verification must do for one extension. */
 export interface ExtensionSupport {
@@ -6,12 +13,165 @@ export interface ExtensionSupport {
   preload?: string
   /** Returns the server settings that a scratch instance needs in order to load `database`. They must not start background jobs. */
   scratchSettings?: (database: string) => Record<string, string>
+  /** If true, a dump is loaded into the version of the extension that the source had, instead of the server's default version. */
+  needsSameVersion?: boolean
+  /** If true, a dump is loaded with one job. */
+  needsSerialLoad?: boolean
+  /** SQL to run after a dump has created the extension, and before it loads any rows. */
+  beforeLoad?: string
+  /** SQL to run in one transaction after a dump is loaded. It must not start background jobs, which could change the unverified data. */
+  afterLoad?: string
+  /** The tables whose rows `afterLoad` changes. A verification compares their row counts, and not their digests. */
+  repairedTables?: readonly string[]
+  /** Idempotent SQL that starts the background jobs of a database. It runs after a restore in place has ended the database's sessions. */
+  startJobs?: string
+  /** Matches the warnings that pg_dump prints for every healthy database with the extension. */
+  harmlessDumpWarning?: RegExp
+  /** Set if the extension cannot be created in the staging database of a restore in place, which then omits it. */
+  omittedInPlace?: InPlaceOmission
+  probe?: ExtensionProbe
 }
+
+/** Describes the objects of an extension that a restore in place omits. */
+export interface InPlaceOmission {
+  schema: string
+  /** Matches the names of the dump entries in `schema` that belong to the extension. */
+  objects: RegExp
+  /** The table with the user's configuration, which can be copied back afterwards. */
+  table: string
+}
+
+/** Read-only queries that use an extension on the restored data. */
+export interface ExtensionProbe {
+  /** SQL that prepares the probe's transaction. */
+  setup?: string
+  /** A query that returns one row per object: its description, and a query that uses it. That query must not fail or return false. */
+  queries: string
+}
+
+/** SQL condition for a table `c` whose rows can be read. A server in recovery rejects queries on unlogged tables. */
+const IS_READABLE = `c.relkind in ('r', 'm') and c.relispopulated and (c.relpersistence = 'p' or c.relpersistence = 'u' and not pg_is_in_recovery())`
 
 /** The supported extensions, by their name in `pg_extension`. */
 export const EXTENSIONS: Readonly<Record<string, ExtensionSupport>> = {
-  pg_cron: { preload: 'pg_cron', scratchSettings: (database) => ({ 'cron.database_name': database }) },
+  age: {
+    // The catalog identifies a graph by the OID of its schema, which a restore changes (https://github.com/apache/age/issues/2503). The
+    // detour through negated values avoids duplicate keys if one graph gets the former OID of another.
+    afterLoad: `set local session_replication_role = replica;
+      update ag_catalog.ag_graph set graphid = -namespace::oid::int; update ag_catalog.ag_graph set graphid = namespace;
+      update ag_catalog.ag_label set graph = -relnamespace::int from pg_class c where c.oid = relation;
+      update ag_catalog.ag_label set graph = -graph::int`,
+    repairedTables: ['ag_catalog.ag_graph', 'ag_catalog.ag_label'],
+    probe: {
+      setup: `load 'age'; set local search_path = pg_catalog, ag_catalog, pg_temp`,
+      queries: `select format('graph %s', name), format(
+          'select (select count(*) from cypher(%L, $$ match (n) return n limit 1 $$) as (n agtype)) = exists (select from %s._ag_label_vertex)::int',
+          name, namespace) from ag_graph`,
+    },
+  },
+  pg_cron: {
+    preload: 'pg_cron',
+    scratchSettings: (database) => ({ 'cron.database_name': database }),
+    // pg_cron can be created only in the database that `cron.database_name` names.
+    omittedInPlace: { schema: 'cron', objects: /^(?:job|job_run_details|jobid_seq|runid_seq)(?: |$)/, table: 'cron.job' },
+    probe: { queries: `select 'the IDs of new jobs', 'select max(jobid) <= (select last_value from cron.jobid_seq) from cron.job'` },
+  },
+  pg_partman: {
+    probe: {
+      queries: `select format('partition set %s', parent_table), format(
+          'select count(*) from @extschema@.show_partitions(%L) where not exists (select from only %I.%I where false)',
+          parent_table, split_part(parent_table, '.', 1), split_part(parent_table, '.', 2)) from @extschema@.part_config`,
+    },
+  },
   pg_stat_statements: { preload: 'pg_stat_statements' },
   pgaudit: { preload: 'pgaudit' },
-  timescaledb: { preload: 'timescaledb' },
+  postgis: {
+    // Searches each spatial column for one of its own values, through the column's index if it has one. Empty shapes overlap nothing.
+    probe: {
+      setup: 'set local enable_seqscan = off',
+      queries: `select format('column %s.%I', c.oid::regclass, attname), format(
+          'select exists (select from only %1$s where %2$I operator(@extschema@.&&) sample.shape)
+           from (select %2$I from only %1$s where %2$I operator(@extschema@.&&) %2$I limit 1) sample (shape)', c.oid::regclass, attname)
+        from pg_attribute join pg_class c on c.oid = attrelid
+        where atttypid in ('@extschema@.geometry'::regtype, '@extschema@.geography'::regtype) and ${IS_READABLE}`,
+    },
+  },
+  postgis_topology: {
+    probe: {
+      queries: `select format('topology %s', name), format('select count(*) from (select from %1$I.edge join %1$I.node on node_id = start_node limit 1) edge', name)
+        from topology.topology union all
+        select format('layer %I.%I.%I', schema_name, table_name, feature_column), format(
+          'select (%1$I).topology_id = %2$s from %3$I.%4$I where (%1$I).id is not null limit 1', feature_column, topology_id, schema_name, table_name)
+        from topology.layer join pg_class c on c.relname = table_name and c.relnamespace = to_regnamespace(quote_ident(schema_name)) where ${IS_READABLE}`,
+    },
+  },
+  // See https://docs.timescale.com/self-hosted/latest/backup-and-restore/logical-backup/
+  timescaledb: {
+    preload: 'timescaledb',
+    needsSameVersion: true,
+    needsSerialLoad: true,
+    // The dump has its own metadata rows. A trigger would merge them with the new ones, but some loads disable triggers.
+    beforeLoad: `select @extschema@.timescaledb_pre_restore(); delete from _timescaledb_catalog.metadata where key in ('install_timestamp', 'timescaledb_version', 'exported_uuid')`,
+    afterLoad: 'select @extschema@.timescaledb_post_restore(); select _timescaledb_functions.stop_background_workers()',
+    startJobs: 'select _timescaledb_functions.restart_background_workers()',
+    harmlessDumpWarning: /circular foreign-key constraints on this table: (?:hypertable|chunk|continuous_agg)$/,
+    probe: {
+      queries: `select 'the setting timescaledb.restoring', $$select not current_setting('timescaledb.restoring')::bool$$ union all
+        select format('hypertable %s', c.oid::regclass), format(
+          'select count(*) = %s, exists (select from %s) from @extschema@.show_chunks(%2$L)',
+          (select count(*) from pg_inherits join pg_class chunk on chunk.oid = inhrelid where inhparent = c.oid and chunk.relkind = 'r'), c.oid::regclass)
+        from timescaledb_information.hypertables join pg_class c on c.oid = to_regclass(format('%I.%I', hypertable_schema, hypertable_name))
+        where ${IS_READABLE}`,
+    },
+  },
+  vector: {
+    // Runs a nearest-neighbour search through each index. The search is approximate, so an empty result is not a failure.
+    probe: {
+      setup: 'set local enable_seqscan = off; set local enable_sort = off',
+      queries: `select format('index %s', indexrelid::regclass), format(
+          'select count(*) from (select from only %1$s where %2$s order by (%3$s) operator(@extschema@.%4$s)
+             (select %3$s from only %1$s where %2$s and (%3$s) is not null limit 1) limit 1) nearest',
+          c.oid::regclass, coalesce(pg_get_expr(indpred, indrelid), 'true'), pg_get_indexdef(indexrelid, 1, false), oprname)
+        from pg_index join pg_class c on c.oid = indrelid join pg_opclass class on class.oid = indclass[0]
+          join pg_amop on amopfamily = opcfamily and amoppurpose = 'o' join pg_operator o on o.oid = amopopr
+          join pg_depend d on d.classid = 'pg_operator'::regclass and d.objid = o.oid and d.deptype = 'e'
+        where d.refobjid = (select oid from pg_extension where extname = 'vector') and indisvalid and ${IS_READABLE}`,
+    },
+  },
 }
+
+/** An extension, with its entry in `EXTENSIONS`. The entry of an unknown extension is empty. */
+export interface UsedExtension extends ExtensionSupport {
+  name: string
+  version: string
+}
+
+/** Lists the extensions that the source had when the recovery point was taken. */
+export const listRecordedExtensions = ({ versions }: Pick<Manifest, 'versions'>): UsedExtension[] =>
+  Object.entries(versions).flatMap(([key, version]) => {
+    const name = /^extension (.+)$/.exec(key)?.[1]
+    return name === undefined ? [] : [{ ...EXTENSIONS[name], name, version }]
+  })
+
+/** An extension that exists in a database. */
+export interface InstalledExtension extends UsedExtension {
+  /** The schema of the extension, quoted for SQL. */
+  schema: string
+  /** The tables and sequences that belong to the extension, as qualified names. */
+  state: string[]
+}
+
+/** Lists the extensions of the session's database, sorted by name. */
+export async function listInstalledExtensions(client: Client): Promise<InstalledExtension[]> {
+  const rows = await queryRows<InstalledExtension>(
+    client,
+    `select extname as name, extversion as version, extnamespace::regnamespace::text as schema, array(
+       select c.oid::regclass::text from pg_depend join pg_class c on c.oid = objid
+       where classid = 'pg_class'::regclass and refobjid = e.oid and deptype = 'e' and relkind in ('r', 'p', 'm', 'S') order by 1) as state
+     from pg_extension e order by 1`,
+  )
+  return rows.map((row) => ({ ...EXTENSIONS[row.name], ...row }))
+}
+
+/** Returns SQL from `EXTENSIONS` with the extension's schema filled in. */
+export const withExtensionSchema = (sql: string, { schema }: InstalledExtension): string => sql.replaceAll('@extschema@', () => schema)

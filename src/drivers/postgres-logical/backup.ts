@@ -11,6 +11,7 @@ import { createOmissions, excludedBy, type OmissionCollector } from '../../core/
 import type { Artifact, Inventory } from '../../core/records.ts'
 import { buildRunName, terminateNamedSessions } from '../../postgres/backup-sessions.ts'
 import { type Client, describeConnection, queryColumn, queryRows, withClient } from '../../postgres/client.ts'
+import { EXTENSIONS } from '../../postgres/extensions.ts'
 import { resolveDumpPrograms } from '../../postgres/programs.ts'
 import { recordUndumpedTables } from '../../postgres/table-selection.ts'
 import { translateLockTimeout, withReaders } from '../../postgres/snapshot-readers.ts'
@@ -117,7 +118,7 @@ async function backUpSnapshot(
     let hasSkippedSubscriptions = false
     const onWarning = (warning: string) => {
       if (/subscriptions not dumped/.test(warning)) hasSkippedSubscriptions = true
-      else warnings.add(warning)
+      else if (!Object.keys(info.extensions).some((name) => EXTENSIONS[name]?.harmlessDumpWarning?.test(warning))) warnings.add(warning)
     }
     const reusable = findReusablePieces(backup.request.base, new Date())
     const job: DumpJob = { ...backup, signal, binDir, info, snapshot, reusable, onWarning }

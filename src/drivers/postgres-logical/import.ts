@@ -108,6 +108,7 @@ async function importDump(job: ImportJob, backup: ImportableBackup, _id: string,
       ...(script.server && { postgresql: script.server }),
       ...(script.pgDumpVersion && { pg_dump: script.pgDumpVersion }),
       encoding: source.database.encoding,
+      ...Object.fromEntries(script.extensions.map((name) => [`extension ${name}`, 'unknown'])),
     },
   }
 }

@@ -27,12 +27,12 @@ import {
   swapDatabaseNames,
 } from './database-swap.ts'
 import { findSplitArchive } from './dump/split-and-reuse-tables.ts'
+import { listOmittedExtensions, runExtensionSteps } from './load/extension-steps.ts'
 import type { LoadJob } from './load/load-job.ts'
 import { loadDatabase, loadRoles } from './load/roles-and-database.ts'
 import { listIncompleteObjects } from './load/materialized-views.ts'
 import { MISSING_WARNING, NOT_VALID_WARNING } from './load/retry-failed.ts'
-import { cronOmittedWarning, hasCron, isCronEntry } from './pg-cron.ts'
-import { checkContent } from './verify.ts'
+import { checkContent, checkExtensionsWork } from './verify.ts'
 
 type InPlaceJob = RestoreJob<LogicalSourceConfig>
 type CheckJob = Omit<ConfirmedJob<LogicalSourceConfig>, 'dir'>
@@ -84,7 +84,7 @@ async function requireConfirmedReplacement(job: CheckJob): Promise<void> {
     'the old database is kept under another name',
   ]
   effects.push(...(await withClient(job.connection, {}, describeReplicationEffects)))
-  if (hasCron(job.manifest)) effects.push('pg_cron is not restored, so its jobs stop until you restore them')
+  effects.push(...listOmittedExtensions(job.manifest).map(({ effect }) => effect))
   const target = await identifyDatabase(job.connection)
   await job.requireConfirmed({ ...target, condition: `${target.condition} (${effects.join('; ')})` })
 }
@@ -129,6 +129,7 @@ async function requirePrimarySuperuser(client: Client, { connection, manifest: {
 export async function stageDatabase(job: InPlaceJob, finish?: (connection: string) => Promise<void>): Promise<StageResult<string>> {
   const { config, manifest } = job
   const { server, live, staging } = await readDatabaseNames(job)
+  const omitted = listOmittedExtensions(manifest)
   const load: LoadJob = {
     ...job,
     binDir: await findLoadBinDir(job),
@@ -136,7 +137,7 @@ export async function stageDatabase(job: InPlaceJob, finish?: (connection: strin
     database: staging,
     dir: join(job.dir, 'dump'),
     jobs: config.jobs,
-    shouldSkip: hasCron(manifest) ? isCronEntry : undefined,
+    shouldSkip: (entry) => omitted.some(({ hasEntry }) => hasEntry(entry)),
   }
   let oid: string | undefined
   const onCreated = async () => {
@@ -153,11 +154,12 @@ export async function stageDatabase(job: InPlaceJob, finish?: (connection: strin
     const loadWarnings = [...warnings, ...(await loadDatabase(load, onCreated))]
     await copyDatabaseProperties(server, live, staging)
     const connection = withDatabase(job.connection, staging)
-    requireCompleteLoad(manifest, loadWarnings, await checkContent({ ...job, binDir: load.binDir, connection, depth: 'full' }))
+    const compared = await checkContent({ ...job, binDir: load.binDir, connection, depth: 'full' })
+    requireCompleteLoad(manifest, loadWarnings, [...compared, ...(await checkExtensionsWork({ ...job, connection }))])
     await finish?.(connection)
     if (oid === undefined || oid !== (await findDatabaseOid(server, staging))) throw stagingReplacedError(staging)
 
-    if (hasCron(manifest)) warnings.push(cronOmittedWarning(manifest))
+    warnings.push(...omitted.map(({ warning }) => warning))
     const bytes = await queryValue<number>(server, 'select pg_database_size($1)::float8', staging)
     return { database: staging, staged: oid, bytes, warnings: warnings.length > 0 ? warnings : undefined }
   } catch (error) {
@@ -174,13 +176,15 @@ const findDatabaseOid = (server: string, database: string) =>
   queryValue<string | undefined>(server, 'select oid::text from pg_database where datname = $1', database)
 
 function requireCompleteLoad(manifest: Manifest, loadWarnings: readonly string[], checks: readonly VerificationCheck[]): void {
-  // All definitions share one hash. Accept a mismatch only if no object is missing and there is a known cause: omitted pg_cron or a NOT
-  // VALID constraint.
+  // All definitions share one hash. Accept a mismatch only if no object is missing and there is a known cause: an omitted extension or a
+  // NOT VALID constraint.
+  const omitted = listOmittedExtensions(manifest)
   const isComplete = !loadWarnings.some((warning) => MISSING_WARNING.test(warning))
-  const mayDiffer = isComplete && (hasCron(manifest) || loadWarnings.some((warning) => NOT_VALID_WARNING.test(warning)))
-  const isExpected = (name: string) => (name === 'definitions' ? mayDiffer : hasCron(manifest) && /^(?:table|sequence) cron\./.test(name))
+  const mayDiffer = isComplete && (omitted.length > 0 || loadWarnings.some((warning) => NOT_VALID_WARNING.test(warning)))
+  const isExpected = (name: string) => (name === 'definitions' ? mayDiffer : omitted.some(({ hasCheck }) => hasCheck(name)))
   const failed = checks.filter(({ ok, name }) => !ok && !isExpected(name))
-  if (failed.length === 0) return
+  // An imported dump has no recorded content, so only the warnings show that an object is missing.
+  if (failed.length === 0 && (isComplete || manifest.content)) return
   const object = `${manifest.source}/${manifest.id}`
   const problems = [...loadWarnings, ...failed.map(({ name, expected, actual }) => `${name}: expected ${expected}, found ${actual}`)]
   throw errors.verifyFailed(`Cannot restore ${object} in place: it is incomplete on this server: ${problems.slice(0, 5).join('; ')}`, {
@@ -193,6 +197,7 @@ async function commitStagingDatabase(job: ConfirmedJob<LogicalSourceConfig>, oid
   const { server, live, staging } = await readDatabaseNames(job)
   let keptAs = await findKeptDatabase(server, job.confirm, live)
   let previousProblems: string[] = []
+  const startJobs = () => runExtensionSteps({ connection: server, database: live, signal: job.signal }, 'startJobs')
   if (!keptAs) {
     await requireConfirmedReplacement(job)
     const currentOid = await findDatabaseOid(server, staging)
@@ -204,10 +209,15 @@ async function commitStagingDatabase(job: ConfirmedJob<LogicalSourceConfig>, oid
     if (currentOid !== oid) throw stagingReplacedError(staging)
     previousProblems = await listIncompleteObjects(job.connection)
     keptAs = appendIdentifierSuffix(live, `_pre_restore_${formatKeyTimestamp(new Date()).slice(0, 15).replace('T', '_')}`)
-    await swapDatabaseNames({ server, live, staging, oid, oldName: keptAs, onProgress: job.onProgress })
+    await swapDatabaseNames({ server, live, staging, oid, oldName: keptAs, onProgress: job.onProgress }).catch(async (error: unknown) => {
+      // The failed swap may have ended the background jobs of the live database. Its error is more useful than an error here.
+      await startJobs().catch(() => {})
+      throw error
+    })
   }
   job.onProgress({ phase: 'clean up' })
   const warnings = (await listIncompleteObjects(job.connection)).filter((problem) => !previousProblems.includes(problem))
+  warnings.push(...(await startJobs()))
   const notes = [
     `the old database is kept as ${keptAs} with all writes since the backup, and refuses connections`,
     `to inspect it: alter database ${quoteIdentifier(keptAs)} allow_connections true`,

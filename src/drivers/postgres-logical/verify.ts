@@ -6,6 +6,7 @@ import type { DatabaseContent, VerificationCheck } from '../../core/records.ts'
 import { compareContent, runAmcheck, runUserChecks } from '../../postgres/verification-checks.ts'
 import { queryValue } from '../../postgres/client.ts'
 import { measureContent } from '../../postgres/content-digests.ts'
+import { probeExtensions } from '../../postgres/extension-checks.ts'
 import { findRunningInstance } from '../../postgres/isolated-instance.ts'
 import { parseMajorVersion, readProgramVersion } from '../../postgres/programs.ts'
 import { withReaders } from '../../postgres/snapshot-readers.ts'
@@ -16,6 +17,7 @@ import type { LogicalSourceConfig } from './config.ts'
 import { findRestoreBinDir, readDatabaseInfo, readRecordedSource } from './database-info.ts'
 import { measureDump, measureRows } from './dump-stats.ts'
 import { archiveCommand, copyRowsCommand } from './dump/pg-dump.ts'
+import { acceptRepairedRows } from './load/extension-steps.ts'
 import { startScratchInstance } from './restore.ts'
 
 /** A restored database to compare with its manifest. */
@@ -37,8 +39,9 @@ export async function verifyDatabase(job: VerifyJob<LogicalSourceConfig>): Promi
   const check = { ...job, binDir, connection: job.instance.connection }
   const [compared, amcheck] =
     job.depth === 'full' ? await compareWithAmcheck(check) : [await checkContent(check).catch(reportAsUnreadable(job.signal)), undefined]
+  const extensions = await checkExtensionsWork(check).catch(reportAsUnreadable(job.signal, async () => amcheck?.ok === false))
   const userChecks = await runUserChecks(check.connection, job.checks, job.signal)
-  return [started, ...compared, ...userChecks, ...(amcheck ? [amcheck] : [])]
+  return [started, ...compared, ...extensions, ...userChecks, ...(amcheck ? [amcheck] : [])]
 }
 
 /**
@@ -75,6 +78,10 @@ async function checkServerStarts(job: VerifyJob<LogicalSourceConfig>, binDir: st
   })
 }
 
+/** Uses each extension of the restored database. */
+export const checkExtensionsWork = ({ connection, manifest, signal }: Pick<ContentCheck, 'connection' | 'manifest' | 'signal'>) =>
+  probeExtensions(connection, { signal, excludesTables: Boolean(readRecordedSource(manifest).selection.excludeTables?.length) })
+
 /** Compares row counts with the manifest, and at depth `full` also digests and definitions. */
 export async function checkContent(check: ContentCheck): Promise<VerificationCheck[]> {
   const { manifest, connection, signal, snapshot } = check
@@ -82,7 +89,7 @@ export async function checkContent(check: ContentCheck): Promise<VerificationChe
   if (!expected && manifest.imported) return [await checkReadable(check)]
   if (!expected) return [{ name: 'content', ok: false, expected: 'recorded in the manifest', actual: 'not recorded' }]
   check.onProgress({ phase: 'compare' })
-  if (check.depth === 'full') return compareDumps(check, expected)
+  if (check.depth === 'full') return acceptRepairedRows(manifest, await compareDumps(check, expected))
   const actual = await withReaders(connection, { count: 2, signal, snapshot }, ({ clients }) =>
     measureContent(clients, {
       backupKind: 'logical',

@@ -6,12 +6,14 @@ import { parseLsn } from '../../core/wal-lsns.ts'
 import { compareContent, runUserChecks } from '../../postgres/verification-checks.ts'
 import { queryRow, withClient } from '../../postgres/client.ts'
 import { readSequences } from '../../postgres/content-digests.ts'
+import { probeClusterExtensions } from '../../postgres/extension-checks.ts'
 import { resolvePostgresUser, startInstance, stopInstance } from '../../postgres/isolated-instance.ts'
 import { checkCollations } from '../../postgres/collations-and-extensions.ts'
 import { longRunningEnvironment } from '../../postgres/session-settings.ts'
 import { withReaders } from '../../postgres/snapshot-readers.ts'
 import { type RunResult, run } from '../../process/run.ts'
 import { readJson } from '../../repository/stores/durable-files.ts'
+import { toSuperuserConnection } from '../../table-restore/sessions.ts'
 import type { HealthCheckResult, VerifyJob } from '../job.ts'
 import { equalCheck } from '../kit/checks.ts'
 import type { PhysicalSourceConfig } from './config.ts'
@@ -42,6 +44,7 @@ export async function verify(job: PhysicalVerifyJob): Promise<VerificationCheck[
     ...(collations.ok ? [] : [collationNote]),
     ...(await checkReplayPosition(job)),
     ...(await checkContents(job, binDir)),
+    ...(await probeClusterExtensions(await toSuperuserConnection(connection), job.signal)),
     ...(await runUserChecks(connection, job.checks, job.signal)),
   ]
   // These checks must run last, because pg_amcheck installs an extension and pg_checksums needs a stopped server.

@@ -18,6 +18,8 @@ export interface ScriptSummary {
   owner?: string
   /** Roles that the script refers to in ownership, privileges, policies or user mappings. */
   roles: string[]
+  /** Names of the created extensions. */
+  extensions: string[]
   tables: number
   /** Names of the created tables, as `schema.table`. */
   tableNames: ReadonlySet<string>
@@ -69,7 +71,7 @@ type ScriptFacts = Omit<ScriptSummary, 'roles' | 'tableNames' | 'missingSchemas'
 type ScriptNames = Record<'roles' | 'tables' | 'createdSchemas' | 'usedSchemas', Set<string>>
 
 export async function summarizeScript(stream: AsyncIterable<Buffer>): Promise<ScriptSummary> {
-  const script: ScriptFacts = { bytes: 0, begins: false, complete: false, cluster: false, tables: 0, dataStatements: 0 }
+  const script: ScriptFacts = { bytes: 0, begins: false, complete: false, cluster: false, extensions: [], tables: 0, dataStatements: 0 }
   const seen: ScriptNames = { roles: new Set(), tables: new Set(), createdSchemas: new Set(['public', '']), usedSchemas: new Set() }
   let rows = false
   for await (const { line, bytes } of readLinePrefixes(stream)) {
@@ -98,6 +100,8 @@ function recordLine(script: ScriptFacts, line: string): void {
   script.createDatabase ??= found(/^(CREATE DATABASE .*)$/)
   const owner = found(new RegExp(`^ALTER DATABASE .* OWNER TO (${NAME});$`))
   if (owner) script.owner ??= unquoteIdentifier(owner)
+  const extension = found(EXTENSION)
+  if (extension) script.extensions.push(unquoteIdentifier(extension))
   if (TABLE.test(line)) script.tables += 1
   if (/^(COPY .* FROM stdin;|INSERT INTO .*)$/.test(line)) script.dataStatements += 1
   // Detects `pg_dump --clean`, whose DROP statements come before the first CREATE TABLE.
@@ -107,6 +111,7 @@ function recordLine(script: ScriptFacts, line: string): void {
 
 const NAME = '"(?:[^"]|"")+"|[^\\s";,.()]+'
 const TABLE = new RegExp(`^CREATE (?:UNLOGGED )?TABLE (?:IF NOT EXISTS )?(?:(${NAME})\\.)?(${NAME}) `)
+const EXTENSION = new RegExp(`^CREATE EXTENSION IF NOT EXISTS (${NAME}) `)
 const SCHEMA = new RegExp(`^CREATE SCHEMA (?:IF NOT EXISTS )?(${NAME});$`)
 const ROLES = [
   new RegExp(`^ALTER .* OWNER TO (${NAME});$`),

@@ -24,7 +24,9 @@ import {
   hasNoLoadedRows,
   MISSING_ROWS_WARNING,
   NOT_VALID_WARNING,
+  type RejectedDefinition,
   reloadRows,
+  type ReportMissing,
   retryDefinitions,
 } from './retry-failed.ts'
 
@@ -40,6 +42,8 @@ interface RestorePass {
   creates?: boolean
   /** If true, triggers are disabled during the load. This is needed if foreign keys already exist but the referenced rows do not. */
   withoutTriggers?: boolean
+  /** Handles the definitions that the server still rejects. By default, they become warnings. */
+  reportMissing?: ReportMissing<RejectedDefinition>
 }
 
 /**
@@ -63,7 +67,7 @@ export async function runRestorePass(load: LoadJob, archive: LocalArchive, pass:
   const reloaded = rows.toRetry.length > 0 ? await withDatabaseSearchPath(archive, () => reloadRows(load, rows.toRetry, loadRows)) : []
   const definitions = matchRejectedDefinitions(rest, refused)
   const missing = formatMissingWarnings([...rows.unresolved, ...definitions.unresolved])
-  return [...reloaded, ...missing, ...(await retryDefinitions(load, definitions.toRetry))]
+  return [...reloaded, ...missing, ...(await retryDefinitions(load, definitions.toRetry, pass.reportMissing))]
 }
 
 type RestoreRun = Pick<RestorePass, 'entries' | 'creates' | 'withoutTriggers'> & { args?: string[] }
@@ -253,10 +257,16 @@ function resolveTableNames(entries: readonly TocEntry[], names: readonly string[
 const isDataOfTables = (tables: ReadonlySet<string>, entry: TocEntry): boolean =>
   entry.kind === 'TABLE DATA' && tables.has(qualifiedEntryName(entry))
 
-/** Returns the ids of the data entries for the named tables. */
+/** Returns the entries of `data` with the rows of extensions' tables. CREATE EXTENSION creates these tables, so `definitions` lacks them. */
+export function listExtensionData(definitions: readonly TocEntry[], data = definitions): TocEntry[] {
+  const created = new Set(definitions.filter(({ kind }) => kind.endsWith('TABLE')).map(qualifiedEntryName))
+  return data.filter((entry) => entry.kind === 'TABLE DATA' && !created.has(qualifiedEntryName(entry)))
+}
+
+/** Returns the ids of the data entries that a restore of the named tables loads: their own, and those of the extensions. */
 export function findDataEntryIds(entries: readonly TocEntry[], names: readonly string[], manifest: Manifest): Set<number> {
   const tables = resolveTableNames(entries, names, manifest)
-  return new Set(entries.filter((entry) => isDataOfTables(tables, entry)).map(({ id }) => id))
+  return new Set([...entries.filter((entry) => isDataOfTables(tables, entry)), ...listExtensionData(entries)].map(({ id }) => id))
 }
 
 /** Returns the fraction of the dump, from 0 to 1, that must be read to restore the named tables. */

@@ -12,9 +12,10 @@ import type { TocEntry } from '../../../postgres/dump-toc.ts'
 import { blankAttverOptions, quoteIdentifier } from '../../../postgres/sql.ts'
 import { startChain } from '../../../process/pipeline.ts'
 import { findSectionOffsets, ScriptCursor } from '../dump/parse-sql-script.ts'
+import { hasBeforeLoadStep, pinScriptVersions, runExtensionSteps } from './extension-steps.ts'
 import { loadEnvironment, type LoadJob } from './load-job.ts'
 import { TRANSIENT_ERROR } from './parse-restore-errors.ts'
-import { type RejectedDefinition, reloadRows, retryDefinitions } from './retry-failed.ts'
+import { formatMissingWarnings, type MissingObject, type RejectedDefinition, reloadRows, retryDefinitions } from './retry-failed.ts'
 
 /** A byte range of the script, and the session settings to apply first. */
 interface ScriptRange {
@@ -37,21 +38,27 @@ interface ScriptFailure {
  * @throws PROCESS_FAILED if the server rejects an INSERT or a large object.
  */
 export async function loadScript(load: LoadJob, file: string): Promise<string[]> {
-  const first = await runPsql(load, file, { settings: [], start: 0, end: Infinity })
-  if (!first) return []
+  await pinScriptVersions(file, load.manifest)
+  const mustPause = hasBeforeLoadStep(load.manifest)
+  const first = mustPause ? undefined : await runPsql(load, file, { settings: [], start: 0, end: Infinity })
+  if (!first && !mustPause) return []
   const cursor = new ScriptCursor(file)
   const rejected: RejectedStatements = { definitions: [], rows: new Map(), settings: new Set() }
   const warnings: string[] = []
   try {
-    await recordFailure(cursor, first, rejected)
-    for (const end of [...(await findSectionOffsets(file)), Infinity].filter((offset) => offset >= cursor.offset)) {
+    if (first) await recordFailure(cursor, first, rejected)
+    for (const [section, end] of [...(await findSectionOffsets(file)), Infinity].entries()) {
+      if (end < cursor.offset) continue
       while (cursor.offset < end) {
         const failure = await runPsql(load, file, { settings: acceptedSettings(cursor, rejected), start: cursor.offset, end })
         if (!failure) break
         await recordFailure(cursor, failure, rejected)
       }
       await cursor.moveUntil(() => cursor.offset >= end)
-      warnings.push(...(await retryRejected(load, file, rejected)))
+      const { notValid, missing } = await retryRejected(load, file, rejected)
+      // A definition may need rows, so the rejected definitions of the first section are kept for another retry.
+      warnings.push(...notValid, ...(section === 0 ? await runExtensionSteps(load, 'beforeLoad') : missing))
+      if (section > 0) Object.assign(rejected, { definitions: [], rows: new Map() })
     }
     return warnings
   } finally {
@@ -85,16 +92,35 @@ async function recordFailure(cursor: ScriptCursor, { line, error }: ScriptFailur
   else rejected.definitions.push({ error, statement, entry })
 }
 
-/** Retries the statements that were rejected since the previous call. */
-async function retryRejected(load: LoadJob, file: string, { definitions, rows }: RejectedStatements): Promise<string[]> {
+/**
+ * Retries the rejected statements until a round makes no progress, because rows and definitions may need each other. Removes those that
+ * succeed from `rejected`. Returns the warnings for NOT VALID constraints, and for the statements that remain.
+ */
+async function retryRejected(load: LoadJob, file: string, rejected: RejectedStatements) {
+  const { rows } = rejected
   const loadRows = async (entry: TocEntry) => {
     const { settings, ...bytes } = rows.get(entry) as ScriptRange
     const asOwner = `reset session authorization; reset search_path; set role ${entry.owner === '' ? 'none' : quoteIdentifier(entry.owner)};`
     return (await runPsql(load, file, { ...bytes, settings: [...settings, asOwner] }))?.error
   }
-  const warnings = [...(await reloadRows(load, [...rows.keys()], loadRows)), ...(await retryDefinitions(load, definitions.splice(0)))]
-  rows.clear()
-  return warnings
+  const notValid: string[] = []
+  let missingRows: readonly MissingObject[] = []
+  const keepRows = (remaining: readonly MissingObject[]) => {
+    missingRows = remaining
+    const failed = new Set(remaining.map(({ entry }) => entry))
+    for (const entry of rows.keys()) if (!failed.has(entry)) rows.delete(entry)
+    return []
+  }
+  const keepDefinitions = (remaining: readonly RejectedDefinition[]) => {
+    rejected.definitions = [...remaining]
+    return []
+  }
+  for (let before = Infinity; rows.size + rejected.definitions.length < before; ) {
+    before = rows.size + rejected.definitions.length
+    notValid.push(...(await reloadRows(load, [...rows.keys()], loadRows, keepRows)))
+    notValid.push(...(await retryDefinitions(load, rejected.definitions, keepDefinitions)))
+  }
+  return { notValid, missing: [...formatMissingWarnings(rejected.definitions), ...formatMissingWarnings(missingRows)] }
 }
 
 /**

@@ -16,12 +16,19 @@ export interface RejectedDefinition extends MissingObject {
   statement: string
 }
 
+/** Receives the objects that are still rejected after a retry, and returns their warnings. A caller that will retry them again returns none. */
+export type ReportMissing<T extends MissingObject> = (objects: readonly T[]) => string[]
+
 /**
  * Retries the DDL statements that the server rejected during a load. Returns warnings for the objects that still cannot be created, and for
  * the constraints that had to be added as NOT VALID.
  */
-export async function retryDefinitions(target: LoadTarget, definitions: readonly RejectedDefinition[]): Promise<string[]> {
-  if (definitions.length === 0) return []
+export async function retryDefinitions(
+  target: LoadTarget,
+  definitions: readonly RejectedDefinition[],
+  report: ReportMissing<RejectedDefinition> = formatMissingWarnings,
+): Promise<string[]> {
+  if (definitions.length === 0) return report([])
   return withLoadSession(target, async (client) => {
     const notValid: string[] = []
     // Definitions may depend on each other, so repeat until a round makes no progress.
@@ -32,7 +39,7 @@ export async function retryDefinitions(target: LoadTarget, definitions: readonly
         if (warning !== undefined) notValid.push(warning)
         if (error !== undefined) remaining.push({ ...definition, error })
       }
-      if (remaining.length === 0 || remaining.length === waiting.length) return [...notValid, ...formatMissingWarnings(remaining)]
+      if (remaining.length === 0 || remaining.length === waiting.length) return [...notValid, ...report(remaining)]
       waiting = remaining
     }
   })
@@ -168,8 +175,13 @@ type RowLoader = (entry: TocEntry) => Promise<string | undefined>
  *
  * @returns A warning for each table that remains empty, and for each constraint that had to be marked NOT VALID.
  */
-export async function reloadRows(target: LoadTarget, entries: readonly TocEntry[], load: RowLoader): Promise<string[]> {
-  if (entries.length === 0) return []
+export async function reloadRows(
+  target: LoadTarget,
+  entries: readonly TocEntry[],
+  load: RowLoader,
+  report: ReportMissing<MissingObject> = formatMissingWarnings,
+): Promise<string[]> {
+  if (entries.length === 0) return report([])
   return withLoadSession(target, async (client) => {
     const dropped: CheckConstraint[] = []
     const remaining: MissingObject[] = []
@@ -177,7 +189,7 @@ export async function reloadRows(target: LoadTarget, entries: readonly TocEntry[
       const error = await withOwnerPrivileges(client, entry, () => loadWithoutChecks(client, load, entry, dropped))
       if (error !== undefined) remaining.push({ entry, error })
     }
-    return [...(await restoreDroppedChecks(client, dropped)), ...formatMissingWarnings(remaining)]
+    return [...(await restoreDroppedChecks(client, dropped)), ...report(remaining)]
   })
 }
 

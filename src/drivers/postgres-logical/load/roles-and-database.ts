@@ -12,6 +12,8 @@ import { run } from '../../../process/run.ts'
 import { readPart } from '../../kit/manifest.ts'
 import { createDatabaseSql, readRecordedSource } from '../database-info.ts'
 import { createArchiveFile, findSplitArchive } from '../dump/split-and-reuse-tables.ts'
+import { restoreDefinitions } from './defer-definitions.ts'
+import { limitJobs, pinArchiveVersions, runExtensionSteps } from './extension-steps.ts'
 import { findDataEntryIds, restoreContents, runRestorePass } from './load-archive.ts'
 import type { LoadJob, LocalArchive } from './load-job.ts'
 import { loadScript } from './load-script.ts'
@@ -37,7 +39,8 @@ export async function loadRoles(load: LoadJob): Promise<string[]> {
  *
  * @param onCreated - Called while the database is still empty. Not called if pg_restore creates the database.
  */
-export async function loadDatabase(load: LoadJob, onCreated: () => Promise<void>): Promise<string[]> {
+export async function loadDatabase(job: LoadJob, onCreated: () => Promise<void>): Promise<string[]> {
+  const load = limitJobs(job)
   const creates = isCreatedByArchive(load)
   if (!creates) {
     await createDatabase(load)
@@ -47,17 +50,23 @@ export async function loadDatabase(load: LoadJob, onCreated: () => Promise<void>
   if (script) {
     const file = await fetchFile(load, script)
     load.onProgress({ phase: 'restore' })
-    return withLoadProgress(load, () => loadScript(load, file))
+    return withLoadProgress(load, async () => [...(await loadScript(load, file)), ...(await runExtensionSteps(load, 'afterLoad'))])
   }
-  const { archive, rows } = await fetchArchives(load)
+  const { rows, ...fetched } = await fetchArchives(load)
+  const archive = await pinArchiveVersions(fetched.archive, load.manifest)
   load.onProgress({ phase: 'restore' })
-  return withLoadProgress(load, async () => [
-    ...(await runRestorePass(load, archive, { section: 'pre-data', creates })),
-    // Restore all sections, because large objects are created in one section and filled in another.
-    ...(rows ? await runRestorePass(load, rows, {}) : []),
-    ...(await restoreContents(load, archive)),
-    ...(load.tables ? [] : await refreshViews(load, rows ? 'all' : archive.views)),
-  ])
+  return withLoadProgress(load, async () => {
+    const { warnings, rest } = await restoreDefinitions(load, archive, { data: rows ?? archive, creates })
+    return [
+      ...warnings,
+      // Restore all sections, because large objects are created in one section and filled in another.
+      ...(rows ? await runRestorePass(rest, rows, {}) : []),
+      ...(await restoreContents(rest, archive)),
+      // The query of a materialized view may use an extension.
+      ...(await runExtensionSteps(load, 'afterLoad')),
+      ...(load.tables ? [] : await refreshViews(load, rows ? 'all' : archive.views)),
+    ]
+  })
 }
 
 const SIZE_POLL_MS = 3_000

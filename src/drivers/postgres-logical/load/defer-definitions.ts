@@ -1,0 +1,88 @@
+/**
+ * Restores the definitions of an archive, including those that the server rejects until certain rows exist. For example, a column of the
+ * type `geography(point, 990001)` needs its row in `spatial_ref_sys`, but pg_dump puts all definitions before all rows.
+ */
+import { hasInserts, isLoadedDirectly, qualifiedEntryName, type TocEntry } from '../../../postgres/dump-toc.ts'
+import { runExtensionSteps } from './extension-steps.ts'
+import { listExtensionData, restoreContents, runRestorePass } from './load-archive.ts'
+import { type LoadJob, type LocalArchive, withLoadSession } from './load-job.ts'
+import { formatMissingWarnings, hasNoLoadedRows, MISSING_WARNING, queryByName, type RejectedDefinition } from './retry-failed.ts'
+
+interface DefinitionsOptions {
+  /** The archive with the rows, which differs from the archive with the definitions if they were dumped separately. */
+  data: LocalArchive
+  /** If true, pg_restore also creates the database. */
+  creates: boolean
+}
+
+/**
+ * Restores the pre-data section, and runs the extensions' steps that precede the rows. While definitions are rejected, loads rows early and
+ * tries again: first the rows of extensions, then those of all tables that exist. The dependents of a rejected definition are rejected too,
+ * so they are retried with it.
+ *
+ * @returns The warnings, and the job for the rest of the load, which skips the rows that were loaded early.
+ */
+export async function restoreDefinitions(load: LoadJob, archive: LocalArchive, { data, creates }: DefinitionsOptions) {
+  let waiting: readonly RejectedDefinition[] = []
+  const defer = (rejected: readonly RejectedDefinition[]) => {
+    waiting = rejected
+    return []
+  }
+  const warnings = await runRestorePass(load, archive, { section: 'pre-data', creates, reportMissing: defer })
+  // pg_restore skips the properties of the database unless it creates the database, so they cannot be retried.
+  const { final = [], deferred = [] } = Object.groupBy(waiting, ({ entry }) => (entry && !isAboutDatabase(entry) ? 'deferred' : 'final'))
+  waiting = deferred
+  warnings.push(...(await runExtensionSteps(load, 'beforeLoad')))
+
+  const loaded = new Set<TocEntry>()
+  const extensionData = listExtensionData(archive.entries, data.entries)
+  const allData = data.entries.filter(({ kind }) => kind === 'TABLE DATA')
+  for (const stage of load.tables ? [extensionData] : [extensionData, allData]) {
+    for (let before = Infinity; waiting.length > 0 && waiting.length < before; ) {
+      before = waiting.length
+      const entries = waiting.flatMap(({ entry }) => entry ?? [])
+      const blocked = new Set(entries.map(qualifiedEntryName))
+      const batch = stage.filter((entry) => !loaded.has(entry) && !blocked.has(qualifiedEntryName(entry)) && !load.shouldSkip?.(entry))
+      if (batch.length === 0) break
+      const early = await loadRowsEarly(load, data, batch)
+      for (const entry of early.loaded) loaded.add(entry)
+      warnings.push(...early.warnings, ...(await runRestorePass(load, archive, { entries, reportMissing: defer })))
+    }
+  }
+  // The selected tables may need the configuration of their extensions, such as the catalog of a hypertable.
+  const remaining = load.tables ? extensionData.filter((entry) => !loaded.has(entry)) : []
+  if (remaining.length > 0) warnings.push(...(await restoreRowsOf(load, data, remaining)))
+  for (const entry of remaining) loaded.add(entry)
+  return {
+    warnings: [...formatMissingWarnings([...final, ...waiting]), ...warnings],
+    rest: { ...load, shouldSkip: (entry: TocEntry) => loaded.has(entry) || (load.shouldSkip?.(entry) ?? false) },
+  }
+}
+
+const isAboutDatabase = ({ kind, name }: TocEntry): boolean => kind.startsWith('DATABASE') || name.startsWith('DATABASE ')
+
+function restoreRowsOf(load: LoadJob, data: LocalArchive, entries: readonly TocEntry[]): Promise<string[]> {
+  const chosen = new Set(entries)
+  const shouldSkip = (entry: TocEntry) => (entry.section !== 'pre-data' && !chosen.has(entry)) || (load.shouldSkip?.(entry) ?? false)
+  return restoreContents({ ...load, tables: undefined, shouldSkip }, data)
+}
+
+/**
+ * Loads the rows of the given tables. Rows can in turn need a deferred definition, for example if they name it as a `regclass`. A table
+ * that stays empty is therefore left for a later attempt, which reports its errors.
+ */
+async function loadRowsEarly(load: LoadJob, data: LocalArchive, entries: readonly TocEntry[]) {
+  const warnings = await restoreRowsOf(load, data, entries)
+  const otherWarnings = warnings.filter((warning) => !MISSING_WARNING.test(warning))
+  if (otherWarnings.length === warnings.length) return { loaded: entries, warnings }
+  // Only a COPY into the table itself loads all rows or none, and so can be repeated.
+  if (entries.some((entry) => hasInserts(entry) || !isLoadedDirectly(entry))) return { loaded: entries, warnings }
+  const loaded: TocEntry[] = []
+  await withLoadSession(load, async (client) => {
+    for (const entry of entries) {
+      const exists = (await queryByName(client, 'select where to_regclass($1) is not null', [qualifiedEntryName(entry)])).length > 0
+      if (exists && !(await hasNoLoadedRows(client, entry))) loaded.push(entry)
+    }
+  })
+  return { loaded, warnings: otherWarnings }
+}

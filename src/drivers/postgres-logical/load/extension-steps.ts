@@ -1,0 +1,125 @@
+/** Applies the table of extensions to the load of a dump: versions, the steps before and after the load, and omitted extensions. */
+import { createReadStream } from 'node:fs'
+import { writeFile } from 'node:fs/promises'
+import { buffer } from 'node:stream/consumers'
+import pg from 'pg'
+import type { Manifest, VerificationCheck } from '../../../core/records.ts'
+import { type Client, queryColumn } from '../../../postgres/client.ts'
+import { patchArchiveFile, type TocEntry } from '../../../postgres/dump-toc.ts'
+import { listInstalledExtensions, listRecordedExtensions, withExtensionSchema } from '../../../postgres/extensions.ts'
+import { type LoadJob, type LoadTarget, type LocalArchive, withLoadSession } from './load-job.ts'
+
+/** Returns the load with one job if an extension requires that. */
+export const limitJobs = (load: LoadJob): LoadJob =>
+  listRecordedExtensions(load.manifest).some(({ needsSerialLoad }) => needsSerialLoad) ? { ...load, jobs: 1 } : load
+
+/** Returns true if an extension of the recovery point has a step that must run before its rows are loaded. */
+export const hasBeforeLoadStep = (manifest: Manifest): boolean => listRecordedExtensions(manifest).some(({ beforeLoad }) => beforeLoad)
+
+/** Runs a step of each extension that exists in the database. Returns a warning for each step that the server rejects. */
+export function runExtensionSteps(target: LoadTarget, step: 'beforeLoad' | 'afterLoad' | 'startJobs'): Promise<string[]> {
+  return withLoadSession(target, async (client) => {
+    const warnings: string[] = []
+    for (const extension of await listInstalledExtensions(client)) {
+      const sql = extension[step]
+      try {
+        if (sql) await client.query(withExtensionSchema(sql, extension))
+        if (step === 'afterLoad' && extension.state.length > 0) await advanceUndumpedSequences(client, extension.state)
+      } catch (error) {
+        if (!(error instanceof pg.DatabaseError)) throw error
+        warnings.push(`the extension ${extension.name} may not work, because ${STEP_NAMES[step]} failed: ${error.message}`)
+      }
+    }
+    return warnings
+  })
+}
+
+const STEP_NAMES = { beforeLoad: 'preparing its restore', afterLoad: 'finishing its restore', startJobs: 'starting its background jobs' }
+
+/**
+ * Advances the sequences of an extension's serial columns past the loaded rows. Some extensions, such as pgq, register a table for pg_dump
+ * but not its sequence, so the next insert would repeat a key.
+ */
+async function advanceUndumpedSequences(client: Client, members: readonly string[]): Promise<void> {
+  const statements = await queryColumn(
+    client,
+    `select format('select setval(%L, max(%I)) from only %s having max(%2$I) >= (select last_value from %1$s)', objid::regclass, attname, attrelid::regclass)
+     from pg_sequence join pg_depend on classid = 'pg_class'::regclass and objid = seqrelid and refclassid = classid and deptype in ('a', 'i')
+       join pg_attribute on attrelid = refobjid and attnum = refobjsubid
+       join pg_extension on attrelid = any(extconfig) and seqrelid <> all(extconfig)
+     where attrelid = any($1::regclass[]) and seqincrement > 0 and atttypid = any('{int2, int4, int8}'::regtype[])`,
+    members,
+  )
+  for (const statement of statements) await client.query(statement)
+}
+
+const listPinnedExtensions = (manifest: Manifest) =>
+  listRecordedExtensions(manifest).filter(({ needsSameVersion, version }) => needsSameVersion && /^\d[\w.-]*$/.test(version))
+
+/** Adds the source's version to the CREATE EXTENSION statements in `sql`. The length stays the same, because optional words are removed. */
+function pinVersions(sql: Buffer, manifest: Manifest): void {
+  for (const { name, version } of listPinnedExtensions(manifest)) {
+    const original = `CREATE EXTENSION IF NOT EXISTS ${name} WITH `
+    const pinned = `CREATE EXTENSION ${name} VERSION '${version}' `.padEnd(original.length)
+    const at = sql.indexOf(original)
+    if (at >= 0 && pinned.length === original.length) sql.write(pinned, at)
+  }
+}
+
+/** Edits a downloaded archive so that it creates the source's version of the extensions that need it. Returns the edited archive. */
+export async function pinArchiveVersions(archive: LocalArchive, manifest: Manifest): Promise<LocalArchive> {
+  if (listPinnedExtensions(manifest).length === 0) return archive
+  const entries = await patchArchiveFile(archive.tocFile, (sql, kind) => kind === 'EXTENSION' && pinVersions(sql, manifest))
+  return { ...archive, entries: entries ?? [] }
+}
+
+/** The part of a script that is searched for CREATE EXTENSION. Only schemas precede these statements. */
+const SCRIPT_HEAD_BYTES = 16 * 1024 * 1024
+
+/** Like `pinArchiveVersions`, for a downloaded SQL script. */
+export async function pinScriptVersions(path: string, manifest: Manifest): Promise<void> {
+  if (listPinnedExtensions(manifest).length === 0) return
+  const head = await buffer(createReadStream(path, { end: SCRIPT_HEAD_BYTES - 1 }))
+  pinVersions(head, manifest)
+  await writeFile(path, head, { flag: 'r+' })
+}
+
+/** Returns the checks with the digests of repaired tables left out of the comparison. Their row counts must still match. */
+export function acceptRepairedRows(manifest: Manifest, checks: readonly VerificationCheck[]): VerificationCheck[] {
+  const repaired = listRecordedExtensions(manifest).flatMap(({ repairedTables = [] }) => repairedTables.map((name) => `table ${name}`))
+  return checks.map((check) => {
+    if (!repaired.includes(check.name)) return check
+    const [expected = '', actual = ''] = [check.expected, check.actual].map((text) => text.replace(/, digest .*/, ''))
+    return { ...check, ok: expected === actual, expected, actual }
+  })
+}
+
+/** An extension that a restore in place omits. */
+export interface OmittedExtension {
+  /** The consequence, for the confirmation prompt. */
+  effect: string
+  /** Tells the operator how to restore the extension after the restore in place. */
+  warning: string
+  /** Returns true if an archive entry belongs to the extension. A user's objects in the extension's schema do not. */
+  hasEntry(entry: TocEntry): boolean
+  /** Returns true if the check with this name compares an object in the extension's schema. */
+  hasCheck(name: string): boolean
+}
+
+/** Lists the extensions of a recovery point that cannot be created in a staging database. */
+export function listOmittedExtensions(manifest: Manifest): OmittedExtension[] {
+  return listRecordedExtensions(manifest).flatMap(({ name, omittedInPlace }): OmittedExtension[] => {
+    if (!omittedInPlace) return []
+    const { schema, objects, table } = omittedInPlace
+    const ownNames = [name, `EXTENSION ${name}`, `SCHEMA ${schema}`]
+    const steps = `run "create extension ${name}" in the database, repeat your grants on the schema ${schema}, then: holdfast restore ${manifest.source} ${manifest.id} --table ${table}`
+    return [
+      {
+        effect: `${name} is not restored, so it stops working until you restore ${table}`,
+        warning: `${name} was not restored, so ${table} has no effect. To restore it, ${steps}`,
+        hasEntry: (entry) => (entry.schema === schema ? entry.kind === 'ACL' || objects.test(entry.name) : ownNames.includes(entry.name)),
+        hasCheck: (check) => check.startsWith(`table ${schema}.`) || check.startsWith(`sequence ${schema}.`),
+      },
+    ]
+  })
+}
