@@ -157,6 +157,18 @@ export async function longRunningEnvironment(client: Client, connection: string,
   })
 }
 
+/**
+ * Returns a value for `PGOPTIONS` that disables every session timeout of the server, for a backup program whose session is idle or busy
+ * for hours.
+ *
+ * @param options - The existing options of the program's connection.
+ */
+export async function buildNoTimeoutOptions(client: Client, options?: string): Promise<string> {
+  const names = ['statement_timeout', 'idle_in_transaction_session_timeout', ...NEWER_TIMEOUTS]
+  const { rows } = await client.query<{ name: string }>('select name from pg_settings where name = any($1)', [names])
+  return appendSettings(options ? { options } : {}, Object.fromEntries(rows.map(({ name }) => [name, '0'])))
+}
+
 /** Runs `sql` on a new connection with an `application_name` (`name`) as the parameter $1, and returns the number of rows. */
 type SessionQuery = (connection: string, sql: string, name: string) => Promise<number>
 

@@ -3,7 +3,7 @@
  * its target.
  */
 import { open } from 'node:fs/promises'
-import { errors, type HoldfastError } from '../../core/errors.ts'
+import { errors, type HoldfastError, messageOf } from '../../core/errors.ts'
 import { until } from '../../process/wait.ts'
 import type { DriverContext } from '../../core/progress.ts'
 import { queryRow, withClient } from '../../postgres/client.ts'
@@ -31,8 +31,12 @@ export interface ReplayLog {
   endedEarly?: boolean
   beforeConsistency?: boolean
   promoted?: boolean
-  /** True if `restore_command` failed, which PostgreSQL treats as the end of the archive. */
-  hasFetchFailed?: boolean
+  /** The last error of `restore_command`, which PostgreSQL treats as the end of the archive. */
+  fetchError?: string
+  /** The last message about a WAL record that could not be read. */
+  badRecord?: string
+  /** The first error that ended the server, with its DETAIL, HINT and CONTEXT lines. */
+  fatal?: string
   /** True if PostgreSQL logged that the WAL does not make the files of the backup consistent. */
   isInconsistent?: boolean
   /** Server limits, such as `max_connections`, that were raised on the source after the backup, with their new values. */
@@ -58,7 +62,8 @@ export function followLog(file: string, from = 0): () => Promise<ReplayLog> {
       position += bytesRead
       const lines = (rest + buffer.toString('utf8', 0, bytesRead)).split('\n')
       rest = lines.pop() ?? ''
-      for (const line of lines) parseLogLine(log, line)
+      const messages = lines.join('\n').replace(CONTINUATION, ' ')
+      for (const message of messages.split('\n')) parseLogLine(log, message)
       return log
     } finally {
       await handle.close()
@@ -67,6 +72,12 @@ export function followLog(file: string, from = 0): () => Promise<ReplayLog> {
 }
 
 const MAX_ERROR_LINES = 20
+/** Matches the start of a line that continues a message of PostgreSQL or pgBackRest. */
+const CONTINUATION = /\n[ \t]+|\n.*?\] (?=DETAIL:|HINT:|CONTEXT:)/g
+/** Matches the errors that end only a session, such as Holdfast's own attempts to connect while the server starts. */
+const REFUSED_CONNECTION = /FATAL: +(the database system is|terminating connection|(role|database) ".*" (does not exist|is not))/
+const BAD_RECORD =
+  /LOG: +((?:invalid (?:record|magic|resource|contrecord|info)|incorrect resource manager|record with|unexpected pageaddr).*)/
 
 function parseLogLine(log: ReplayLog, line: string): void {
   const found = (pattern: RegExp) => pattern.exec(line)?.[1]
@@ -78,7 +89,9 @@ function parseLogLine(log: ReplayLog, line: string): void {
   if (/recovery ended before configured recovery target was reached/.test(line)) log.endedEarly = true
   if (/requested recovery stop point is before consistent recovery point/.test(line)) log.beforeConsistency = true
   if (/archive recovery complete/.test(line)) log.promoted = true
-  if (/ERROR: \[\d+\]|^(cp|mv): /.test(line)) log.hasFetchFailed = true
+  log.fetchError = found(/(ERROR: \[\d+\].*|^ERROR: .*|^(?:cp|mv): .*)/) ?? log.fetchError
+  log.badRecord = found(BAD_RECORD) ?? log.badRecord
+  if (!REFUSED_CONNECTION.test(line)) log.fatal ??= found(/\] ((?:FATAL|PANIC): .*)/) ?? found(/\] LOG: +(.* was terminated by signal .*)/)
   if (/could not locate required checkpoint|WAL ends before (end of|consistent)|references to invalid pages/.test(line))
     log.isInconsistent = true
   const raised = /(\w+) = \d+ is a lower setting than on the primary server, where its value was (\d+)/.exec(line)
@@ -154,38 +167,48 @@ export async function promoteRestoredInstance(connection: string, signal: AbortS
   })
 }
 
-/** Builds the error for an instance that exited during replay: TARGET_OUT_OF_RANGE, TARGET_NOT_REACHED or INTEGRITY. */
+/** Matches the errors with which PostgreSQL reports damaged files or WAL. */
+const DAMAGE = /WAL redo at|invalid (page|checkpoint|data)|checksum|corrupt|could not (locate|read block)/
+
+/** Builds the error for an instance that exited during replay. It quotes the server, and suspects damage only if the log reports some. */
 export function replayFailure(log: ReplayLog, object: string, cause?: unknown): HoldfastError {
+  const { fetchError, badRecord, fatal = cause === undefined ? 'its log has no error' : messageOf(cause) } = log
   const progress = log.redoDone
     ? `replay ended at ${log.redoDone}${log.lastCommit ? `, its last commit at ${log.lastCommit}` : ', with no commit'}`
-    : 'nothing was replayed'
-  const isDataAtFault = !log.hasFetchFailed && (log.endedEarly || log.isInconsistent)
+    : `the last WAL segment was ${log.lastRestored ?? 'none'}`
   const details = {
     stoppedAt: log.redoDone,
     lastCommit: log.lastCommit,
     lastWal: log.lastRestored,
     complaints: log.complaints,
-    isDataAtFault,
+    isDataAtFault: fetchError === undefined && Boolean(log.endedEarly || log.isInconsistent),
   }
+  const options = { object, details, cause }
+  const exited = `the restored instance exited during replay (${progress}): ${fatal}`
+  if (/No space left on device/.test(`${fetchError} ${fatal}`)) return errors.spaceShort(`${exited} ${fetchError ?? ''}`.trim(), options)
   if (log.beforeConsistency)
     return errors.targetOutOfRange('the target is before the end of the base backup', {
-      object,
-      details,
-      cause,
+      ...options,
       next: 'start from an earlier recovery point',
     })
-  if (log.endedEarly) {
-    return errors.targetNotReached(`the archived WAL ends before the target: ${progress}`, {
-      object,
-      details,
-      cause,
-      next: `choose an earlier target, or "latest": for a time after ${log.lastCommit ?? 'the last commit'} it gives the same state if nothing was committed since`,
+  if (fetchError !== undefined && (log.endedEarly || log.isInconsistent || /could not restore file/.test(fatal)))
+    return errors.targetNotReached(`Cannot fetch the WAL up to the target (${progress}): ${fetchError}`, {
+      ...options,
+      // These are pgBackRest's codes for network errors.
+      retryable: /\[(049|101)\]/.test(fetchError),
+      next: 'fix that error of the WAL archive, then start the run again',
     })
-  }
-  return errors.integrity(`the restored instance exited during replay: ${progress}: ${log.complaints.at(-1) ?? 'its log has no error'}`, {
-    object,
-    details,
-    cause,
-    next: 'check the server errors in the error details: a WAL segment may be missing or damaged',
-  })
+  if (log.endedEarly)
+    return errors.targetNotReached(
+      `the archived WAL ends before the target: ${progress}${badRecord ? `; the server logged: ${badRecord}` : ''}`,
+      {
+        ...options,
+        next: 'check the target; or choose an earlier target, or "latest"',
+      },
+    )
+  if (log.isInconsistent || DAMAGE.test(fatal))
+    return errors.integrity(`${exited}${badRecord ? `; before that: ${badRecord}` : ''}`, options)
+  // A server that was killed, for example for lack of memory, may succeed next time.
+  const retryable = log.fatal === undefined || /by signal 9/.test(fatal)
+  return errors.processFailed(exited, { ...options, retryable, next: 'fix the error that the server reports, then start the run again' })
 }

@@ -2,10 +2,11 @@
 import { rm } from 'node:fs/promises'
 import { join } from 'node:path'
 import { fileURLToPath } from 'node:url'
-import { errors, HoldfastError, messageOf } from '../../../core/errors.ts'
+import { type ErrorCode, errors, HoldfastError, hasErrorCode, messageOf } from '../../../core/errors.ts'
 import type { Artifact, Manifest } from '../../../core/records.ts'
+import { withClient } from '../../../postgres/client.ts'
 import { pgEnvironment } from '../../../postgres/conninfo.ts'
-import { sessionName } from '../../../postgres/session-settings.ts'
+import { buildNoTimeoutOptions, sessionName } from '../../../postgres/session-settings.ts'
 import type { Command } from '../../../process/command.ts'
 import { nodeCommand } from '../../../process/compile-cache.ts'
 import { readJson } from '../../../repository/stores/durable-files.ts'
@@ -62,7 +63,7 @@ async function runPgBasebackup(job: BasebackupJob, base?: { manifestFile: string
   const warnings: string[] = []
   const part = base ? `incremental-${base.archives.length}.tar` : 'base.tar'
   const onStderr = (text: string) => warnings.push(...text.split('\n').flatMap((line) => /WARNING: +(.*)/.exec(line)?.[1] ?? []))
-  const stages = [buildCommand(job, base?.manifestFile), nodeCommand(PROGRAM, [file])]
+  const stages = [await buildCommand(job, base?.manifestFile), nodeCommand(PROGRAM, [file])]
   const archive = await job.sink.store({ part, role: FILES_ROLE, required: true, stages, onStderr }).catch((error: unknown) => {
     throw translateError(error)
   })
@@ -76,7 +77,9 @@ async function runPgBasebackup(job: BasebackupJob, base?: { manifestFile: string
  * Builds the pg_basebackup command. The output includes no WAL, because Holdfast reads the WAL from the archive. The server therefore need
  * not retain WAL for the backup.
  */
-function buildCommand({ config, connection, request }: BasebackupJob, baseManifestFile: string | undefined): Command {
+async function buildCommand({ config, connection, request }: BasebackupJob, baseManifestFile: string | undefined): Promise<Command> {
+  const env = pgEnvironment(connection)
+  const options = await withClient(connection, {}, (client) => buildNoTimeoutOptions(client, env['PGOPTIONS']))
   return {
     program: join(config.binDir, 'pg_basebackup'),
     args: [
@@ -88,23 +91,44 @@ function buildCommand({ config, connection, request }: BasebackupJob, baseManife
       '--no-password',
       ...(baseManifestFile === undefined ? [] : [`--incremental=${baseManifestFile}`]),
     ],
-    env: { ...pgEnvironment(connection), PGAPPNAME: sessionName(connection), LC_ALL: 'C' },
+    env: { ...env, PGOPTIONS: options, PGAPPNAME: sessionName(connection), LC_ALL: 'C' },
   }
 }
 
+/** Gives a failure of pg_basebackup with a known cause its error code and advice. Other failures keep their message and are retried. */
 function translateError(error: unknown): unknown {
-  const message = messageOf(error)
-  const next = ERROR_HINTS.find(([pattern]) => pattern.test(message))?.[1]
-  if (next === undefined || !(error instanceof HoldfastError)) return error
-  return errors.sourceUnfit(message, { object: 'pg_basebackup', cause: error, next })
+  if (!hasErrorCode(error, 'PROCESS_FAILED')) return error
+  const [, code, next] = ERROR_RULES.find(([pattern]) => pattern.test(error.message)) ?? []
+  return code ? new HoldfastError(code, error.message, { object: 'pg_basebackup', cause: error, next }) : error
 }
 
-const ERROR_HINTS: readonly [RegExp, string][] = [
+const ERROR_RULES: readonly [RegExp, ErrorCode, string][] = [
   [
-    /no pg_hba.conf entry for replication/,
-    'add a line for replication to pg_hba.conf, like: host replication backup 10.0.0.5/32 scram-sha-256; then reload',
+    /no pg_hba.conf entry for replication|pg_hba.conf rejects replication|authentication failed|no password supplied/,
+    'SOURCE_UNFIT',
+    'correct the line for replication in pg_hba.conf, like: host replication backup 10.0.0.5/32 scram-sha-256; then reload',
   ],
-  [/must be superuser or replication role|permission denied to start WAL sender/, 'alter role <the role of connection> replication'],
-  [/number of requested standby connections exceeds max_wal_senders/, 'raise max_wal_senders, which needs a restart'],
-  [/can only write single tablespace to stdout/, 'use engine: pgbackrest, which backs up tablespaces'],
+  [
+    /must be superuser or replication role|permission denied to start WAL sender/,
+    'SOURCE_UNFIT',
+    'alter role <the role of connection> replication',
+  ],
+  [
+    /number of requested standby connections exceeds max_wal_senders/,
+    'SOURCE_UNFIT',
+    'end an unneeded session in pg_stat_replication, or raise max_wal_senders, which needs a restart',
+  ],
+  [/can only write single tablespace to stdout/, 'SOURCE_UNFIT', 'use engine: pgbackrest, which backs up tablespaces'],
+  [/incompatible server version/, 'VERSION_UNFIT', "set binDir of the source to the programs of the server's version, or remove it"],
+  [
+    /checksum verification fail|checksum error/,
+    'SOURCE_UNFIT',
+    'the source has damaged pages: find the files in the PostgreSQL log, and repair them',
+  ],
+  [
+    /ERROR: +could not (open|stat|read) .*Permission denied/,
+    'SOURCE_UNFIT',
+    'let the server read that file, or move it out of the data directory',
+  ],
+  [/ERROR: +(file name|symbolic link target) too long/, 'SOURCE_UNFIT', 'move that file out of the data directory'],
 ]

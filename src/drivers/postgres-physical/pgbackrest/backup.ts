@@ -9,9 +9,9 @@ import { join } from 'node:path'
 import { hasErrorCode } from '../../../core/errors.ts'
 import type { DriverContext } from '../../../core/progress.ts'
 import type { Artifact } from '../../../core/records.ts'
-import { parseConnection } from '../../../postgres/client.ts'
+import { parseConnection, withClient } from '../../../postgres/client.ts'
 import { makeScratchFolder, resolvePostgresUser } from '../../../postgres/isolated-instance.ts'
-import { watchSessions } from '../../../postgres/session-settings.ts'
+import { buildNoTimeoutOptions, watchSessions } from '../../../postgres/session-settings.ts'
 import { until } from '../../../process/wait.ts'
 import type { ArtifactSink } from '../../../repository/stream/artifact-sink.ts'
 import type { BackupOutput, Job } from '../../job.ts'
@@ -68,7 +68,8 @@ async function takeOrReuseBackup(job: PgbackrestJob, stanza: Stanza) {
   const requested: BackupType = kind === 'incremental' || kind === 'differential' ? kind : 'full'
   const earlier = backups.find(({ pointId, isOrphan }) => pointId === id && !isOrphan)
   const unprotected = earlier ? undefined : findUnprotectedBase(backups, requested, recordedLabels)
-  const taken = earlier ?? (await stanza.backup(unprotected === undefined ? requested : 'full', id, job))
+  const sessionOptions = await withClient(job.connection, {}, buildNoTimeoutOptions)
+  const taken = earlier ?? (await stanza.backup(unprotected === undefined ? requested : 'full', id, job, sessionOptions))
   const reason =
     unprotected === undefined
       ? 'because there was no full backup to build on'

@@ -18,6 +18,12 @@ import { translatePgbackrestError, translateReportedError } from './errors.ts'
 export type StanzaLocation = Pick<PgbackrestConfig, 'pgbackrestConfig' | 'stanza' | 'osUser'>
 export type PgbackrestClient = ReturnType<typeof createPgbackrestClient>
 
+interface CommandOptions {
+  cwd?: string
+  /** The value of `PGOPTIONS` for pgBackRest's database session. */
+  sessionOptions?: string
+}
+
 const LOG_OPTIONS = ['--log-level-file=off', '--log-level-stderr=warn', '--no-log-timestamp']
 const NO_CONSOLE_LOG = '--log-level-console=off'
 const MAX_OUTPUT_BYTES = 512 * 1024 * 1024
@@ -29,9 +35,9 @@ const MAX_OUTPUT_BYTES = 512 * 1024 * 1024
 export function createPgbackrestClient({ pgbackrestConfig, stanza, osUser }: StanzaLocation) {
   const user = resolvePostgresUser(osUser)
   const baseOptions = [`--config=${pgbackrestConfig}`, `--stanza=${stanza}`, ...LOG_OPTIONS]
-  const command = (name: string, args: string[], cwd = '/'): Command => {
+  const command = (name: string, args: string[], { cwd = '/', sessionOptions }: CommandOptions = {}): Command => {
     const [options, operands] = [args.filter((arg) => arg.startsWith('--')), args.filter((arg) => !arg.startsWith('--'))]
-    const env = { ...UNSET_LIBPQ_VARIABLES, LC_ALL: 'C' }
+    const env = { ...UNSET_LIBPQ_VARIABLES, PGOPTIONS: sessionOptions, LC_ALL: 'C' }
     return { program: 'pgbackrest', args: [...baseOptions, ...options, name, ...operands], cwd, user, env }
   }
   const translate = (error: unknown): never => {
@@ -52,8 +58,8 @@ export function createPgbackrestClient({ pgbackrestConfig, stanza, osUser }: Sta
     /** Lists the files below a path of the repository. */
     list: async (path: string, option: string) => parseListing((await call('repo-ls', ['--output=json', option, path])).stdout),
     /** Runs a command to completion and reports progress from its per-file log lines. */
-    watch(name: 'backup' | 'restore', args: string[], context: DriverContext, cwd?: string) {
-      const logging = command(name, ['--log-level-console=detail', ...args], cwd)
+    watch(name: 'backup' | 'restore', args: string[], context: DriverContext, options: CommandOptions) {
+      const logging = command(name, ['--log-level-console=detail', ...args], options)
       return pipe(logging, (stdout) => reportProgress(stdout, name, context), context.signal).catch(translate)
     },
     /** Passes the command's stdout to `read`. If the command fails, `read` may already have consumed partial output. */

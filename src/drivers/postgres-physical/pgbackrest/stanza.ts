@@ -39,7 +39,8 @@ export function openStanza(location: StanzaLocation) {
     settings: () => readStanzaSettings(location.pgbackrestConfig, location.stanza),
     version: async () =>
       /pgBackRest (\S+)/.exec((await run({ program: 'pgbackrest', args: ['version'], cwd: '/' })).stdout)?.[1] ?? 'unknown',
-    backup: (type: BackupType, pointId: string, context: DriverContext) => takeBackup(client, type, pointId, context),
+    backup: (type: BackupType, pointId: string, context: DriverContext, sessionOptions?: string) =>
+      takeBackup(client, type, pointId, context, sessionOptions),
     /** Reads the whole repository and verifies its checksums. If `labels` is given, damage to other backups is not reported. */
     async verify(signal: AbortSignal, labels?: readonly string[]) {
       const { stdout, stderr } = await client.call('verify', ['--output=text', '--verbose'], { signal })
@@ -69,10 +70,18 @@ const PGBACKREST_TYPES = { full: 'full', incremental: 'incr', differential: 'dif
  *
  * @throws BUSY if another backup is running.
  */
-async function takeBackup(client: PgbackrestClient, type: BackupType, pointId: string, context: DriverContext): Promise<StanzaBackup> {
+async function takeBackup(
+  client: PgbackrestClient,
+  type: BackupType,
+  pointId: string,
+  context: DriverContext,
+  sessionOptions?: string,
+): Promise<StanzaBackup> {
   const annotation = `${POINT_ID_ANNOTATION}=${pointId}`
   const take = (actual: BackupType) =>
-    client.watch('backup', [`--type=${PGBACKREST_TYPES[actual]}`, '--no-expire-auto', `--annotation=${annotation}`], context)
+    client.watch('backup', [`--type=${PGBACKREST_TYPES[actual]}`, '--no-expire-auto', `--annotation=${annotation}`], context, {
+      sessionOptions,
+    })
   await take(type).catch((error: unknown) => {
     // After the newest full backup has expired, pgBackRest requires each label to sort after the expired label. An incremental label starts
     // with the label of the older full backup, so all incremental backups fail until the next full backup.
@@ -93,20 +102,21 @@ async function takeBackup(client: PgbackrestClient, type: BackupType, pointId: s
  */
 const RESET_MAPPING_OPTIONS = ['--no-link-all', '--reset-link-map', '--reset-tablespace-map']
 
+/** A restore uses its own lock and log directories, so that it does not interfere with a live cluster on the same host. */
+const pathOptions = ({ dataDir, workDir }: InstanceDirs) => [
+  `--pg1-path=${dataDir}`,
+  `--lock-path=${workDir}/lock`,
+  `--log-path=${workDir}/log`,
+]
+
 function createRestoreMethods({ watch, baseOptions }: PgbackrestClient) {
-  // A restore uses its own lock and log directories, so that it does not interfere with a live cluster on the same host.
-  const pathOptions = ({ dataDir, workDir }: InstanceDirs) => [
-    `--pg1-path=${dataDir}`,
-    `--lock-path=${workDir}/lock`,
-    `--log-path=${workDir}/log`,
-  ]
   return {
     restore(label: string, dirs: InstanceDirs, context: DriverContext): Promise<void> {
       const { workDir } = dirs
       // A restore clears the stanza's spool directory. The default directory belongs to the live cluster, and other users cannot access it.
       const paths = [...pathOptions(dirs), `--spool-path=${workDir}/spool`, `--tablespace-map-all=${workDir}/tablespaces`]
       const args = [`--set=${label}`, '--type=default', '--archive-mode=off', ...paths, ...RESET_MAPPING_OPTIONS]
-      return watch('restore', args, context, workDir)
+      return watch('restore', args, context, { cwd: workDir })
     },
     restoreCommand(dirs: InstanceDirs): string {
       // Asynchronous mode is off, because its prefetching process would outlive the restored instance.
@@ -216,8 +226,10 @@ function createArchiveMethods({ call, list, info, stanza }: PgbackrestClient, os
     return newest && `archive/${stanza}/${newest}`
   }
 
-  const archiveGet = async (wal: string, to: string) =>
-    (await call('archive-get', ['--no-archive-async', wal, to], { accept: [0, 1] })).exitCode === 0
+  async function archiveGet(wal: string, to: string, restored?: InstanceDirs): Promise<boolean> {
+    const args = ['--no-archive-async', ...(restored ? pathOptions(restored) : []), wal, to]
+    return (await call('archive-get', args, { accept: [0, 1] })).exitCode === 0
+  }
 
   /**
    * Returns the cluster's WAL segment size in bytes, or undefined if it cannot be determined. Infers the size by comparing each backup's
