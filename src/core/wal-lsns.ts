@@ -123,6 +123,12 @@ export function listTimelineSpans(timeline: number, archive: Pick<WalArchiveList
   return [...spans, { timeline, from, to: Number.POSITIVE_INFINITY }]
 }
 
+/** Returns the name of the file from which a replay towards `timeline` reads the segment with this number. */
+export function segmentNameInHistory(number: number, timeline: number, archive: WalArchiveListing): string {
+  const span = listTimelineSpans(timeline, archive).find(({ to }) => number <= to)
+  return segmentName({ timeline: span?.timeline ?? timeline, number }, archive.segmentBytes)
+}
+
 /** A run of consecutive archived WAL segments. It may begin on an ancestor timeline and continue on a descendant. */
 export interface SegmentRange {
   first: WalSegmentId

@@ -17,7 +17,7 @@ import { checkpointAfterPromotion } from './backup-end-barrier.ts'
 import { restore } from './restore.ts'
 import { verify } from './verify.ts'
 
-const SERVER_PROGRAMS = ['postgres', 'pg_ctl', 'pg_amcheck', 'pg_controldata', 'pg_checksums']
+const SERVER_PROGRAMS = ['postgres', 'pg_ctl', 'pg_amcheck', 'pg_controldata', 'pg_checksums', 'pg_waldump']
 
 /** Creates the driver for a postgres-physical source, with the configured backup engine: pgBackRest or pg_basebackup. */
 export function driver(config: PhysicalSourceConfig): Driver<PhysicalSourceConfig> {

@@ -30,6 +30,8 @@ export interface PhysicalEngine<C = PhysicalSourceConfig> {
   openBackup(job: RestoreJob<C>, needsArchive: boolean): Promise<RestorableBackup>
   /** Lists the tablespaces of a backup that are outside the data directory. An engine that cannot back up tablespaces omits this method. */
   listTablespaces?(source: SourceContext<C>, manifest: Manifest): Promise<string[]>
+  /** Returns notes for the operator about a cluster that was restored from this backup. */
+  describeRestore?(manifest: Manifest): string[]
   /** Returns a hint that names the settings to add before the source can be restored in place, or undefined if it has them all. */
   explainNoInPlace(config: C): string | undefined
 }
@@ -56,8 +58,10 @@ export interface WalArchive {
   /**
    * Copies a WAL segment or history file from the archive to the path `to`. Returns false if the archive lacks the file. The operating
    * system user that runs the backup engine must own the target directory.
+   *
+   * @param restored - Reads the WAL of this restored cluster, because the live cluster may be lost or upgraded.
    */
-  archiveGet(wal: string, to: string): Promise<boolean>
+  archiveGet(wal: string, to: string, restored?: InstanceDirs): Promise<boolean>
   hasWal(wal: string): Promise<boolean>
   /** Lists the archived WAL of the cluster with the given system identifier. Defaults to the current cluster. */
   archive(systemId?: string): Promise<WalArchiveListing>

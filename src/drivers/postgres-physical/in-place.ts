@@ -14,7 +14,6 @@ import { queryValue, withClient } from '../../postgres/client.ts'
 import { editConfigFile, reloadConfigFiles } from '../../postgres/config-files.ts'
 import { estimateLoss } from '../../postgres/estimate-loss.ts'
 import { stopInstance } from '../../postgres/isolated-instance.ts'
-import { listCollationWarnings } from '../../postgres/collations-and-extensions.ts'
 import { readLastReplayedCommit } from '../../postgres/last-replayed-commit.ts'
 import { parseMajorVersion, readDataDirVersion } from '../../postgres/programs.ts'
 import { addLiftLines } from '../../postgres/standby-names.ts'
@@ -35,7 +34,7 @@ import {
   planInPlaceRecovery,
   removeRecoverySettings,
 } from './in-place-recovery.ts'
-import { describeEmptyTables, requireSpace, restoreAndReplay } from './restore.ts'
+import { describeEmptyTables, listRestoreWarnings, requireSpace, restoreAndReplay } from './restore.ts'
 import { verify } from './verify.ts'
 
 type InPlaceJob = RestoreJob<PhysicalSourceConfig>
@@ -155,6 +154,7 @@ async function commit(
     started && 'unconfirmed' in started && "when the source's connection works again, run: holdfast doctor",
     'replication slots are not backed up, and old standbys cannot follow: create the slots, and clone each standby again that is not reported as streaming',
     ...describeEmptyTables(job.manifest.omissions),
+    ...(engine.describeRestore?.(job.manifest) ?? []),
     ...(await describeReplicationEffects(keptAs, job.connection)),
   ].filter((note) => typeof note === 'string')
   const dataTime = started && 'lsn' in started && job.options.to === 'latest' && (await readLastReplayedCommit(job.connection))
@@ -176,14 +176,14 @@ async function finishRecovery(job: InPlaceJob, archive: WalArchive, target: InPl
     return [`${warning}: ${started.unconfirmed}`, ...tablespaces]
   }
   const lifted = await liftStandbyNames(job)
-  const collations = await withClient(job.connection, {}, listCollationWarnings)
+  const contents = await listRestoreWarnings(job.connection)
   const warnings = await checkReplayReachedEnd(dataDir, started.timeline, target)
   // Without a working archiver, the new writes are not recoverable.
   await switchWalAndAwaitArchive(job, archive).catch((error: unknown) => {
     if (job.signal.aborted) throw error
     warnings.push(`WAL archiving does not work: ${messageOf(error)}`)
   })
-  return [...lifted, ...warnings, ...collations, ...tablespaces]
+  return [...lifted, ...warnings, ...contents, ...tablespaces]
 }
 
 /**

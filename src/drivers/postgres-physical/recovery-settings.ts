@@ -12,7 +12,7 @@ import { giveToPostgres, resolvePostgresUser } from '../../postgres/isolated-ins
 import { parseControlData } from '../../postgres/programs.ts'
 import { formatSettings } from '../../postgres/server-settings.ts'
 
-/** Where replay stops: at a restore target, or at the end of the backup (`immediate`). */
+/** Where replay stops: at a restore target, or at the end of the backup (`immediate`). Convert a time with `findStopLsn` first. */
 export type RecoveryStop = ReplayStopTarget | { immediate: true }
 
 /**
@@ -28,15 +28,12 @@ export function recoverySettings(stop: RecoveryStop, timeline: TargetTimeline): 
 
 function targetSettings(stop: RecoveryStop): Record<string, string> {
   if ('immediate' in stop) return { recovery_target: 'immediate' }
-  // The time stays a string, because a Date would truncate it to milliseconds. PostgreSQL parses this setting before it knows time zone
-  // names, including "Z".
-  if (stop.time !== undefined) return { recovery_target_time: stop.time.replace('T', ' ').replace(/Z$/, '+00') }
   // A record that starts at the LSN is already past the target, and an inclusive target would replay it.
   if (stop.lsn !== undefined) return { recovery_target_lsn: stop.lsn, recovery_target_inclusive: 'off' }
   if (stop.xid !== undefined) return { recovery_target_xid: stop.xid }
   if (stop.name !== undefined) return { recovery_target_name: stop.name }
   if (stop.latest) return {}
-  throw errors.inputInvalid('the target has no time, lsn, xid, name or latest', { object: 'target' })
+  throw errors.inputInvalid('the target has no lsn, xid, name or latest', { object: 'target' })
 }
 
 /**

@@ -9,7 +9,7 @@ import { newestSegment, parseLsn, segmentName, segmentNumberBefore, timelineAt, 
 import { formatConnection, withClient } from '../../postgres/client.ts'
 import { makePostgresFolder, makeScratchFolder, scratchSocketDir, startInstance, stopInstance } from '../../postgres/isolated-instance.ts'
 import { listCollationWarnings } from '../../postgres/collations-and-extensions.ts'
-import { findBinDir } from '../../postgres/programs.ts'
+import { findBinDir, parseMajorVersion, readProgramVersion } from '../../postgres/programs.ts'
 import { configureScratchInstance } from '../../postgres/scratch-settings.ts'
 import { listPhysicalOmissions } from '../../postgres/table-selection.ts'
 import type { DriverRestoreOptions, ReplayStopTarget, RestoredInstance, RestoreJob, RestoreOutput } from '../job.ts'
@@ -17,7 +17,9 @@ import { requireFreeSpace } from '../kit/free-space.ts'
 import { downloadBundledWal, hasBundledWal, preferBundledWal } from './bundled-wal.ts'
 import type { PhysicalSourceConfig } from './config.ts'
 import { type InstanceDirs, type PhysicalEngine, type RestorableBackup, withWalDelivery } from './engine.ts'
+import { provideForkSegments } from './fork-segments.ts'
 import { installGuard } from './install-wal-guard.ts'
+import { listInvalidDatabaseWarnings } from './invalid-databases.ts'
 import { pitrBaseFromManifest } from './pitr-bases.ts'
 import {
   getRequiredSettings,
@@ -29,6 +31,7 @@ import {
   writeAutoConf,
 } from './recovery-settings.ts'
 import { awaitReplayStop, followLog, promoteRestoredInstance, REPLAY_TIMEOUT_MS, type ReplayStopPosition, replayFailure } from './replay.ts'
+import { findStopLsn } from './time-target.ts'
 
 type PhysicalRestoreJob = RestoreJob<PhysicalSourceConfig>
 
@@ -51,6 +54,7 @@ export const STOP_FILE = 'holdfast-stop.json'
  * Restores a recovery point to a new instance. Without a target, replay stops at the restore point of the backup. Unless `job.promote` is
  * true, the instance remains paused and read-only.
  *
+ * @throws VERSION_UNFIT if the programs have another major version than the backup.
  * @throws SPACE_SHORT if the disk is too small.
  * @throws TARGET_OUT_OF_RANGE if this backup cannot reach the target.
  * @throws TARGET_NOT_REACHED if replay stops at another position than the target.
@@ -60,9 +64,10 @@ export async function restore(engine: PhysicalEngine, job: PhysicalRestoreJob): 
   const stopAt = job.stopAt ?? toRestoreTarget(job.options)
   if (stopAt) parseRecoveryTarget(stopAt)
   const { target, stoppedAt } = await restoreAndReplay({ ...job, stopAt }, await engine.openBackup(job, stopAt !== undefined))
-  const warnings = await withClient(target.connection, {}, listCollationWarnings)
+  const warnings = await listRestoreWarnings(target.connection)
   // Asks the instance and not the manifest, because the replay may have created further tables.
-  const notes = describeEmptyTables(await listPhysicalOmissions(target.connection, job.signal))
+  const omissions = await listPhysicalOmissions(target.connection, job.signal)
+  const notes = [...describeEmptyTables(omissions), ...(engine.describeRestore?.(job.manifest) ?? [])]
   return {
     target,
     stoppedAt,
@@ -71,6 +76,10 @@ export async function restore(engine: PhysicalEngine, job: PhysicalRestoreJob): 
     warnings: warnings.length > 0 ? warnings : undefined,
   }
 }
+
+/** Returns the warnings about a restored cluster: changed collations and invalid databases. */
+export const listRestoreWarnings = (connection: string): Promise<string[]> =>
+  withClient(connection, {}, async (client) => [...(await listCollationWarnings(client)), ...(await listInvalidDatabaseWarnings(client))])
 
 /** Returns a note that names the unlogged tables, which are the only omissions of a physical backup. Empty if there are none. */
 export const describeEmptyTables = (omissions: readonly Omission[] = []): string[] =>
@@ -82,9 +91,20 @@ export function toRestoreTarget({ to }: DriverRestoreOptions): ReplayStopTarget 
   return to === 'latest' ? { latest: true } : { time: to }
 }
 
-/** Returns the directory of the PostgreSQL programs for a restored instance. Their major version must match the version of the backup. */
-export const resolveServerBinDir = async ({ config, manifest }: Pick<PhysicalRestoreJob, 'config' | 'manifest'>): Promise<string> =>
-  config.binDir ?? findBinDir({ version: manifest.versions['postgresql'], server: true })
+/**
+ * Returns the directory of the PostgreSQL programs for a restored instance.
+ * @throws VERSION_UNFIT if no programs of the backup's major version are installed, or if `binDir` has another major version.
+ */
+export async function resolveServerBinDir({ config, manifest }: Pick<PhysicalRestoreJob, 'config' | 'manifest'>): Promise<string> {
+  const [{ binDir }, version] = [config, manifest.versions['postgresql']]
+  if (binDir === undefined) return findBinDir({ version, server: true })
+  if (version === undefined) return binDir
+  const [needed, found] = [version, await readProgramVersion(join(binDir, 'postgres'))].map(parseMajorVersion)
+  if (needed === found) return binDir
+  const message = `Cannot restore ${manifest.id}: it is a backup of PostgreSQL ${needed}, and binDir ${binDir} has PostgreSQL ${found}`
+  const next = `set binDir of the source to the programs of PostgreSQL ${needed}, or remove it so that Holdfast selects them`
+  throw errors.versionUnfit(message, { object: binDir, next })
+}
 
 /**
  * Creates the work directory of a restore inside `dir`, and returns the paths of the work and data directories. The backup engine creates
@@ -109,9 +129,14 @@ export async function restoreAndReplay(job: PhysicalRestoreJob, backup: Restorab
   const dirs = await createInstanceDirs(dir, osUser)
   const listing = await backup.archive.archive(manifest.consistency.systemId)
   const plan = planReplay(listing, manifest, stopAt)
-  const bundledWalDir = plan.needsBundledWal ? join(dirs.workDir, 'wal') : undefined
-  if (bundledWalDir) await downloadBundledWal(job, bundledWalDir)
+  const walDir = join(dirs.workDir, 'wal')
+  const bundledWalDir = plan.needsBundledWal || stopAt?.time ? walDir : undefined
+  if (plan.needsBundledWal) await downloadBundledWal(job, walDir)
   await backup.restoreFiles(dirs, job)
+  const fetch = (wal: string, to: string) => backup.archive.archiveGet(wal, to, dirs)
+  const wal = { ...job, listing, timeline: plan.timeline, base: pitrBaseFromManifest(manifest), fetch, walDir, binDir, osUser }
+  if (stopAt?.time) plan.stop = { lsn: await findStopLsn(wal, stopAt.time) }
+  await provideForkSegments(wal, dirs.dataDir)
   await copyFile(join(dirs.dataDir, 'postgresql.auto.conf'), join(dir, RESTORED_SETTINGS))
   const guard = await installGuard(dirs, osUser)
   await configureScratchInstance(job, { dataDir: dirs.dataDir, binDir, database: backup.database })
