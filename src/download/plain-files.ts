@@ -123,6 +123,7 @@ function listBaseBackupSteps({ artifacts, versions }: Manifest, into: string): s
     ...archives.map((archive, index) => `mkdir -m 700 ${folders[index]} && tar -x -f ${archive} -C ${folders[index]}`),
     ...(archives.length > 1 ? [`pg_combinebackup --output cluster ${folders.join(' ')}`] : []),
     'mv wal/* cluster/pg_wal/',
+    ...(archives.length > 1 ? ['# An incremental backup may have stale visibility maps', "find cluster -name '*_vm' -delete"] : []),
     '# The folder cluster is the data directory as of this backup, without later writes. Check its settings, and start it with archive_mode = off',
   ]
 }

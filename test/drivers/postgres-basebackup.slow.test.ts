@@ -129,7 +129,11 @@ describe.skipIf(!lookUpProgram('postgres-17'))('PostgreSQL 17 with summarize_wal
       const { next } = await restoreFiles(point, source.artifacts, { into, onProgress: () => {} })
       const env = { PATH: [source.cluster.binDir, process.env['PATH']].join(delimiter) }
       await run({ program: 'bash', args: ['-e', '-c', next.join('\n')], env })
-      await run({ program: join(source.cluster.binDir, 'pg_verifybackup'), args: [join(into, 'cluster')] })
+      const verifyBackup = { program: join(source.cluster.binDir, 'pg_verifybackup'), args: [join(into, 'cluster')] }
+      const problems = (await run(verifyBackup, { accept: [0, 1] })).stderr.split('\n').filter(Boolean)
+      // The commands remove the visibility maps of an incremental backup.
+      expect(problems.filter((line) => !/_vm" is present in the manifest but not on disk/.test(line))).toEqual([])
+      expect(problems.length > 0).toBe(point === second)
     }
   })
 

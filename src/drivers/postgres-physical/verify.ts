@@ -4,30 +4,33 @@ import { messageOf } from '../../core/errors.ts'
 import type { VerificationCheck } from '../../core/records.ts'
 import { parseLsn } from '../../core/wal-lsns.ts'
 import { compareContent, runUserChecks } from '../../postgres/verification-checks.ts'
-import { queryRow, withClient } from '../../postgres/client.ts'
+import { formatConnection, parseConnection, queryColumn, queryRow, queryValue, withClient } from '../../postgres/client.ts'
 import { readSequences } from '../../postgres/content-digests.ts'
 import { probeClusterExtensions } from '../../postgres/extension-checks.ts'
 import { resolvePostgresUser, startInstance, stopInstance } from '../../postgres/isolated-instance.ts'
 import { checkCollations } from '../../postgres/collations-and-extensions.ts'
 import { longRunningEnvironment } from '../../postgres/session-settings.ts'
 import { withReaders } from '../../postgres/snapshot-readers.ts'
+import { quoteIdentifier } from '../../postgres/sql.ts'
 import { type RunResult, run } from '../../process/run.ts'
 import { readJson } from '../../repository/stores/durable-files.ts'
 import { toSuperuserConnection } from '../../table-restore/sessions.ts'
 import type { HealthCheckResult, VerifyJob } from '../job.ts'
 import { equalCheck } from '../kit/checks.ts'
 import type { PhysicalSourceConfig } from './config.ts'
+import { checkInvalidDatabases } from './invalid-databases.ts'
 import { getPhysicalBackup } from './pitr-bases.ts'
 import { readControlData } from './recovery-settings.ts'
 import { promoteRestoredInstance, type ReplayStopPosition } from './replay.ts'
 import { readPhysicalContent } from './backup-end-barrier.ts'
 import { resolveServerBinDir, STOP_FILE } from './restore.ts'
+import { checkVisibilityMaps } from './visibility-maps.ts'
 
 type PhysicalVerifyJob = VerifyJob<PhysicalSourceConfig>
 
 /**
  * Verifies a restored cluster. Checks the replay position and the contents, and runs the user's queries, while replay is paused. At depth
- * `full`, also promotes the instance and runs pg_amcheck, plus pg_checksums if checksums are enabled.
+ * `full`, also promotes the instance and runs pg_amcheck and pg_visibility, plus pg_checksums if checksums are enabled.
  */
 export async function verify(job: PhysicalVerifyJob): Promise<VerificationCheck[]> {
   const { connection } = job.instance
@@ -43,13 +46,50 @@ export async function verify(job: PhysicalVerifyJob): Promise<VerificationCheck[
   const checks = [
     ...(collations.ok ? [] : [collationNote]),
     ...(await checkReplayPosition(job)),
+    ...(await checkInvalidDatabases(connection, job.instance.kind === 'new-instance')),
     ...(await checkContents(job, binDir)),
     ...(await probeClusterExtensions(await toSuperuserConnection(connection), job.signal)),
     ...(await runUserChecks(connection, job.checks, job.signal)),
   ]
   // These checks must run last, because pg_amcheck installs an extension and pg_checksums needs a stopped server.
-  if (job.depth === 'full') checks.push(await runAmcheck(job, binDir, collations), ...(await checkPageChecksums(job, binDir)))
-  return checks
+  if (job.depth !== 'full') return checks
+  // The instance trusts local connections, so these checks can use a superuser even if the source's role is none.
+  const superuser = await queryValue<string | undefined>(
+    connection,
+    'select rolname from pg_roles where rolsuper and rolcanlogin order by oid',
+  )
+  const privileged = formatConnection({ ...parseConnection(connection), ...(superuser && { user: superuser }) })
+  await promoteRestoredInstance(privileged, job.signal)
+  const storage = await withAllDatabasesOpen(privileged, async () => [
+    await runAmcheck(privileged, job, binDir, collations),
+    superuser ? await checkVisibilityMaps(privileged, job) : MAPS_NOT_CHECKED,
+  ])
+  return [...checks, ...storage, ...(await checkPageChecksums(job, binDir))]
+}
+
+const MAPS_NOT_CHECKED = {
+  name: 'visibility maps (informational)',
+  ok: true,
+  expected: 'no stale map',
+  actual: 'not checked, because no superuser of the cluster may log in',
+}
+
+/** Allows connections to every valid database except template0 while `use` runs, so that the checks skip none. */
+function withAllDatabasesOpen<T>(connection: string, use: () => Promise<T>): Promise<T> {
+  return withClient(connection, {}, async (client) => {
+    const closed = await queryColumn(
+      client,
+      `select datname from pg_database where not datallowconn and datconnlimit <> -2 and datname <> 'template0' and pg_has_role(datdba, 'usage')`,
+    )
+    const allowConnections = async (isAllowed: boolean) => {
+      for (const name of closed) await client.query(`alter database ${quoteIdentifier(name)} allow_connections ${isAllowed}`)
+    }
+    await client.query('set default_transaction_read_only = off')
+    await allowConnections(true)
+    const result = await use()
+    await allowConnections(false)
+    return result
+  })
 }
 
 /** Checks the system identifier and that replay stopped exactly at the recorded position. */
@@ -98,9 +138,12 @@ function checkRelationsOpen(connection: string): Promise<VerificationCheck> {
   )
 }
 
-async function runAmcheck(job: PhysicalVerifyJob, binDir: string, collations: HealthCheckResult): Promise<VerificationCheck> {
-  const { connection } = job.instance
-  await promoteRestoredInstance(connection, job.signal)
+async function runAmcheck(
+  connection: string,
+  job: PhysicalVerifyJob,
+  binDir: string,
+  collations: HealthCheckResult,
+): Promise<VerificationCheck> {
   job.onProgress({ phase: 'amcheck' })
   const env = await withClient(connection, {}, (client) => longRunningEnvironment(client, connection, { writes: true }))
   const args = ['--all', '--install-missing', '--heapallindexed', '--jobs=2']

@@ -16,6 +16,7 @@ import type { BasebackupConfig } from '../config.ts'
 import type { InstanceDirs, PhysicalEngine } from '../engine.ts'
 import { getPhysicalBackup, pitrBaseFromManifest, rejectSequenceTarget, selectBaseAcrossSystems } from '../pitr-bases.ts'
 import { requireSpace, resolveServerBinDir } from '../restore.ts'
+import { MAPS_REMOVED_NOTE, removeVisibilityMaps } from '../visibility-maps.ts'
 import { backup } from './backup.ts'
 import { listBackupArchives } from './pg-basebackup.ts'
 import {
@@ -49,6 +50,7 @@ export const basebackupEngine: PhysicalEngine<BasebackupConfig> = {
       restoreCommand: ({ workDir }) => walRequestCommand(workDir),
     }
   },
+  describeRestore: (manifest) => (listBackupArchives(manifest).length > 1 ? [MAPS_REMOVED_NOTE] : []),
   // The recovering server gets its WAL from the worker, so it needs `service` and cannot be started by hand later.
   explainNoInPlace: ({ dataDir, service, group }) =>
     dataDir === undefined || service === undefined || group !== undefined
@@ -122,6 +124,7 @@ async function restoreFiles(job: RestoreJob<BasebackupConfig>, { dataDir, workDi
     const args = ['--no-sync', '--output', dataDir, ...folders]
     await run({ program, args, user, cwd: '/', env: { LC_ALL: 'C' } }, { signal: job.signal })
     for (const folder of folders) await rm(folder, { recursive: true, force: true })
+    await removeVisibilityMaps(dataDir)
   }
   await installWalRequestScript(workDir, osUser)
   await writeFile(join(dataDir, 'recovery.signal'), '')
