@@ -17,6 +17,8 @@ export interface NatsOptions {
   token?: string
   /** Additional lines in the NATS configuration format. */
   config?: string
+  /** Additional settings of the `jetstream` block, such as `max_file_store: 10MB`. */
+  jetstream?: string
 }
 
 export interface NatsServer extends Server {
@@ -50,11 +52,11 @@ export async function startNats(options: NatsOptions = {}): Promise<NatsServer> 
   return { url: `nats://127.0.0.1:${port}`, monitorUrl, port, dir, storeDir, ...server }
 }
 
-function renderConfig({ domain, token, config }: NatsOptions, port: number, monitorPort: number, storeDir: string): string {
+function renderConfig({ domain, token, config, jetstream }: NatsOptions, port: number, monitorPort: number, storeDir: string): string {
   const lines = [
     `listen: "127.0.0.1:${port}"`,
     `http: "127.0.0.1:${monitorPort}"`,
-    `jetstream { store_dir: ${JSON.stringify(storeDir)}${domain ? `, domain: ${domain}` : ''} }`,
+    `jetstream { store_dir: ${JSON.stringify(storeDir)}${domain ? `, domain: ${domain}` : ''}${jetstream ? `, ${jetstream}` : ''} }`,
     ...(token ? [`authorization { token: ${JSON.stringify(token)} }`] : []),
     config ?? '',
     '',

@@ -77,7 +77,7 @@ export function selectStreamsToRestore({ manifest, options: { parts } }: Pick<Na
 /** The configuration, state, consumers and artifact references that a recovery point holds for one stream. */
 export type StoredStream = StreamArtifacts & { config: StreamConfig; state: StreamState; record: ConsumersRecord }
 
-export async function readStoredStream({ artifacts }: NatsRestoreJob, stream: StreamArtifacts): Promise<StoredStream> {
+export async function readStoredStream({ artifacts }: Pick<NatsRestoreJob, 'artifacts'>, stream: StreamArtifacts): Promise<StoredStream> {
   const { name, response, consumers } = stream
   const { config, state } = (await json(await artifacts.read(response))) as StreamInfo
   if (config.name !== name)

@@ -82,7 +82,15 @@ export function parseApiResponse<T>(text: string, apiSubject: string): T {
 }
 
 /** JetStream `err_code` values that the driver handles. */
-export const API_ERRORS = { noMessage: 10037, streamNotFound: 10059, exists: 10130 } as const
+export const API_ERRORS = {
+  noMemory: 10028,
+  noMessage: 10037,
+  noStorage: 10047,
+  streamNotFound: 10059,
+  maxAckPending: 10121,
+  maxBatch: 10125,
+  exists: 10130,
+} as const
 
 export const isApiError = (error: unknown, errCode: number): boolean =>
   error instanceof HoldfastError && error.details['errCode'] === errCode
@@ -223,6 +231,7 @@ export interface StreamState {
   first_ts: string
   num_subjects?: number
   num_deleted?: number
+  consumer_count?: number
   deleted?: number[] | null
   subjects?: Record<string, number> | null
 }

@@ -4,26 +4,30 @@ import { errors } from '../../core/errors.ts'
 import type { InPlace, LiveTarget } from '../driver.ts'
 import { requireChecksPassed } from '../kit/checks.ts'
 import { withServerDir } from '../kit/scratch-server.ts'
-import { type NatsRestoreJob, selectStreamsToRestore, type StreamArtifacts } from './artifacts.ts'
+import { type NatsRestoreJob, readStoredStream, selectStreamsToRestore, type StreamArtifacts } from './artifacts.ts'
 import { type JetStream, listStreams, type NatsJob, type StreamInfo, withLiveServer } from './client.ts'
 import type { NatsSourceConfig } from './config.ts'
 import { createLastSequenceLookup, requireSafeFollowers } from './mirror-followers.ts'
 import { digestJson } from './inventory.ts'
-import { readJournal, replaceStreams } from './replace-streams.ts'
-import { requireCanRead, requireSpace, restore, sumBytes } from './restore.ts'
-import { selectStreams } from './stream-selection.ts'
+import { replaceStreams, rollBackStreams } from './replace-streams.ts'
+import { readJournal } from './restore-journal.ts'
+import { requireCanRead, requireSpace, restore } from './restore.ts'
+import { requireAccountLimits } from './server-limits.ts'
+import { JOURNAL_STREAM_PREFIX, selectStreams } from './stream-selection.ts'
 import { verify } from './verify.ts'
 
 export const inPlace: InPlace<NatsSourceConfig, null> = {
   restoreOptions: ['parts', 'mode'],
   identify: (job) => withLiveServer(job, (js) => identifyStreams(job, js)),
   // A partial restore changes the fingerprint. In that case, accept the confirmation stored in the journal.
-  isResuming: (job) => withLiveServer(job, async (js) => (await readJournal(js, job.manifest))?.confirm === job.confirm),
+  isResuming: (job) => withLiveServer(job, async (js) => (await readJournal(js, job))?.confirm === job.confirm),
   check: (job) => withLiveServer(job, (js) => checkPreconditions(job, js)),
   // The commit reads the snapshots from the repository again, so the scratch server is needed only for the verification.
   stage: (job) =>
     withServerDir(job.dir, async () => {
-      const { target, bytes } = await restore(job)
+      // With the live server's max_payload, an oversized message fails here. The limit of another domain's server is unknown.
+      const maxPayload = job.config.jsDomain ? undefined : await withLiveServer(job, async ({ nc }) => nc.info?.max_payload)
+      const { target, bytes } = await restore(job, maxPayload)
       requireChecksPassed(job.manifest, await verify({ ...job, depth: 'full', checks: [] }))
       return { database: target.database, bytes, staged: null }
     }),
@@ -34,6 +38,7 @@ export const inPlace: InPlace<NatsSourceConfig, null> = {
         await checkPreconditions(job, js)
       }),
     ),
+  rollback: (job) => withLiveServer(job, (js) => rollBackStreams(job, js)),
 }
 
 /**
@@ -61,7 +66,8 @@ async function checkPreconditions(job: Omit<NatsRestoreJob, 'dir'>, js: JetStrea
   requireMode(job.options.mode, replaced)
   for (const stream of streams) requireNoOverlap(stream, others)
   await requireSafeFollowers(js, job.config, createLastSequenceLookup(job.manifest, names))
-  await requireAccountQuota(js, streams, replaced)
+  const kept = others.filter(({ config }) => !config.name.startsWith(JOURNAL_STREAM_PREFIX))
+  await requireAccountLimits(js, await Array.fromAsync(streams, (stream) => readStoredStream(job, stream)), kept)
   await requireSpace(job.config.scratchDir ?? tmpdir(), streams)
 }
 
@@ -93,32 +99,6 @@ function requireNoOverlap({ name, subjects }: StreamArtifacts, others: readonly 
         { object: config.name, next: `change the subjects of ${config.name}, or delete it, then start the restore again` },
       )
     }
-  }
-}
-
-interface AccountInfo {
-  storage: number
-  memory: number
-  limits: { max_storage: number; max_memory: number }
-  tiers?: object
-}
-
-/**
- * Throws SPACE_SHORT if the restored streams would exceed the NATS account's storage limits. Skips accounts with tiered limits (separate
- * limits per replica count), which the server itself checks before any live stream is deleted.
- */
-async function requireAccountQuota(js: JetStream, streams: readonly StreamArtifacts[], replaced: readonly StreamInfo[]): Promise<void> {
-  const { storage, memory, limits, tiers } = await js.request<AccountInfo>('INFO')
-  if (tiers) return
-  for (const kind of ['file', 'memory'] as const) {
-    const [used, limit] = kind === 'file' ? [storage, limits.max_storage] : [memory, limits.max_memory]
-    const freed = sumBytes(replaced.filter(({ config }) => config.storage === kind).map(({ state }) => state))
-    const needed = used - freed + sumBytes(streams.filter((stream) => stream.storage === kind))
-    if (limit < 0 || needed <= limit) continue
-    throw errors.spaceShort(`Cannot restore: the account is limited to ${limit} bytes (${kind}), and would need ${needed}`, {
-      object: kind,
-      next: 'raise the limit of the account, or restore fewer streams with --part',
-    })
   }
 }
 

@@ -65,7 +65,8 @@ export function buildStreamFacts({ config, before, after, isExact, content, subj
     const firstSeqUpTo = Math.max(before.first_seq, Math.min(after.first_seq, before.last_seq + 1))
     return { ...facts, messagesAtLeast: content?.messages ?? Math.max(0, before.messages - removed), firstSeqUpTo }
   }
-  const deleted = after.deleted?.filter((seq) => seq <= before.last_seq)
+  // A stream that never had a message lists the sequence number 0 as deleted, but a restored copy does not.
+  const deleted = after.deleted?.filter((seq) => seq > 0 && seq <= before.last_seq)
   return {
     ...facts,
     // Message sizes differ in memory storage, so bytes are compared only for file storage.

@@ -40,6 +40,36 @@ const IN_FLIGHT = 8
 const CHUNK_TIMEOUT_MS = 60_000
 
 /**
+ * Restores a stream with its consumers, and returns the names of the consumers that were missing from the snapshot. The stream's limits
+ * are lifted during the load and set afterwards, because a limit may have been lowered after the data was stored.
+ */
+export async function restoreStream(js: JetStream, load: LoadStreamOptions, record: ConsumersRecord): Promise<string[]> {
+  const { config, state } = load
+  const lifted = liftLimits(config, state, record.consumers.length)
+  await loadStream(js, { ...load, config: lifted })
+  const recreated = await recreateMissingConsumers(js, lifted, record)
+  if (listChangedFields(config, lifted).length > 0) await js.request(`STREAM.UPDATE.${config.name}`, config)
+  return recreated
+}
+
+/** Returns a copy of `config` under which the server accepts every message and consumer of the snapshot. */
+function liftLimits(config: StreamConfig, { bytes, consumer_count = 0 }: StreamState, consumers: number): StreamConfig {
+  const lifted: Record<string, unknown> = {
+    max_msg_size: -1,
+    max_msgs: -1,
+    max_msgs_per_subject: -1,
+    discard: 'old',
+    discard_new_per_subject: false,
+    sealed: false,
+    // An account may require max_bytes, and its reservation keeps other streams from taking the space.
+    ...(config.max_bytes > 0 && { max_bytes: Math.max(config.max_bytes, bytes) }),
+    // Lifted only if exceeded, because older servers cannot update this limit.
+    ...(Math.max(consumer_count, consumers) > Number(config['max_consumers']) && { max_consumers: -1 }),
+  }
+  return { ...config, ...Object.fromEntries(Object.entries(lifted).filter(([field]) => field in config)) }
+}
+
+/**
  * Restores a stream from a snapshot file. A failed restore leaves a partial stream that accepts messages, so the partial stream is deleted
  * if its metadata shows that this attempt created it.
  * @throws INTEGRITY if the server reports the snapshot as damaged.
@@ -99,7 +129,14 @@ const DAMAGED =
   /corrupt input|crc mismatch|invalid archive|truncated|unexpected EOF|: EOF|unexpected content|invalid tar header|out of order/i
 
 function restoreError(stream: string, error: unknown): unknown {
-  if (!(error instanceof HoldfastError) || error.details['errCode'] === undefined || !DAMAGED.test(error.message)) return error
+  if (!(error instanceof HoldfastError) || error.details['errCode'] === undefined) return error
+  if (/exceeds maximum payload size/.test(error.message))
+    return errors.sourceUnfit(`Cannot restore ${stream}: a message exceeds max_payload of the live server: ${error.message}`, {
+      object: stream,
+      cause: error,
+      next: 'raise max_payload of the server for the restore; you can lower it again afterwards',
+    })
+  if (!DAMAGED.test(error.message)) return error
   return errors.integrity(`the snapshot of ${stream} is damaged: ${error.message}`, { object: stream, cause: error })
 }
 

@@ -113,8 +113,14 @@ export function withResumeSequences(
   return { sources, notes }
 }
 
-const findFetchedSequence = (positions: StreamInfo['sources'], source: StreamSource): number | undefined =>
-  positions?.find((position) => sourceKey(position) === sourceKey(source))?.seq
+/**
+ * Returns the sequence number of the last message that a follower copied from `source`. After a restore, the server reports no position
+ * until it copies another message. The position is then the message before `opt_start_seq`.
+ */
+function findFetchedSequence(positions: StreamInfo['sources'], source: StreamSource): number | undefined {
+  const reported = positions?.find((position) => sourceKey(position) === sourceKey(source))?.seq
+  return reported || (source.opt_start_seq ? source.opt_start_seq - 1 : reported)
+}
 
 function sourceKey({ name, filter_subject: filter = '', external, subject_transforms }: StreamSource): string {
   const transforms = (subject_transforms ?? []).map(({ src, dest }) => [src, dest])

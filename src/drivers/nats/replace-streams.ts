@@ -2,48 +2,26 @@
  * Replaces live NATS streams with the streams from a backup. This is the final step of a restore in place.
  *
  * Each stream's snapshot is downloaded and checked before the live stream is deleted. The new stream is restored and verified before
- * clients can publish to it. A retry resumes after an interruption: each finished stream is marked in its metadata, and a separate journal
- * stream lists the live streams that the restore may delete.
+ * clients can publish to it. A retry resumes after an interruption: each finished stream is marked in its metadata, and a journal
+ * lists the live streams that the restore may delete.
  */
 import { randomBytes } from 'node:crypto'
 import { rm } from 'node:fs/promises'
 import { join } from 'node:path'
 import { amendError, errors, HoldfastError } from '../../core/errors.ts'
-import type { Manifest } from '../../core/records.ts'
 import type { ConfirmedJob, InPlaceCommitResult } from '../driver.ts'
-import { readStoredStream, selectStreamsToRestore, type StoredStream } from './artifacts.ts'
-import {
-  API_ERRORS,
-  findMessage,
-  findStream,
-  ifApiError,
-  isApiError,
-  isPermanentConsumer,
-  type JetStream,
-  listStreams,
-  type StreamInfo,
-} from './client.ts'
+import { type NatsRestoreJob, readStoredStream, selectStreamsToRestore, type StoredStream } from './artifacts.ts'
+import { findStream, isPermanentConsumer, type JetStream, listStreams, type StreamConfig, type StreamInfo } from './client.ts'
 import type { NatsSourceConfig } from './config.ts'
 import { createLastSequenceLookup, type LastSequenceLookup, repositionFollowers, withResumeSequences } from './mirror-followers.ts'
 import { digestJson } from './inventory.ts'
-import { isolateStreamConfig, listChangedFields, loadStream, recreateMissingConsumers, RESTORE_MARKER_KEY } from './load-stream.ts'
-import { JOURNAL_STREAM_PREFIX, sortOriginsFirst } from './stream-selection.ts'
+import { isolateStreamConfig, listChangedFields, RESTORE_MARKER_KEY, restoreStream } from './load-stream.ts'
+import { readJournal, removeJournal, type RestoreJournal, writeJournal } from './restore-journal.ts'
+import { requireServerAccepts } from './server-limits.ts'
+import { sortOriginsFirst } from './stream-selection.ts'
 import { compareStream } from './verify.ts'
 
 type CommitJob = ConfirmedJob<NatsSourceConfig>
-
-/**
- * State of a restore in place, stored in a small stream on the server so that any worker can resume. It is written before the first stream
- * is deleted.
- */
-interface RestoreJournal {
-  confirm: string
-  /**
-   * The names and creation times of the live streams that the restore may delete. A stream that is recreated later has another creation
-   * time and is kept.
-   */
-  replaced: Record<string, string>
-}
 
 /**
  * Returns the marker that a restore stores in a stream's metadata, so that a retry knows whether the stream is `begun` or `done`. The
@@ -68,14 +46,19 @@ export async function replaceStreams(job: CommitJob, js: JetStream, checkPrecond
   const streams = sortOriginsFirst([...stored.values()].map(({ config }) => config)).flatMap(({ name }) => stored.get(name) ?? [])
   const result = { database: names.join(', '), notes: describeSideEffects(streams) }
 
-  let journal = await readJournal(js, manifest)
+  let journal = await readJournal(js, job)
   if (journal?.confirm !== confirm) {
     const live = (await listStreams(js)).filter((info) => stored.has(info.config.name))
     // An earlier attempt may have restored every stream and removed its journal.
     if (live.filter((info) => hasMarker(job, info, 'done')).length === names.length) return result
     await checkPreconditions()
-    journal = { confirm, replaced: Object.fromEntries(live.map((info) => [info.config.name, info.created])) }
-    await writeJournal(js, manifest, journal)
+    await requireServerAccepts(
+      js,
+      streams.map((stream) => ({ ...stream, config: fitReplicas(js, stream.config) })),
+      live,
+    )
+    journal = { id: manifest.id, confirm, replaced: Object.fromEntries(live.map((info) => [info.config.name, info.created])) }
+    await writeJournal(js, job, journal, names.length - live.length)
   }
   const restored = createLastSequenceLookup(manifest, names)
   const notes: string[] = []
@@ -84,9 +67,12 @@ export async function replaceStreams(job: CommitJob, js: JetStream, checkPrecond
     notes.push(...(await replaceStream(job, js, stream, journal, restored)))
   }
   job.onProgress({ phase: 'clean up' })
-  await removeJournal(js, manifest)
+  await removeJournal(js, job)
   return { ...result, notes: [...notes, ...result.notes] }
 }
+
+const fitReplicas = (js: JetStream, config: StreamConfig): StreamConfig =>
+  js.cluster === undefined ? { ...config, num_replicas: 1 } : config
 
 /** Replaces one stream and returns notes for the operator. */
 async function replaceStream(job: CommitJob, js: JetStream, stream: StoredStream, journal: RestoreJournal, restored: LastSequenceLookup) {
@@ -95,26 +81,22 @@ async function replaceStream(job: CommitJob, js: JetStream, stream: StoredStream
   job.onProgress({ phase: `fetch ${name}`, totalBytes: snapshot.plainBytes ?? 0 })
   await job.artifacts.toFile(snapshot, file)
   const notes = await repositionFollowers(js, name, restored)
-  const config = js.cluster === undefined ? { ...stream.config, num_replicas: 1 } : stream.config
+  const config = fitReplicas(js, stream.config)
   if (config.num_replicas < stream.config.num_replicas)
     notes.push(`${name} had ${stream.config.num_replicas} replicas, but a single server keeps only one`)
 
   // The random suffix identifies the partial stream of this attempt.
   const isolated = isolateStreamConfig(config, `${formatMarker(job, 'begun')} ${randomBytes(6).toString('hex')}`)
   const onBytes = (bytes: number) => job.onProgress({ phase: `restore ${name}`, bytes })
-  const load = () => loadStream(js, { config: isolated, state, file, signal: job.signal, onBytes })
-  // Try the restore before deleting. If the server rejects it for any reason other than a name conflict, the live stream survives.
-  await load().catch(async (error: unknown) => {
-    if (!isApiError(error, API_ERRORS.exists)) throw error
-    await deleteReplaced(job, js, name, journal)
-    job.onProgress({ phase: `recreate ${name}` })
-    await load().catch((failure: unknown) => {
-      throw withResumeHint(job, name, failure)
-    })
-  })
+  await deleteReplaced(job, js, name, journal)
+  job.onProgress({ phase: `recreate ${name}` })
+  const recreated = await restoreStream(js, { config: isolated, state, file, signal: job.signal, onBytes }, record).catch(
+    (error: unknown) => {
+      throw withResumeHint(job, name, error)
+    },
+  )
   await rm(file)
   job.onProgress({ phase: `verify ${name}` })
-  const recreated = await recreateMissingConsumers(js, config, record)
   if (recreated.length > 0)
     notes.push(
       `the consumers ${recreated.join(', ')} of ${name} were missing from its snapshot, and were recreated at their last acknowledged message`,
@@ -128,7 +110,7 @@ async function replaceStream(job: CommitJob, js: JetStream, stream: StoredStream
       retryable: true,
     })
 
-  // Open the stream to clients by restoring its subjects, sources and limits in one update.
+  // Open the stream to clients by restoring its subjects, sources and message expiry in one update.
   const resumed = withResumeSequences(config, record.sources, restored, { isRestored: true })
   const final = { ...config, sources: resumed.sources, metadata: { ...config.metadata, [RESTORE_MARKER_KEY]: formatMarker(job, 'done') } }
   const changed = listChangedFields(final, (await js.request<StreamInfo>(`STREAM.UPDATE.${name}`, final)).config)
@@ -164,32 +146,13 @@ function withResumeHint({ manifest, confirm }: CommitJob, name: string, error: u
   })
 }
 
-const journalStreamName = ({ id }: Manifest): string => `${JOURNAL_STREAM_PREFIX}${id}`
-
-/** Returns the journal that an earlier attempt wrote for this recovery point, if any. */
-export async function readJournal(js: JetStream, manifest: Manifest): Promise<RestoreJournal | undefined> {
-  const name = journalStreamName(manifest)
-  const stream = await findStream(js, name)
-  if (!stream || stream.state.messages === 0) return undefined
-  const message = await findMessage(js, name, { seq: stream.state.last_seq })
-  return message && (JSON.parse(Buffer.from(message.data ?? '', 'base64').toString('utf8')) as RestoreJournal)
+/** Removes the journal of a restore that has not changed any stream. Otherwise the journal stays, so that the restore can resume. */
+export async function rollBackStreams(job: NatsRestoreJob, js: JetStream): Promise<void> {
+  const journal = await readJournal(js, job)
+  if (!journal) return
+  const created = new Map((await listStreams(js)).map((info) => [info.config.name, info.created]))
+  if (selectStreamsToRestore(job).every(({ name }) => created.get(name) === journal.replaced[name])) await removeJournal(js, job)
 }
-
-/** Stores the state of this restore in a journal stream on the server. Replaces any journal left by an abandoned restore. */
-async function writeJournal(js: JetStream, manifest: Manifest, journal: RestoreJournal): Promise<void> {
-  const name = journalStreamName(manifest)
-  const subject = `_holdfast.journal.${manifest.source}.${manifest.id}`
-  const config = { name, subjects: [subject], storage: 'file', retention: 'limits', max_msgs: 1 }
-  const create = (replicas: number) => js.request(`STREAM.CREATE.${name}`, { ...config, num_replicas: replicas })
-  await removeJournal(js, manifest)
-  // Fall back to one replica if the cluster has fewer than three servers.
-  await create(js.cluster === undefined ? 1 : 3).catch(() => create(1))
-  const ack = await js.nc.request(subject, JSON.stringify(journal), { timeout: 10_000 })
-  if (ack.json<{ stream?: string }>().stream !== name) throw new Error(`${name} did not store the journal: ${ack.string()}`)
-}
-
-const removeJournal = (js: JetStream, manifest: Manifest): Promise<unknown> =>
-  js.request(`STREAM.DELETE.${journalStreamName(manifest)}`).catch(ifApiError(API_ERRORS.streamNotFound))
 
 /** Returns notes for the operator about the side effects of replacing these streams. */
 function describeSideEffects(streams: readonly StoredStream[]): string[] {

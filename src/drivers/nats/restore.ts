@@ -8,7 +8,7 @@ import { requireFreeSpace } from '../kit/free-space.ts'
 import { type NatsRestoreJob, readStoredStream, selectStreamsToRestore, type StreamArtifacts } from './artifacts.ts'
 import { isOlder, programVersion } from './client.ts'
 import type { SequenceRange } from './inventory.ts'
-import { listChangedFields, loadStream, recreateMissingConsumers, toScratchStreamConfig } from './load-stream.ts'
+import { listChangedFields, restoreStream, toScratchStreamConfig } from './load-stream.ts'
 import { ensureScratch, readScratchUrl, tokenPath, withScratch } from './scratch.ts'
 
 /** Details of a restored stream that verification needs and the manifest lacks. */
@@ -28,14 +28,15 @@ export interface RestoredStream {
 /** Returns the path of the JSON file that lists each `RestoredStream` of a scratch instance. */
 export const restoredStreamsPath = (dir: string): string => join(dir, 'streams.json')
 
-export async function restore(job: NatsRestoreJob): Promise<RestoreOutput> {
+/** @param maxPayload - The message size limit of the scratch server, in bytes. */
+export async function restore(job: NatsRestoreJob, maxPayload?: number): Promise<RestoreOutput> {
   const { dir, signal, onProgress } = job
   const program = job.config.programs.server
   const streams = selectStreamsToRestore(job)
   requireCanRead(streams, await programVersion(program, signal), `${program} on this worker`, ', or set programs.server of the source')
   await requireSpace(dir, streams)
   onProgress({ phase: 'instance' })
-  await ensureScratch(job, program)
+  await ensureScratch(job, program, maxPayload)
 
   const restored: RestoredStream[] = []
   await withScratch(job, async (js) => {
@@ -45,9 +46,9 @@ export async function restore(job: NatsRestoreJob): Promise<RestoreOutput> {
       onProgress({ phase, totalBytes: snapshot.plainBytes ?? 0 })
       await job.artifacts.toFile(snapshot, file)
       const isolated = toScratchStreamConfig(config)
-      await loadStream(js, { config: isolated, state, file, signal, onBytes: (bytes) => onProgress({ phase, bytes }) })
+      const onBytes = (bytes: number) => onProgress({ phase, bytes })
+      const recreated = await restoreStream(js, { config: isolated, state, file, signal, onBytes }, record)
       await rm(file)
-      const recreated = await recreateMissingConsumers(js, isolated, record)
       restored.push({ name, recreated, changed: listChangedFields(config, isolated), compared: record.compared })
     }
   })
@@ -70,7 +71,7 @@ export function requireCanRead(streams: readonly StreamArtifacts[], version: str
   })
 }
 
-export const sumBytes = (items: readonly { bytes: number }[]): number => items.reduce((sum, { bytes }) => sum + bytes, 0)
+const sumBytes = (items: readonly { bytes: number }[]): number => items.reduce((sum, { bytes }) => sum + bytes, 0)
 
 /** Requires free space for all streams plus the largest snapshot file, with a 10% margin. */
 export function requireSpace(dir: string, streams: readonly StreamArtifacts[]): Promise<void> {

@@ -8,18 +8,23 @@ import { type JetStream, withJetStream } from './client.ts'
 
 export const tokenPath = (dir: string): string => join(dir, 'token')
 
-/** Starts the server unless it is already running, and waits until JetStream responds. */
-export function ensureScratch(job: ServerJob, program: string): Promise<void> {
+/**
+ * Starts the server unless it is already running, and waits until JetStream responds.
+ *
+ * @param maxPayload - The size limit of a message in bytes. The default is high, because
+ *   a stream may hold messages from before the limit was lowered.
+ */
+export function ensureScratch(job: ServerJob, program: string, maxPayload = 64 * 1024 * 1024): Promise<void> {
   const probe = (js: JetStream) => js.request('INFO').then(() => true)
   return ensureServer(job, {
     engine: 'NATS',
-    start: async () => startDetached(job, program, ['-c', await writeServerConfig(job.dir)]),
+    start: async () => startDetached(job, program, ['-c', await writeServerConfig(job.dir, maxPayload)]),
     probe: () => withScratch(job, probe).catch(() => undefined),
   })
 }
 
 /** Writes the server configuration and returns its path. The kernel chooses the port, and the server writes it to a `.ports` file. */
-async function writeServerConfig(dir: string): Promise<string> {
+async function writeServerConfig(dir: string, maxPayload: number): Promise<string> {
   for (const stale of await listPortFiles(dir)) await rm(join(dir, stale))
   const token = randomBytes(24).toString('hex')
   const lines = [
@@ -27,8 +32,7 @@ async function writeServerConfig(dir: string): Promise<string> {
     `ports_file_dir: ${JSON.stringify(dir)}`,
     'server_name: "holdfast-scratch"',
     `authorization { token: "${token}" }`,
-    // A stream may hold messages larger than the default limit.
-    'max_payload: 64MB',
+    `max_payload: ${maxPayload}`,
     'max_pending: 256MB',
     `jetstream { store_dir: ${JSON.stringify(join(dir, 'store'))} }`,
   ]

@@ -52,9 +52,14 @@ async function runUserCheck({ signal }: DriverContext, js: JetStream, check: Mes
     if (contains === undefined || count === 0)
       return { name, ok: count >= atLeast && contains === undefined, expected, actual: `${count} messages` }
     const newest = await findMessage(js, stream, { last_by_subj: subject })
-    const text = Buffer.from(newest?.data ?? '', 'base64').toString('utf8')
-    const actual = `${count} messages, the newest ${JSON.stringify(text.slice(0, 200))}`
-    return { name, ok: count >= atLeast && text.includes(contains), expected, actual }
+    // The result is stored without encryption, so it does not quote the message.
+    const isFound = Buffer.from(newest?.data ?? '', 'base64').includes(contains)
+    return {
+      name,
+      ok: count >= atLeast && isFound,
+      expected,
+      actual: `${count} messages, the newest ${isFound ? 'with' : 'without'} that text`,
+    }
   } catch (error) {
     if (signal.aborted || !(error instanceof HoldfastError)) throw error
     return { name, ok: false, expected, actual: error.message }
@@ -86,7 +91,7 @@ export async function compareStream(
   const recorded = Object.entries(inventory).filter(([key]) => key.startsWith(prefix))
   const checkConsumers = async () => {
     const consumers = new Map((await listConsumers(js, name)).map((consumer) => [`${prefix}${consumer.name}`, consumer]))
-    return recorded.map(([key, expected]) => checkConsumer(key, expected, consumers.get(key), recreated))
+    return recorded.map(([key, expected]) => checkConsumer(key, expected, consumers.get(key), recreated, state))
   }
   const haveSettled = async () => (await checkConsumers()).every(({ ok }) => ok)
   await becomesTrue(haveSettled, { timeoutMs: settleMs, everyMs: 200, label: `the consumers of ${name}`, signal: job.signal })
@@ -109,7 +114,7 @@ async function checkStreamState(js: JetStream, name: string, facts: Facts, state
   const exact = {
     bytes: state.bytes,
     deleted: state.num_deleted ?? 0,
-    deletedDigest: digestJson(state.deleted ?? []),
+    deletedDigest: digestJson(state.deleted?.filter((seq) => seq > 0) ?? []),
     subjects: subjects?.count ?? 0,
     subjectsDigest: subjects?.digest ?? '',
   }
@@ -122,14 +127,22 @@ async function checkStreamState(js: JetStream, name: string, facts: Facts, state
   ])
 }
 
-function checkConsumer(name: string, facts: Facts, consumer: ConsumerInfo | undefined, recreated: string[]): VerificationCheck {
+function checkConsumer(
+  name: string,
+  facts: Facts,
+  consumer: ConsumerInfo | undefined,
+  recreated: string[],
+  state: StreamState,
+): VerificationCheck {
   const { ackFloor, delivered, ackFloorUpTo = ackFloor, deliveredUpTo = delivered, config } = facts
   if (!consumer) return equalCheck(name, `acknowledged to ${ackFloor}, delivered to ${delivered}, config ${config}`, 'missing')
   // A recreated consumer is at its start position. A cluster reports no ack floor for it until the first acknowledgement.
   const isRecreated = recreated.includes(consumer.name)
+  // A restore moves a consumer past the deleted messages at the start of the stream, which skips nothing.
+  const orStreamStart = (position?: string | number) => Math.max(Number(position), state.first_seq - 1)
   const check = combineChecks(name, [
-    rangeCheck('acknowledged to', consumer.ack_floor.stream_seq, isRecreated ? 0 : ackFloor, ackFloorUpTo),
-    rangeCheck('delivered to', consumer.delivered.stream_seq, isRecreated ? ackFloor : delivered, deliveredUpTo),
+    rangeCheck('acknowledged to', consumer.ack_floor.stream_seq, isRecreated ? 0 : ackFloor, orStreamStart(ackFloorUpTo)),
+    rangeCheck('delivered to', consumer.delivered.stream_seq, isRecreated ? ackFloor : delivered, orStreamStart(deliveredUpTo)),
     equalCheck('config', String(config), consumerDigest(consumer.config)),
   ])
   return isRecreated ? { ...check, actual: `${check.actual}, recreated because the snapshot lacks this consumer` } : check
