@@ -16,6 +16,8 @@ export interface VaultOptions {
    */
   dir?: string
   port?: number
+  /** The `seal` block of the configuration, for auto-unseal. `unsealKeys` then holds recovery keys. */
+  seal?: object
 }
 
 interface VaultKeys {
@@ -45,7 +47,7 @@ export async function startVault(options: VaultOptions = {}): Promise<VaultServe
   const { dir, remove } = await createServerDir(options.dir, 'holdfast-vault-')
   await mkdir(join(dir, 'raft'), { recursive: true })
   const configFile = join(dir, 'vault.json')
-  await writeFile(configFile, JSON.stringify(buildConfig(dir, url, port, clusterPort)))
+  await writeFile(configFile, JSON.stringify({ ...buildConfig(dir, url, port, clusterPort), seal: options.seal }))
   const logFile = join(dir, 'vault.log')
   await rm(logFile, { force: true })
   const server = await startServer({
@@ -57,7 +59,7 @@ export async function startVault(options: VaultOptions = {}): Promise<VaultServe
     cleanUp: remove,
   })
   try {
-    const keys = await initAndUnseal(url, join(dir, 'keys.json'))
+    const keys = await initAndUnseal(url, join(dir, 'keys.json'), options.seal ? 'recovery' : 'secret')
     return { url, port, dir, ...keys, request: (method, path, body) => callApi(url, keys.token, method, path, body), ...server }
   } catch (error) {
     await server.stop()
@@ -84,14 +86,14 @@ function fetchHealthStatus(url: string): Promise<number | undefined> {
   )
 }
 
-async function initAndUnseal(url: string, keysFile: string): Promise<VaultKeys> {
+async function initAndUnseal(url: string, keysFile: string, kind: 'secret' | 'recovery'): Promise<VaultKeys> {
   if (!existsSync(keysFile)) {
-    const { keys_base64: all, root_token: token } =
-      (await callApi(url, '', 'PUT', 'sys/init', { secret_shares: 3, secret_threshold: 2 })) ?? {}
+    const reply = (await callApi(url, '', 'PUT', 'sys/init', { [`${kind}_shares`]: 3, [`${kind}_threshold`]: 2 })) ?? {}
+    const { [kind === 'secret' ? 'keys_base64' : 'recovery_keys_base64']: all, root_token: token } = reply
     await writeFile(keysFile, JSON.stringify({ unsealKeys: (all as string[]).slice(0, 2), token }), { mode: 0o600 })
   }
   const keys = JSON.parse(await readFile(keysFile, 'utf8')) as VaultKeys
-  for (const key of keys.unsealKeys) await callApi(url, '', 'PUT', 'sys/unseal', { key })
+  if (kind === 'secret') for (const key of keys.unsealKeys) await callApi(url, '', 'PUT', 'sys/unseal', { key })
   await until(async () => (await fetchHealthStatus(url)) === 200, { timeoutMs: 60_000, label: `Vault on ${url} to be active` })
   return keys
 }

@@ -1,11 +1,11 @@
 /** Backs up Vault: streams and validates a Raft snapshot. Also lists the mounts and key counts before and after, for later verification. */
 import { Readable } from 'node:stream'
 import { isDeepStrictEqual } from 'node:util'
-import { amendError, errors, hasErrorCode } from '../../core/errors.ts'
+import { errors, hasErrorCode } from '../../core/errors.ts'
 import type { Inventory } from '../../core/records.ts'
 import type { BackupJob, BackupOutput } from '../job.ts'
 import { sumFacts } from '../kit/manifest.ts'
-import { openVault, type VaultClient } from './client.ts'
+import { adviseOnSeal, openVault, toNamespacePrefix, type VaultClient } from './client.ts'
 import type { VaultSourceConfig } from './config.ts'
 import { readInventory } from './inventory.ts'
 import { recordToken } from './scratch-token.ts'
@@ -13,7 +13,8 @@ import { type RaftSnapshotInfo, validateSnapshotStream } from './snapshot-archiv
 
 export async function backup(job: BackupJob<VaultSourceConfig>): Promise<BackupOutput> {
   const vault = await openVault(job)
-  const listContents = () => readInventory(vault, () => job.onProgress({ phase: 'list' }))
+  const prefix = toNamespacePrefix(job.config.namespace)
+  const listContents = () => readInventory(vault, prefix, () => job.onProgress({ phase: 'list' }))
   const { raft_applied_index: indexBefore = 0 } = await vault.readLeaderStatus()
   const before = await listContents()
   const token = await recordToken(job)
@@ -32,7 +33,13 @@ export async function backup(job: BackupJob<VaultSourceConfig>): Promise<BackupO
   if (changed.length > 0) warnings.push(`verification skips these entries, which changed during the backup: ${changed.join(', ')}`)
   return {
     artifacts: [artifact],
-    inventory: { snapshot, ...(await readSealAndCluster(vault, job.config)), ...token, ...unchanged },
+    inventory: {
+      snapshot,
+      ...(await readSealAndCluster(vault, job.config)),
+      ...token,
+      ...(prefix && { namespace: { path: prefix } }),
+      ...unchanged,
+    },
     consistency: { time, snapshot: `${snapshot.term}-${snapshot.index}` },
     counts: after.hidden.length === 0 ? { secrets: sumFacts(after.inventory, 'keys of ', 'keys') } : undefined,
     sizeBytes: artifact.plainBytes ?? 0,
@@ -41,7 +48,7 @@ export async function backup(job: BackupJob<VaultSourceConfig>): Promise<BackupO
   }
 }
 
-async function storeSnapshot({ sink, onProgress }: BackupJob<VaultSourceConfig>, { url, downloadSnapshot }: VaultClient) {
+async function storeSnapshot({ sink, onProgress }: BackupJob<VaultSourceConfig>, { url, downloadSnapshot, readSealStatus }: VaultClient) {
   let snapshot: RaftSnapshotInfo | undefined
   async function* validate(download: AsyncIterable<Buffer>): AsyncGenerator<Buffer> {
     const onValidated = (info: RaftSnapshotInfo) => {
@@ -56,9 +63,14 @@ async function storeSnapshot({ sink, onProgress }: BackupJob<VaultSourceConfig>,
       }
     } catch (error) {
       if (!hasErrorCode(error, 'INTEGRITY')) throw error
-      // The snapshot may have been damaged in transit.
-      const next = 'Holdfast will retry; if the error persists, check the network and the server log'
-      throw amendError(error, { message: `${url}: ${error.message}`, object: url, retryable: true, next })
+      // A broken connection throws another error, so the server itself sent these bytes. It encrypts the checksums of a snapshot with its
+      // seal, and if that fails, it ends the response early without an error message.
+      const { type } = await readSealStatus()
+      const isSealSuspect = type !== 'shamir' && /unexpected end of file/.test(error.message)
+      const message = `${url} answered with status 200, but ${error.message}`
+      if (!isSealSuspect) throw errors.integrity(message, { object: url, retryable: true, next: 'check the server log and its disk' })
+      const reason = `The server ends a snapshot early if it cannot encrypt with its ${type} seal`
+      throw errors.sourceUnfit(`${message} after ${bytes} bytes. ${reason}`, { object: url, cause: error, next: adviseOnSeal(type) })
     }
   }
   const artifact = await downloadSnapshot((download) =>

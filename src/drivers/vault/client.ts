@@ -14,7 +14,7 @@ export const FORCE_SNAPSHOT_PATH = `${SNAPSHOT_PATH}-force`
 export type VaultJob = Job<VaultSourceConfig>
 export type VaultClient = Awaited<ReturnType<typeof openVault>>
 /** The connection settings for a Vault server. `token` is a reference to a secret, not the token itself. */
-export type VaultEndpoint = Pick<VaultSourceConfig, 'url' | 'token' | 'tls' | 'namespace'>
+export type VaultEndpoint = Pick<VaultSourceConfig, 'url' | 'token' | 'tls'>
 
 /** The response of `sys/seal-status`. `t` is the threshold of key shares, and `n` is the total number of shares. */
 export interface SealStatus {
@@ -40,9 +40,12 @@ export interface LeaderStatus {
   raft_applied_index?: number
 }
 
-/** Creates a client for `endpoint`, which defaults to the source. No request is sent yet. */
+/**
+ * Creates a client for `endpoint`, which defaults to the source. No request is sent yet. Paths are relative to the root namespace, because
+ * snapshots, the seal and the token belong to it.
+ */
 export async function openVault({ config, secret, signal }: VaultJob, endpoint: VaultEndpoint = config) {
-  const { url, namespace } = endpoint
+  const { url } = endpoint
   const ca = await readCaFile(endpoint.tls)
   const timeouts = {
     request: parseDurationSeconds(config.timeouts.request) * 1000,
@@ -50,8 +53,7 @@ export async function openVault({ config, secret, signal }: VaultJob, endpoint: 
   }
   const auth = { 'x-vault-token': await secret(endpoint.token), 'x-vault-request': 'true' }
   const optionsFor = (path: string, kind: keyof typeof timeouts, headers?: HttpRequest['headers']): HttpRequest => ({
-    // Snapshot requests omit the namespace, because a snapshot covers all namespaces and is served only in the root namespace.
-    headers: { ...auth, 'x-vault-namespace': kind === 'request' ? namespace : undefined, ...headers },
+    headers: { ...auth, ...headers },
     signal,
     ca,
     idleMs: timeouts[kind],
@@ -88,18 +90,26 @@ export async function openVault({ config, secret, signal }: VaultJob, endpoint: 
 
 export const encodePath = (path: string): string => path.split('/').map(encodeURIComponent).join('/')
 
+/** Returns the prefix of the API paths of a namespace, such as `team/apps/`. The prefix of the root namespace is empty. */
+export const toNamespacePrefix = (namespace = ''): string => namespace.replace(/^\/*(root\/*$)?/, '').replace(/([^/])\/*$/, '$1/')
+
 export const hasHttpStatus = (error: unknown, ...status: number[]): error is HoldfastError =>
   error instanceof HoldfastError && status.includes(Number(error.details['status']))
+
+/** Returns the advice for a failure of an auto-unseal mechanism, such as `transit` or `awskms`. */
+export const adviseOnSeal = (type: string): string =>
+  `check that the server can reach its ${type} seal, and that the token or credentials in its "seal" block are still valid`
 
 const DAMAGED_SNAPSHOT_MESSAGE = /unexpected EOF|hash check failed|failed to decompress|failed to read or write snapshot/i
 
 function responseError(url: string, path: string, status: number, text: string): HoldfastError {
   const { errors: messages } = parseJsonObject(text) as { errors?: string[] }
-  const reason = (messages ?? [text]).join('; ').trim().slice(0, 500) || `status ${status}`
+  const reason = (messages ?? [text]).join('; ').replace(/\s+/g, ' ').trim().slice(0, 500) || `status ${status}`
   const options = { object: url, details: { status } }
   const message = `${url}: ${path}: ${reason}`
-  if (status === 403)
-    return errors.sourceUnfit(message, { ...options, next: 'give the token a policy that allows this; see src/drivers/vault/README.md' })
+  // The server gives the same answer for an invalid token as for a missing permission.
+  const tokenAdvice = 'check that the token is valid, belongs to the root namespace, and has the policy from src/drivers/vault/README.md'
+  if (status === 403) return errors.sourceUnfit(message, { ...options, next: tokenAdvice })
   if (status === 503 && /sealed/i.test(reason)) return errors.sourceUnfit(message, { ...options, next: 'unseal the server' })
   if (status >= 300 && status < 400)
     return errors.sourceUnfit(`${url} is a standby: ${path}`, { ...options, next: 'set url to the address of the active node' })

@@ -33,7 +33,7 @@ export const vaultSource = z.strictObject({
   token: secret.describe('token with the policy from src/drivers/vault/README.md; a secret reference'),
   restore: buildRestoreSchema('token=${file:/path}'),
   tls,
-  namespace: z.string().optional().describe('namespace whose mounts and keys are listed; a snapshot has all namespaces'),
+  namespace: z.string().optional().describe('namespace that a verification compares and checks; a snapshot has all namespaces'),
   sealKeys: z
     .array(z.string().min(1))
     .default([])
@@ -50,7 +50,7 @@ export const vaultSource = z.strictObject({
       unsealKeys: z
         .array(secret)
         .min(1)
-        .describe('secret references to enough unseal keys of the source to meet its threshold, followed by former keys for older backups'),
+        .describe('secret references to enough unseal keys of the source (recovery keys with auto-unseal), followed by former keys'),
       tls,
     })
     .optional()

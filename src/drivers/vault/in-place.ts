@@ -8,7 +8,7 @@ import { pathExists } from '../../repository/stores/missing-files.ts'
 import type { ConfirmedJob, InPlace, InPlaceCommitResult, LiveTarget } from '../driver.ts'
 import { openJournal } from '../../repository/stores/durable-files.ts'
 import { findActiveNode, readClusterId, sendForeignSnapshot, sendSnapshot } from './active-node.ts'
-import { FORCE_SNAPSHOT_PATH, openVault, SNAPSHOT_PATH, type VaultClient } from './client.ts'
+import { adviseOnSeal, FORCE_SNAPSHOT_PATH, openVault, SNAPSHOT_PATH, type VaultClient } from './client.ts'
 import type { VaultSourceConfig } from './config.ts'
 import { compareInventory } from './inventory.ts'
 import { downloadSnapshot, snapshotFilePath } from './restore.ts'
@@ -137,6 +137,12 @@ async function restoreSameCluster(job: CommitJob, vault: VaultClient): Promise<I
     'tokens that were revoked since the backup are valid again, and leases that have expired are revoked now: check the credentials of your databases',
   ]
   const isConfirmed = await restoreWithMarker(vault, SNAPSHOT_PATH, file).catch((error: unknown) => {
+    // The server reports a failure of its seal as a different key. Forcing the restore could leave it sealed for good.
+    if (/different autoseal key/i.test(messageOf(error))) {
+      const type = String(manifest.inventory?.['seal']?.['type'])
+      const message = `Cannot restore ${manifest.id}: the ${type} seal of the server failed, or no longer has the key of this backup`
+      throw errors.sourceUnfit(`${message}: ${messageOf(error)}`, { object: vault.url, cause: error, next: adviseOnSeal(type) })
+    }
     if (!/different set of unseal keys/i.test(messageOf(error))) throw error
     if (job.options.mode !== 'replace')
       throw errors.sourceUnfit(

@@ -11,26 +11,32 @@ type Mounts = Record<string, { type: string; options?: Record<string, string> | 
 /**
  * Lists the mounts, the auth methods, and the key count and digest of each KV version 2 mount. `hidden` has the paths that the token may
  * not list.
+ *
+ * @param prefix - The path of the namespace to list, such as `team/`. Empty for the root namespace.
  */
-export async function readInventory(vault: VaultClient, onProgress: () => void): Promise<{ inventory: Inventory; hidden: string[] }> {
+export async function readInventory(
+  vault: VaultClient,
+  prefix: string,
+  onProgress: () => void,
+): Promise<{ inventory: Inventory; hidden: string[] }> {
   const inventory: Inventory = {}
   const hidden: string[] = []
   const listMounts = async (entry: string, path: string) => {
-    const { status, body } = await vault.request<{ data?: Mounts }>('GET', path, { accept: [403] })
+    const { status, body } = await vault.request<{ data?: Mounts }>('GET', encodePath(path), { accept: [403] })
     const names = Object.keys(body.data ?? {}).sort()
     if (status === 403) hidden.push(path)
     else inventory[entry] = { count: names.length, names: names.join(' ') }
     return Object.entries(body.data ?? {})
   }
-  const mounts = await listMounts('mounts', 'sys/mounts')
-  const authMethods = await listMounts('auth methods', 'sys/auth')
+  const mounts = await listMounts('mounts', `${prefix}sys/mounts`)
+  const authMethods = await listMounts('auth methods', `${prefix}sys/auth`)
   for (const [path, { type, options }] of mounts) {
     const version = options?.['version']
     inventory[`mount ${path}`] = version === undefined ? { type } : { type, version }
     if (type !== 'kv' || version !== '2') continue
-    const keys = await digestKeyNames(vault, path, onProgress)
+    const keys = await digestKeyNames(vault, prefix + path, onProgress)
     if (keys) inventory[`keys of ${path}`] = keys
-    else hidden.push(`${path}metadata/`)
+    else hidden.push(`${prefix}${path}metadata/`)
   }
   for (const [path, { type }] of authMethods) inventory[`auth ${path}`] = { type }
   return { inventory, hidden }
@@ -61,12 +67,16 @@ async function digestKeyNames(vault: VaultClient, mount: string, onProgress: () 
 
 const COMPARED_ENTRY = /^(mounts|auth methods|mount |auth |keys of )/
 
-/** Compares the server with a manifest's inventory, with one check per entry. Key digests are compared only at depth `full`. */
+/**
+ * Compares the server with a manifest's inventory, in the namespace that the backup listed. Returns one check per entry. Key digests are
+ * compared only at depth `full`.
+ */
 export async function compareInventory(
   { manifest, depth, onProgress }: Pick<VerifyJob<unknown>, 'manifest' | 'depth' | 'onProgress'>,
   vault: VaultClient,
 ): Promise<VerificationCheck[]> {
-  const { inventory: found } = await readInventory(vault, () => onProgress({ phase: 'compare' }))
+  const prefix = String(manifest.inventory?.['namespace']?.['path'] ?? '')
+  const { inventory: found } = await readInventory(vault, prefix, () => onProgress({ phase: 'compare' }))
   return Object.entries(manifest.inventory ?? {})
     .filter(([name]) => COMPARED_ENTRY.test(name))
     .map(([name, entry]) => compareFacts(name, entry, found[name], depth === 'full' ? [] : ['digest']))

@@ -2,7 +2,7 @@
 import { isUnencryptedRemoteUrl } from '../../process/http.ts'
 import type { PreflightResult, SourcePreflightCheck } from '../job.ts'
 import { noteCheck, requiredCheck } from '../kit/checks.ts'
-import { FORCE_SNAPSHOT_PATH, openVault, SNAPSHOT_PATH, type VaultClient, type VaultJob } from './client.ts'
+import { FORCE_SNAPSHOT_PATH, openVault, SNAPSHOT_PATH, toNamespacePrefix, type VaultClient, type VaultJob } from './client.ts'
 
 /** The size estimate for a Vault backup: roughly the size of an empty snapshot. The API does not report the real size in advance. */
 const ESTIMATED_SNAPSHOT_BYTES = 64 * 1024
@@ -22,7 +22,7 @@ export async function preflight(job: VaultJob): Promise<PreflightResult> {
       storage ?? 'not reported',
       'only Raft storage can be backed up with this driver: back up other storage directly',
     ),
-    ...(sealed ? [] : await checkPolicies(vault)),
+    ...(sealed ? [] : await checkPolicies(vault, toNamespacePrefix(job.config.namespace))),
     noteCheck(
       'scratch',
       scratch !== undefined,
@@ -36,19 +36,20 @@ export async function preflight(job: VaultJob): Promise<PreflightResult> {
   return { versions: { vault: version }, estimateBytes: ESTIMATED_SNAPSHOT_BYTES, checks }
 }
 
-const POLICIES = [
+const listPolicies = (prefix: string) => [
   { path: SNAPSHOT_PATH, anyOf: ['read'], check: requiredCheck, purpose: 'a backup' },
   { path: SNAPSHOT_PATH, anyOf: ['create', 'update'], check: noteCheck, purpose: 'a restore in place' },
   { path: FORCE_SNAPSHOT_PATH, anyOf: ['create', 'update'], check: noteCheck, purpose: 'a restore from another cluster' },
-  { path: 'sys/mounts', anyOf: ['read'], check: noteCheck, purpose: 'verifying the secret engines' },
-  { path: 'sys/auth', anyOf: ['read'], check: noteCheck, purpose: 'verifying the auth methods' },
+  { path: `${prefix}sys/mounts`, anyOf: ['read'], check: noteCheck, purpose: 'verifying the secret engines' },
+  { path: `${prefix}sys/auth`, anyOf: ['read'], check: noteCheck, purpose: 'verifying the auth methods' },
 ]
 
-async function checkPolicies(vault: VaultClient): Promise<SourcePreflightCheck[]> {
+async function checkPolicies(vault: VaultClient, prefix: string): Promise<SourcePreflightCheck[]> {
   type Capabilities = Record<string, string[]>
-  const paths = [...new Set(POLICIES.map(({ path }) => path))]
+  const policies = listPolicies(prefix)
+  const paths = [...new Set(policies.map(({ path }) => path))]
   const { body } = await vault.request<Capabilities & { data?: Capabilities }>('POST', 'sys/capabilities-self', { json: { paths } })
-  return POLICIES.map(({ path, anyOf, check, purpose }) => {
+  return policies.map(({ path, anyOf, check, purpose }) => {
     const granted = (body.data ?? body)[path] ?? []
     const ok = ['root', ...anyOf].some((capability) => granted.includes(capability))
     const policy = `path "${path}" { capabilities = ["${anyOf.join('", "')}"] }`

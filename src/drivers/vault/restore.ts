@@ -8,7 +8,14 @@ import { requireManifestPart } from '../kit/manifest.ts'
 import { sendSnapshot } from './active-node.ts'
 import { FORCE_SNAPSHOT_PATH, hasHttpStatus, openVault, type VaultJob } from './client.ts'
 import type { ScratchServerConfig, VaultSourceConfig } from './config.ts'
-import { ensureUnsealed, openScratchJournal, requireNotSourceNode, sealAfterRestore, sealScratch } from './scratch-seal.ts'
+import {
+  ensureUnsealed,
+  openScratchJournal,
+  requireNotSourceNode,
+  requireScratchUnused,
+  sealAfterRestore,
+  sealScratch,
+} from './scratch-seal.ts'
 import { requireSealingToken, withRestoredToken } from './scratch-token.ts'
 import { type RaftSnapshotInfo, validateSnapshotFile } from './snapshot-archive.ts'
 
@@ -61,6 +68,7 @@ function beginPhase({ signal, onProgress }: VaultJob, phase: string): void {
 
 async function prepareScratchServer(job: RestoreJob<VaultSourceConfig>, scratch: ScratchServerConfig): Promise<void> {
   const journal = openScratchJournal(job.dir)
+  await requireScratchUnused(job, scratch.url)
   await requireSealingToken(job, scratch)
   const vault = await openVault(job, scratch)
   beginPhase(job, 'unseal scratch server')

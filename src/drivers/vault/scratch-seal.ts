@@ -3,13 +3,15 @@
  *
  * A restored server holds the source's secrets. The server is therefore unsealed only while in use, and sealed again even after a failure.
  */
-import { join } from 'node:path'
+import { lstat, readdir } from 'node:fs/promises'
+import { basename, dirname, join } from 'node:path'
 import { errors } from '../../core/errors.ts'
 import { parseDurationSeconds } from '../../core/format.ts'
 import { becomesTrue, until } from '../../process/wait.ts'
 import type { RestoreJob } from '../job.ts'
+import { INSTANCE_RECORD_FILE } from '../kit/scratch-dir.ts'
 import { openJournal } from '../../repository/stores/durable-files.ts'
-import { hasHttpStatus, openVault, type VaultClient, type VaultJob } from './client.ts'
+import { adviseOnSeal, hasHttpStatus, openVault, type SealStatus, type VaultClient, type VaultJob } from './client.ts'
 import type { ScratchServerConfig, VaultSourceConfig } from './config.ts'
 import { withRestoredToken } from './scratch-token.ts'
 
@@ -18,6 +20,30 @@ import { withRestoredToken } from './scratch-token.ts'
  * the error message in `damaged`.
  */
 export const openScratchJournal = (dir: string) => openJournal<{ url: string; damaged?: string }>(join(dir, 'vault.json'))
+
+/**
+ * Throws NOT_READY if another instance in the same scratch directory uses the scratch server, which holds one recovery point at a time. The
+ * server itself cannot tell, because it is sealed. The error is retryable if the run of the other instance is unfinished.
+ */
+export async function requireScratchUnused({ dir, source }: RestoreJob<VaultSourceConfig>, url: string): Promise<void> {
+  for (const name of await readdir(dirname(dir))) {
+    const other = join(dirname(dir), name)
+    // The scratch directory may be /tmp, with files of other programs and users.
+    const journal =
+      name === basename(dir)
+        ? undefined
+        : await openScratchJournal(other)
+            .read()
+            .catch(() => undefined)
+    if (journal?.url !== url || (await lstat(other)).uid !== process.getuid?.()) continue
+    const record = await openJournal<{ source: string; unfinishedRunId?: string }>(join(other, INSTANCE_RECORD_FILE)).read()
+    throw errors.notReady(`Cannot restore to the scratch server ${url}: the instance ${name} still uses it, and would be overwritten`, {
+      object: name,
+      retryable: record?.unfinishedRunId !== undefined,
+      next: `when that instance is no longer needed: holdfast instance discard ${record?.source ?? source} ${name}`,
+    })
+  }
+}
 
 /** Throws SOURCE_UNFIT if the scratch server is a node of the source, possibly under another address. A restore would overwrite it. */
 export async function requireNotSourceNode(job: RestoreJob<VaultSourceConfig>, vault: VaultClient): Promise<void> {
@@ -75,13 +101,13 @@ export async function sealAfterRestore(job: VaultJob, scratch: ScratchServerConf
 /** Unseals the scratch server with `scratch.unsealKeys` if it is sealed, and waits until it is active. */
 export async function ensureUnsealed(job: VaultJob, vault: VaultClient): Promise<void> {
   const { url, timeouts, signal } = vault
-  const { initialized, sealed, t: threshold } = await vault.readSealStatus()
-  if (!initialized)
+  const status = await vault.readSealStatus()
+  if (!status.initialized)
     throw errors.sourceUnfit(`Cannot use the scratch server ${url}: it is not initialised`, {
       object: url,
       next: 'initialise and unseal it once',
     })
-  if (sealed) await unseal(job, vault, threshold)
+  if (status.sealed) await unseal(job, vault, status)
   const isActive = async () => (await vault.request('GET', 'sys/health', { accept: [429, 472, 473, 503] })).status === 200
   await until(isActive, { timeoutMs: timeouts.request, label: `the scratch server ${url} to become active`, signal })
 }
@@ -90,9 +116,9 @@ export async function ensureUnsealed(job: VaultJob, vault: VaultClient): Promise
  * Unseals the scratch server with the keys in `scratch.unsealKeys`. The list may hold several generations of keys, so every group of
  * `threshold` consecutive keys is tried.
  */
-async function unseal({ config, secret }: VaultJob, vault: VaultClient, threshold: number): Promise<void> {
+async function unseal({ config, secret }: VaultJob, vault: VaultClient, { type, t: threshold }: SealStatus): Promise<void> {
   const keys = await Promise.all((config.scratch?.unsealKeys ?? []).map((reference) => secret(reference)))
-  let reason = 'it needs more unseal keys'
+  let reason = `it needs ${threshold} keys`
   for (let first = 0; first + threshold <= keys.length; first += 1) {
     await vault.request('PUT', 'sys/unseal', { json: { reset: true } })
     for (const key of keys.slice(first, first + threshold))
@@ -102,8 +128,12 @@ async function unseal({ config, secret }: VaultJob, vault: VaultClient, threshol
       })
     if (!(await vault.readSealStatus()).sealed) return
   }
-  throw errors.sourceUnfit(`Cannot unseal the scratch server ${vault.url} with scratch.unsealKeys: ${reason}`, {
+  const kind = type === 'shamir' ? 'unseal' : 'recovery'
+  const keyAdvice = `add the ${threshold} ${kind} keys that the source had at the time of the backup to scratch.unsealKeys; if the scratch server has its own keys, unseal it once manually`
+  // With auto-unseal, the server first decrypts its copy of the recovery key with the seal.
+  const hasSealFailed = type !== 'shamir' && /failed to decrypt/.test(reason)
+  throw errors.sourceUnfit(`Cannot unseal the scratch server ${vault.url} with its ${kind} keys from scratch.unsealKeys: ${reason}`, {
     object: vault.url,
-    next: `add the ${threshold} keys that the source had at the time of the backup to scratch.unsealKeys; if the scratch server has its own keys, unseal it once manually`,
+    next: hasSealFailed ? `${adviseOnSeal(type)}; it needs the same key as the source` : keyAdvice,
   })
 }

@@ -23,8 +23,7 @@ interface TokenInfo {
 const restoredTokenReference = ({ config }: VaultJob): string => config.scratch?.restoredToken ?? config.token
 
 /**
- * Returns connection settings that use the source's token and the root namespace. After a restore, the scratch server accepts only tokens
- * of the source.
+ * Returns connection settings that use the source's token. After a restore, the scratch server accepts only tokens of the source.
  */
 export const withRestoredToken = (job: VaultJob, { url, tls }: VaultEndpoint) => ({ url, tls, token: restoredTokenReference(job) })
 

@@ -4,7 +4,7 @@ import { createSilentContext } from '../../core/progress.ts'
 import type { VerificationCheck } from '../../core/records.ts'
 import type { VerifyJob } from '../job.ts'
 import { runCheck } from '../kit/checks.ts'
-import { encodePath, openVault, type VaultClient } from './client.ts'
+import { encodePath, openVault, toNamespacePrefix, type VaultClient } from './client.ts'
 import type { VaultSourceConfig } from './config.ts'
 import { compareInventory } from './inventory.ts'
 import { snapshotFilePath } from './restore.ts'
@@ -42,7 +42,8 @@ async function checkRestoredServer(job: VerifyJob<VaultSourceConfig>, vault: Vau
   const describe = (exists: boolean) => (exists ? 'exists' : 'missing')
   for (const { name, read, exists } of job.checks) {
     // Only the existence of the path is checked. The secret's value is never recorded.
-    const probe = async () => describe((await vault.request('GET', encodePath(String(read)), { accept: [404] })).status !== 404)
+    const probe = async () =>
+      describe((await vault.request('GET', encodePath(toNamespacePrefix(job.config.namespace) + read), { accept: [404] })).status !== 404)
     checks.push(await runCheck(job, name, describe(exists !== false), probe))
   }
   return checks
