@@ -133,7 +133,7 @@ async function restoreAndCompare(job: VerificationJob, depth: 'restore' | 'full'
     const restored = await driver.restore(context, manifest, artifacts, { dir, onCreated }).catch(toFailedRestoreCheck)
     if ('checks' in restored) return restored
     const { target, warnings = [] } = restored
-    const checks = await driver.verify(context, manifest, target, { depth, checks: source.verify.checks.map(withDefaultName) })
+    const checks = await driver.verify(context, manifest, target, { depth, artifacts, checks: source.verify.checks.map(withDefaultName) })
     const unchecked = checks.filter(({ name }) => name.endsWith('(not checked)')).map(({ name, actual }) => `${name}: ${actual}`)
     const notes = warnings.length + unchecked.length > 0 ? [...warnings, ...unchecked] : undefined
     if (job.keep)

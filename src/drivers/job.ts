@@ -56,6 +56,11 @@ export interface VerifyJob<C> extends ScratchJob<C> {
   depth: 'restore' | 'full'
   /** The user-defined checks from the source's `verify.checks` setting. */
   checks: readonly UserDefinedCheck[]
+  /**
+   * Reads the artifacts of the recovery point. At depth `full`, a driver uses it to try the ways to restore that `instance` did not use.
+   * Absent if only the instance is checked, such as the staged data of a restore in place.
+   */
+  artifacts?: ArtifactSource
 }
 
 /** The result of one health check. `next` tells the operator how to fix a failure. */

@@ -84,8 +84,12 @@ export function openSource<C extends { driver: string }>(driver: Driver<C>, sour
         throw error
       })
     },
-    verify: (context: DriverContext, manifest: Manifest, instance: RestoredInstance, scope: Pick<VerifyJob<C>, 'depth' | 'checks'>) =>
-      runJob(context, (job) => driver.verify({ ...job, ...scope, manifest, instance, dir: instance.dir })),
+    verify: (
+      context: DriverContext,
+      manifest: Manifest,
+      instance: RestoredInstance,
+      scope: Pick<VerifyJob<C>, 'depth' | 'checks' | 'artifacts'>,
+    ) => runJob(context, (job) => driver.verify({ ...job, ...scope, manifest, instance, dir: instance.dir })),
     /** Stops a restored instance and removes its directory. Idempotent, and also works after a partial restore. */
     destroy,
     inPlace: driver.inPlace && openInPlace(source, driver, driver.inPlace),

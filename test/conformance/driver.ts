@@ -134,7 +134,7 @@ export function describeDriver(name: string, open: () => Promise<DriverHarness>)
       createArtifactSource({ store: repository.store, identityFile: repository.identity.file, ...(signal ? { signal } : {}) })
     const restore = (dir: string, context = contextFor()) => harness.driver.restore(context, manifest, source(context.signal), { dir })
     const verify = (target: RestoredInstance, checks: UserDefinedCheck[] = []) =>
-      harness.driver.verify(contextFor(), manifest, target, { depth: 'full', checks })
+      harness.driver.verify(contextFor(), manifest, target, { depth: 'full', checks, artifacts: source() })
 
     it('passes preflight without changing the source', async () => {
       const before = await harness.state()
