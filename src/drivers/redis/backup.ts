@@ -16,12 +16,22 @@ import type { BackupJob, BackupOutput, SnapshotHandle } from '../job.ts'
 import { sumFacts } from '../kit/manifest.ts'
 import { removeServerDir, withServerDir } from '../kit/scratch-server.ts'
 import { ACL_PART, dumpUsers } from './acl.ts'
-import { readInfo, readKeyspace, readSetting, type RedisClient, type RedisJob, withLiveServer } from './client.ts'
+import {
+  GRAPH_MODULE,
+  inDatabase,
+  listModules,
+  readInfo,
+  readKeyspace,
+  readSetting,
+  type RedisClient,
+  type RedisJob,
+  withLiveServer,
+} from './client.ts'
 import type { RedisSourceConfig } from './config.ts'
 import { exportGraph } from './graph-export.ts'
 import { countGraph } from './graph-read.ts'
 import { buildInventory } from './inventory.ts'
-import { graphInventoryKey, graphPart, listGraphs } from './manifest.ts'
+import { graphInventoryKey, type GraphName, graphPart, listGraphs } from './manifest.ts'
 import { checkRdb, fetchByReplication, linkOrCopy, RDB_PART, rdbPath, saveToFile } from './rdb.ts'
 import { startScratch, withScratch } from './restore.ts'
 
@@ -62,7 +72,7 @@ async function backUpInDirectory(job: RedisBackupJob, dir: string): Promise<Back
   if (snapshot['file'] === undefined) await fetchByReplication(job, rdbPath(dir))
   else await linkOrCopy(String(snapshot['file']), rdbPath(dir))
   job.onProgress({ phase: 'check' })
-  const { savedAt, usedMemory, ...rdb } = await checkRdb(config.programs.checkRdb, rdbPath(dir), job.signal)
+  const { savedAt, usedMemory, expired: _, ...rdb } = await checkRdb(config.programs.checkRdb, rdbPath(dir), job.signal)
   const before = JSON.parse(String(snapshot['before'])) as ServerCounters
   const after = await withLiveServer(job, readCounters)
 
@@ -70,7 +80,10 @@ async function backUpInDirectory(job: RedisBackupJob, dir: string): Promise<Back
   const users = config.acl ? await withLiveServer(job, dumpUsers) : undefined
   if (!users) omissions.add(excludedBy('acl'), ['ACL users'])
   const inventory = config.load ? await loadAndInspect(job, dir, after.databases) : undefined
-  if (inventory) await withLiveServer(job, (live) => requireRdbMatchesServer(live, { before, after, inventory }))
+  await withLiveServer(job, async (live) => {
+    await requireRdbMatchesServer(live, { before, after, inventory: inventory ?? { rdb } })
+    await recordOmissions(job, live, omissions)
+  })
   const graphs = inventory && config.graphs.export ? await storeGraphs(job, dir, inventory, omissions) : []
 
   const stream = createReadStream(rdbPath(dir))
@@ -86,6 +99,17 @@ async function backUpInDirectory(job: RedisBackupJob, dir: string): Promise<Back
     warnings: rdb.checksum === 'off' ? ['the server writes RDB files without a checksum (rdbchecksum no)'] : [],
     omissions: omissions.list(),
   }
+}
+
+/** Records the data of the live server that a recovery point lacks, or holds only in a form that is not compared. */
+async function recordOmissions({ config }: RedisBackupJob, live: RedisClient, omissions: OmissionCollector): Promise<void> {
+  const scripts = Number((await readInfo(live, 'memory'))['number_of_cached_scripts'] ?? 0)
+  omissions.add({ cause: 'unsupported', reason: 'cached Lua scripts are not saved, and clients must load them again' }, [], scripts)
+  const modules = Object.keys(await listModules(live))
+  const settings = modules.map((name) => `the settings of the module ${name}`)
+  omissions.add({ cause: 'unsupported', reason: 'an RDB file has only the data that a module saves' }, settings)
+  if (modules.includes(GRAPH_MODULE) && !(config.load && config.graphs.export))
+    omissions.add(excludedBy(config.load ? 'graphs.export' : 'load'), ['the exports of graphs'])
 }
 
 /** Loads the RDB file into a scratch server and returns its inventory. If the file does not load, the backup fails. */
@@ -107,6 +131,11 @@ async function storeGraphs(job: RedisBackupJob, dir: string, inventory: Inventor
   const required = !job.config.graphs.optional
   const artifacts: Artifact[] = []
   await withScratch(dir, async (client) => {
+    const expiring = job.config.modules.length > 0 ? await listExpiringGraphs(client) : []
+    omissions.add(
+      { cause: 'unsupported', reason: 'a graph with an expiry time is only in the RDB file' },
+      expiring.map((graph) => `the export of ${graphInventoryKey(graph)}`),
+    )
     for (const graph of listGraphs(inventory)) {
       job.onProgress({ phase: graphInventoryKey(graph) })
       const stream = Readable.from(exportGraph(client, graph, job.signal), { objectMode: false })
@@ -121,11 +150,23 @@ async function storeGraphs(job: RedisBackupJob, dir: string, inventory: Inventor
   return artifacts
 }
 
+async function listExpiringGraphs(client: RedisClient): Promise<GraphName[]> {
+  const graphs: GraphName[] = []
+  for (const [db, { expires }] of Object.entries(await readKeyspace(client))) {
+    if (expires === 0) continue
+    await inDatabase(client, Number(db), async () => {
+      for await (const names of client.scanStream({ type: 'graphdata', count: 5000 }))
+        for (const name of names as string[]) if (Number(await client.pttl(name)) !== -1) graphs.push({ db: Number(db), name })
+    })
+  }
+  return graphs
+}
+
 type ServerCounters = Awaited<ReturnType<typeof readCounters>>
 
 /** Reads the counters that are compared before and after a save to detect concurrent writes. */
 export async function readCounters(client: RedisClient) {
-  const info = await readInfo(client, 'server', 'persistence', 'stats')
+  const info = await readInfo(client, 'server', 'persistence', 'stats', 'memory')
   const keyspace = await readKeyspace(client)
   const highest = Math.max(-1, ...Object.keys(keyspace).map(Number))
   return {
@@ -134,29 +175,40 @@ export async function readCounters(client: RedisClient) {
     saves: Number(info['rdb_saves']),
     // Expired and evicted keys are not counted in `changes`.
     removedKeys: Number(info['expired_keys']) + Number(info['evicted_keys']),
+    isSaving: info['rdb_bgsave_in_progress'] === '1',
+    libraries: Number(info['number_of_libraries']),
     keyspace,
     databases: Number((await readSetting(client, 'databases')) ?? Math.max(16, highest + 1)),
   }
 }
 
-/** Returns true if two readings of the server's change counters show that no data changed between them. */
-function isUnchanged(before: ServerCounters, after: ServerCounters): boolean {
-  if (before.runId !== after.runId || before.removedKeys !== after.removedKeys) return false
-  return after.saves === before.saves ? after.changes === before.changes : after.saves === before.saves + 1 && after.changes === 0
+/**
+ * Returns the highest number of keys that may have changed between two readings of the server's counters. The result is infinite if a
+ * restart or a save has reset the counters.
+ */
+function countChanges(before: ServerCounters, after: ServerCounters): number {
+  if (before.runId !== after.runId) return Number.POSITIVE_INFINITY
+  const removed = after.removedKeys - before.removedKeys
+  const changes = after.changes - before.changes
+  if (after.saves === before.saves && !before.isSaving && changes >= 0 && removed >= 0) return changes + removed
+  return after.saves === before.saves + 1 && after.changes === 0 && removed === 0 ? 0 : Number.POSITIVE_INFINITY
 }
 
 /**
- * Compares the RDB's key, node and edge counts with the live server. Skipped if the data changed during the backup.
+ * Compares the RDB file with the live server: the keys of each database, the function libraries, and the nodes and edges of each graph. The
+ * counts may differ by the number of writes during the backup, and graphs are compared only if there were no writes.
+ *
+ * @param inventory - Has only the entry `rdb` if the file was not loaded. The total number of keys is then compared.
  * @throws INTEGRITY if the counts differ.
  */
 export async function requireRdbMatchesServer(
   live: RedisClient,
   { before, after, inventory }: { before: ServerCounters; after: ServerCounters; inventory: Inventory },
 ): Promise<void> {
-  if (!isUnchanged(before, after)) return
+  const changes = countChanges(before, after)
   const differences: string[] = []
   const graphs = listGraphs(inventory)
-  for (const graph of graphs) {
+  for (const graph of changes === 0 ? graphs : []) {
     const entry = graphInventoryKey(graph)
     const { nodes, edges } = await countGraph(live, graph)
     const saved = inventory[entry] ?? {}
@@ -164,17 +216,21 @@ export async function requireRdbMatchesServer(
       differences.push(`${entry} has ${nodes} nodes and ${edges} edges, but the RDB file has ${saved['nodes']} and ${saved['edges']}`)
   }
   // Ignore those differences if the data changed while the graphs were counted.
-  if (!isUnchanged(after, await readCounters(live))) differences.length = 0
-  for (const db of Object.keys({ ...before.keyspace, ...after.keyspace })) {
-    // Skip databases with graphs, because the module writes its query telemetry key at arbitrary times.
-    if (graphs.some((graph) => String(graph.db) === db)) continue
-    const keys = after.keyspace[db]?.keys ?? 0
-    const saved = Number(inventory[`db ${db}`]?.['keys'] ?? 0)
-    if (keys !== saved) differences.push(`db ${db} has ${keys} keys, but the RDB file has ${saved}`)
+  if (countChanges(after, await readCounters(live)) > 0) differences.length = 0
+  const compare = (owner: string, unit: string, count: number, saved: string | number = 0) => {
+    if (Math.abs(count - Number(saved)) > changes) differences.push(`${owner} has ${count} ${unit}, but the RDB file has ${saved}`)
   }
+  const { rdb, functions } = inventory
+  if (functions) compare('the server', 'function libraries', after.libraries, functions['libraries'])
+  // Keys are not compared next to graphs, because the module writes its query telemetry key at arbitrary times.
+  if (!rdb) {
+    for (const db of Object.keys({ ...before.keyspace, ...after.keyspace }))
+      if (!graphs.some((graph) => String(graph.db) === db))
+        compare(`db ${db}`, 'keys', after.keyspace[db]?.keys ?? 0, inventory[`db ${db}`]?.['keys'])
+  } else if (!(GRAPH_MODULE in (await listModules(live)))) compare('the server', 'keys', sumFacts(after.keyspace, '', 'keys'), rdb['keys'])
   if (differences.length === 0) return
   throw errors.integrity(`the RDB file differs from the server's data: ${differences.join('; ')}`, {
-    next: 'check the server log, then back up again; no client wrote to the server during the backup',
+    next: `check the server log, then back up again; clients made ${changes} changes during the backup`,
     retryable: true,
   })
 }

@@ -11,7 +11,7 @@ import { graphDigest, importGraph } from './graph-export.ts'
 import { countGraph } from './graph-read.ts'
 import { graphInventoryKey, type GraphName, hasUsers, type SelectedGraph, selectGraphs } from './manifest.ts'
 import { checkServer, commitServer, rollBackServer, stageServer } from './replace-server.ts'
-import type { RedisRestoreJob } from './restore.ts'
+import { describeExpiredKeys, type RedisRestoreJob } from './restore.ts'
 
 /**
  * The steps that restore a backup into a live Redis server: `stage` prepares the data, and `commit` replaces the live data.
@@ -33,8 +33,13 @@ export const inPlace: InPlace<RedisSourceConfig, string | null> = {
     if (graphs.length > 0) await withLiveServer(job, (client) => checkGraphs(client, graphs, job.options.mode === 'replace'))
   },
   stage: (job) => (job.options.parts ? stageParts(job) : stageServer(job)),
-  commit: (job, staged) => (job.options.parts ? commitParts(job) : commitServer(job, staged)),
+  commit: (job, staged) => (job.options.parts ? commitParts(job) : commitWithExpiryNote(job, staged)),
   rollback: (job) => (job.options.parts ? rollBackParts(job) : rollBackServer(job)),
+}
+
+async function commitWithExpiryNote(job: ConfirmedJob<RedisSourceConfig>, staged: string | null): Promise<InPlaceCommitResult> {
+  const { notes = [], ...result } = await commitServer(job, staged)
+  return { ...result, notes: [...(await describeExpiredKeys(job)), ...notes] }
 }
 
 async function checkGraphs(client: RedisClient, graphs: SelectedGraph[], canReplace: boolean): Promise<void> {

@@ -141,7 +141,8 @@ async function tryStartSave(client: RedisClient): Promise<boolean> {
 
 /**
  * Runs `redis-check-rdb` on a file and returns its metadata. The file holds the data as of `savedAt`. `usedMemory` is the memory that the
- * data used on the server, in bytes. `checksum` is `off` if the server is configured with `rdbchecksum no`.
+ * data used on the server, in bytes. `expired` counts the keys whose expiry time has passed by now.
+ * `checksum` is `off` if the server is configured with `rdbchecksum no`.
  * @throws INTEGRITY if the file is damaged, truncated or has trailing bytes.
  * @throws VERSION_UNFIT if the program is too old for the file's format.
  */
@@ -163,6 +164,7 @@ export async function checkRdb(program: string, file: string, signal?: AbortSign
     bytes: size,
     keys: Number(/\[info\] (\d+) keys read/.exec(stdout)?.[1]),
     expires: Number(/\[info\] (\d+) expires/.exec(stdout)?.[1]),
+    expired: Number(/\[info\] (\d+) already expired/.exec(stdout)?.[1]),
     version: readAuxField(stdout, 'redis-ver') || readAuxField(stdout, 'valkey-ver'),
     usedMemory: Number(readAuxField(stdout, 'used-mem')),
     checksum: /Checksum OK/.test(stdout) ? 'crc64' : 'off',

@@ -1,7 +1,7 @@
 /** Restores an RDB file or selected graphs to a scratch server, and starts and connects to scratch servers. */
 import { readFile, writeFile } from 'node:fs/promises'
 import { join } from 'node:path'
-import { HoldfastError, hasErrorCode } from '../../core/errors.ts'
+import { HoldfastError, hasErrorCode, messageOf } from '../../core/errors.ts'
 import type { Manifest } from '../../core/records.ts'
 import { quoteShellArg } from '../../core/shell.ts'
 import { run, startDaemon } from '../../process/run.ts'
@@ -13,23 +13,45 @@ import { type RedisClient, readInfo, TRANSFER_TIMEOUT_MS, withClient } from './c
 import type { RedisSourceConfig } from './config.ts'
 import { importGraph } from './graph-export.ts'
 import { selectGraphs } from './manifest.ts'
-import { RDB_PART, rdbPath } from './rdb.ts'
+import { checkRdb, RDB_PART, rdbPath } from './rdb.ts'
 
 export type RedisRestoreJob = RestoreJob<RedisSourceConfig>
 
 export async function restore(job: RedisRestoreJob): Promise<RestoreOutput> {
   const { config, dir, manifest } = job
+  let notes: string[] | undefined
   if (job.options.parts) await restoreGraphs(job)
   else {
     await downloadRdb(job)
+    const counting = job.promote ? describeExpiredKeys(job) : undefined
     await startScratch(job, { databases: getDatabaseCount(manifest) }).catch((error: unknown) => {
       // Ignore a failure to load the file here, because verification reports it.
       if (job.promote || job.signal.aborted || !hasErrorCode(error, 'PROCESS_FAILED')) throw error
     })
+    notes = await counting
   }
   const socket = socketPath(dir)
   const connect = `${quoteShellArg(config.programs.cli)} -s ${quoteShellArg(socket)}`
-  return { target: { kind: 'scratch', dir, connection: `unix://${socket}`, database: manifest.source, connect }, bytes: manifest.sizeBytes }
+  return {
+    target: { kind: 'scratch', dir, connection: `unix://${socket}`, database: manifest.source, connect },
+    bytes: manifest.sizeBytes,
+    notes,
+  }
+}
+
+/**
+ * Returns a note on the keys of the downloaded RDB file whose expiry time has passed, if there are any. Redis stores expiry times as points
+ * in time, so it hides or deletes these keys after a restore. Never throws, because a failed count must not fail a restore.
+ */
+export async function describeExpiredKeys({ config, manifest, dir, signal }: RedisRestoreJob): Promise<string[]> {
+  if (!manifest.inventory?.['rdb']?.['expires']) return []
+  try {
+    const { expired, keys } = await checkRdb(config.programs.checkRdb, rdbPath(dir), signal)
+    if (expired === 0) return []
+    return [`${expired} of the ${keys} keys have expired since the backup of ${manifest.consistency.time}, so clients cannot read them`]
+  } catch (error) {
+    return [`keys that have expired since the backup are missing, and could not be counted: ${messageOf(error)}`]
+  }
 }
 
 export async function downloadRdb({ manifest, artifacts, dir, onProgress }: RedisRestoreJob): Promise<void> {

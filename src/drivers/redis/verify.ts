@@ -12,6 +12,7 @@ import { queryRows } from './graph-read.ts'
 import { buildInventory } from './inventory.ts'
 import { checkRdb, rdbPath } from './rdb.ts'
 import { ensureScratch, getDatabaseCount, startScratch, withScratch } from './restore.ts'
+import { verifyGraphExports } from './verify-exports.ts'
 
 type RedisVerifyJob = Omit<VerifyJob<RedisSourceConfig>, 'instance'>
 
@@ -28,9 +29,14 @@ export async function verify(job: RedisVerifyJob): Promise<VerificationCheck[]> 
   })
   if (typeof actual === 'string') return [...checks, { name: 'contents', ok: false, expected: 'readable', actual }]
   checks.push(...(await compareWithManifest(job, actual)))
+  if (depth === 'full') checks.push(...(await verifyGraphExports(job)))
   for (const check of job.checks) {
     const expected = 'cypher' in check ? 'true' : String(check['equals'])
-    checks.push(await runCheck(job, check.name, expected, () => withScratch(dir, (client) => runUserQuery(client, check))))
+    checks.push(
+      await runCheck(job, check.name, expected, () =>
+        withScratch(dir, (client) => runUserQuery(client, check)).then((reply) => redactReply(check, expected, reply)),
+      ),
+    )
   }
   return checks
 }
@@ -74,6 +80,17 @@ export async function inspectRdb(job: RedisVerifyJob, subdirectory: string, writ
     await startScratch({ ...job, dir }, { databases: getDatabaseCount(job.manifest), isTied: true })
     return withScratch(dir, (client) => buildInventory(job, client, job.depth))
   })
+}
+
+/** Commands that reply with a count or a duration instead of stored data. */
+const COUNTING_COMMAND = /^(\w*(LEN|CARD|COUNT|TTL)|DBSIZE|EXISTS)$/i
+
+/** Returns the text to record for a reply. Check results are stored without encryption, so unexpected data is only described. */
+function redactReply(check: UserDefinedCheck, expected: string, reply: string): string {
+  const [command = ''] = (check['command'] ?? []) as string[]
+  const isHarmless =
+    reply === expected || /^(true|false|null|\d+ rows instead of one boolean)$/.test(reply) || COUNTING_COMMAND.test(command)
+  return isHarmless ? reply : `another reply of ${reply.length} characters`
 }
 
 async function runUserQuery(client: RedisClient, check: UserDefinedCheck): Promise<string> {
