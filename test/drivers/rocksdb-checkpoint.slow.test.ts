@@ -266,6 +266,16 @@ describe('RocksDB import', () => {
       ])
     })
 
+    it('is read as the real system writes it: types in PascalCase, times in nanoseconds, and the field backup_id', async () => {
+      for (const [day, backup_type] of ['Manual', 'Scheduled', 'PreMigration', 'Incremental', 'PreRestore'].entries()) {
+        const created_at = `2025-10-1${day}T21:45:30.123456789Z`
+        const renamed = day === 1 && { id: undefined, backup_id: backup_type }
+        await writeLegacyBackup(backup_type, { backup_type, created_at, schema_version: null, verified_at: null, tags: [], ...renamed })
+      }
+      const { backups: found } = await findIn(store.driver(), [backups])
+      expect(found.map(({ kind }) => kind)).toEqual(['manual', 'scheduled', 'pre_migration', 'incremental', 'imported'])
+    })
+
     it('of type pre_restore is imported with kind imported, so that it is not pruned as a safety backup', async () => {
       await writeLegacyBackup('20251018_214530_pre_restore', { backup_type: 'pre_restore' })
       const { backups: found } = await findIn(store.driver(), [backups])

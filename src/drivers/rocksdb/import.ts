@@ -7,7 +7,7 @@ import { basename, join } from 'node:path'
 import { Blake3Hasher } from '@napi-rs/blake-hash'
 import { z } from 'zod'
 import { errors, HoldfastError, hasErrorCode, messageOf } from '../../core/errors.ts'
-import { POINT_KINDS } from '../../core/ids.ts'
+import { POINT_KINDS, type PointKind } from '../../core/ids.ts'
 import { readChunks } from '../../process/watchdog.ts'
 import { isSystemCallError, requireAbsolutePaths, statImportPath } from '../kit/import-files.ts'
 import type { ImportableBackup, Importer, ImportScanResult } from '../capabilities.ts'
@@ -21,7 +21,7 @@ import { listColumnFamilies, getLdbVersion } from './ldb.ts'
 const METADATA_FILE = 'metadata.json'
 const metadataSchema = z.looseObject({
   id: z.string().min(1),
-  backup_type: z.string().optional(),
+  backup_type: z.string().nullish(),
   created_at: z.iso.datetime({ offset: true }),
   size_bytes: z.number().nullish(),
   file_count: z.number().nullish(),
@@ -78,8 +78,7 @@ async function inspectBackup(job: RocksdbJob, folder: string): Promise<Importabl
   return {
     origin: getImportKey(id, computeDirectoryDigest(files)),
     from: folder,
-    // The kind `pre_restore` is not imported, because retention would treat it as a Holdfast safety backup and prune it early.
-    kind: POINT_KINDS.find((kind) => kind === backup_type && kind !== 'pre_restore') ?? 'imported',
+    kind: toPointKind(backup_type ?? ''),
     createdAt,
     completedAt: createdAt,
     description: [description, `imported from ${folder}`].filter(Boolean).join('; '),
@@ -88,6 +87,13 @@ async function inspectBackup(job: RocksdbJob, folder: string): Promise<Importabl
     sizeBytes: sumFileSizes(files),
     warnings: compareWithMetadata(metadata, files, concatenated),
   }
+}
+
+/** Returns the kind that a `backup_type` names in any spelling, such as `PreMigration`, `pre-migration` or `PRE_MIGRATION`. */
+function toPointKind(backupType: string): PointKind {
+  const normalize = (text: string) => text.toLowerCase().replace(/[^a-z]/g, '')
+  // The kind `pre_restore` is not imported, because retention would treat it as a Holdfast safety backup and prune it early.
+  return POINT_KINDS.find((kind) => normalize(kind) === normalize(backupType) && kind !== 'pre_restore') ?? 'imported'
 }
 
 /**
@@ -108,7 +114,9 @@ async function readMetadata(folder: string): Promise<Metadata> {
     throw new HoldfastError(hasData ? 'SOURCE_UNFIT' : 'INPUT_INVALID', reason, { object: path })
   })
   try {
-    return metadataSchema.parse(JSON.parse(text))
+    const fields = JSON.parse(text) as { backup_id?: unknown } | null
+    // Later versions of Meridian call the ID `backup_id`.
+    return metadataSchema.parse({ id: fields?.backup_id, ...fields })
   } catch (error) {
     const reason = error instanceof z.ZodError ? z.prettifyError(error).replaceAll('\n', ' ') : messageOf(error)
     throw errors.sourceUnfit(`its ${METADATA_FILE} does not describe a backup: ${reason}`, { object: path, cause: error })
@@ -149,7 +157,7 @@ function compareWithMetadata(
     const recorded = `${file_count ?? 'an unknown number of'} files and ${size_bytes ?? 'an unknown number of'} bytes`
     warnings.push(`its ${METADATA_FILE} records ${recorded}, but the backup has ${files.length} files and ${bytes} bytes`)
   }
-  if (checksum == null) warnings.push(`its ${METADATA_FILE} has no checksum, so changes to its files cannot be detected`)
+  if (!checksum) warnings.push(`its ${METADATA_FILE} has no checksum, so changes to its files cannot be detected`)
   else if (![concatenated, computeDirectoryDigest(files)].includes(checksum.replace(/^blake3:/, '').toLowerCase()))
     warnings.push(`its checksum ${checksum} could not be checked: it is not the BLAKE3 of the concatenated files or b3sum output`)
   return warnings
