@@ -21,6 +21,7 @@ import { createArtifactSource } from '../../src/repository/stream/artifact-sourc
 import { contextFor, openRepository, openTestSource } from '../conformance/driver.ts'
 
 export interface Shop {
+  access: BucketAccess
   client: S3Client
   driver(more?: object): Source
   contents(bucket?: string, below?: string): Promise<string>
@@ -76,6 +77,7 @@ export async function openShop(photos = 12): Promise<Shop> {
   await fillBucket(client, { photos, largeBytes: 1_100_000 })
   const scratchRoot = await mkdtemp(join(tmpdir(), 'holdfast-scratch-'))
   return {
+    access,
     client,
     driver: (more = {}) => driverOn(access, more),
     contents: (bucket, below) => bucketContents(client, bucket, below),

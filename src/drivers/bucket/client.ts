@@ -18,6 +18,7 @@ import { createBackoffFactory } from '../../repository/stores/backoff.ts'
 import { createS3Client, toS3StoreError } from '../../repository/stores/s3-client.ts'
 import type { Job } from '../job.ts'
 import type { BucketSourceConfig } from './config.ts'
+import { sendHeadersVerbatim } from './verbatim-headers.ts'
 
 export type BucketJob = Job<BucketSourceConfig>
 
@@ -69,6 +70,7 @@ export async function withBucket<T>(job: BucketJob, location: BucketLocation, wo
       ? { accessKeyId: await job.secret(accessKeyId), secretAccessKey: await job.secret(secretAccessKey) }
       : undefined
   const client = createS3Client({ bucket, region, endpoint, caFile, credentials, prefix: '', uploadConcurrency: concurrency })
+  sendHeadersVerbatim(client)
   try {
     return await work(createBucketClient(job, location, client))
   } finally {

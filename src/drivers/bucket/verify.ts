@@ -135,8 +135,9 @@ async function runUserCheck(job: BucketVerifyJob, bucket: BucketClient | undefin
   // Compare sizes first, so that a large object is not loaded into memory.
   if (object.size !== Buffer.byteLength(text)) return { name, ok: false, expected: text, actual }
   // Only missing or damaged data fails the check. Other errors, such as an unreachable store, say nothing about the recovery point.
-  const content = await object.read().catch(describeCorruption)
-  return equalCheck(name, text, content.toString())
+  // The result is stored without encryption, so it does not quote the object.
+  const describe = (content: Buffer) => (content.toString() === text ? text : `${actual} of other content`)
+  return equalCheck(name, text, await object.read().then(describe, describeCorruption))
 }
 
 async function findObject(dir: string, bucket: BucketClient | undefined, key: string) {

@@ -14,6 +14,7 @@ import { computeCrc32 } from '../../repository/stores/store.ts'
 import { type BucketClient, unquoteEtag } from './client.ts'
 import type { BucketObjectInfo } from './object-index.ts'
 import { getObjectTags } from './read-object.ts'
+import { verbatimExpires } from './verbatim-headers.ts'
 
 /** The ETag and version ID that the store assigned to a written object. */
 export interface WrittenObject {
@@ -50,7 +51,7 @@ function toRequest({ name, keyPrefix }: BucketClient, { key, headers: { Expires,
     Bucket: name,
     Key: keyPrefix + key,
     ...headers,
-    Expires: Expires === undefined ? undefined : new Date(Expires),
+    Expires: Expires === undefined ? undefined : verbatimExpires(Expires),
     Metadata: metadata,
     Tagging: new URLSearchParams(tags).toString() || undefined,
   }
