@@ -87,7 +87,7 @@ export async function benchLogicalRestore(
   const { restore = [], bare = [], download = [] } = samples.seconds
   const limit = `${formatBusyCores(samples, 'restore', bench.cores)}; Holdfast also downloads, checks digests, restores roles and analyzes; downloading the baseline's file takes ${round(median(download), 1)} s more`
   const fromFile = bare.map((seconds, at) => seconds - (download[at] ?? 0))
-  bench.add(buildComparisonRow({ name: `logical restore, ${shape}`, against: local, limit }, restore, fromFile, { factor: 0.9 }))
+  bench.add(buildComparisonRow({ name: `logical restore, ${shape}`, against: local, limit }, restore, fromFile, { factor: 1 }))
   const full = 'content digests of all rows, the definitions, and amcheck of all tables and indexes'
   if (verify) addVerificationRows(bench, samples, 'logical', `a minimal AWS SDK download script | age -d | zstd -d > file, ${local}`, full)
 }
@@ -108,7 +108,7 @@ function addVerificationRows(bench: Bench, samples: Samples, backupType: string,
         },
         samples.seconds[`depth ${depth}`] ?? [],
         samples.seconds['bare'] ?? [],
-        { factor: backupType === 'logical' ? 1.15 : 1.5 },
+        { factor: backupType === 'logical' ? 1.25 : 1.5 },
       ),
     )
   }

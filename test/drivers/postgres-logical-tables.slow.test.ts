@@ -101,6 +101,18 @@ describe('a dump stored in pieces', () => {
     await expect(restore.finally(() => streamed.destroy({ dir }))).rejects.toMatchObject({ code: 'INTEGRITY', object: last?.key })
   })
 
+  it('fails a full verification if one value of a large table differs', async () => {
+    const dir = join(root, 'changed')
+    try {
+      const { target } = await driver().restore(contextFor(), base, source(), { dir })
+      await queryValue(target.connection, `update public.notes set note = 'other' where id = 7`)
+      const checks = await driver().verify(contextFor(), base, target, { depth: 'full', checks: [] })
+      expect(checks.filter(({ ok }) => !ok).map(({ name }) => name)).toEqual(['table public.notes'])
+    } finally {
+      await driver().destroy({ dir })
+    }
+  })
+
   it('restores one table with its privileges and policies without reading other tables', async () => {
     const ask = `select (select count(*)::int from notes) as notes, (select count(*)::int from remarks) as remarks, has_table_privilege('reader', 'notes', 'select') as granted,
       (select count(*)::int from pg_policies where tablename = 'notes') as policies`

@@ -94,7 +94,7 @@ export const logicalSource = z
       .default(true)
       .describe('back up role passwords, which requires a superuser. Otherwise you must reset them after a total loss'),
     format: z.enum(['custom', 'directory']).default('custom').describe('directory: dump in parallel, for large databases'),
-    jobs: z.number().int().min(1).max(32).default(2).describe('number of jobs for a directory dump and for a restore'),
+    jobs: z.number().int().min(1).max(32).default(2).describe('number of jobs for a directory dump, a restore and its verification'),
     compressionLevel: z.number().int().min(1).max(19).default(3).describe('zstd compression level'),
     events: eventsSchema
       .optional()

@@ -97,9 +97,11 @@ async function restoreSearchPath({ connection, manifest }: LoadJob): Promise<voi
 }
 
 /** Runs ANALYZE, because checks can be very slow without planner statistics. Returns a failure as a warning. */
-async function analyze({ binDir, signal }: LoadJob, { connection, database }: RestoredInstance): Promise<string[]> {
-  const args = ['--analyze-only', '--quiet', '--no-password', '--jobs=2', `--dbname=${databaseArgument(database)}`]
-  const env = await withClient(connection, {}, (client) => longRunningEnvironment(client, connection))
+async function analyze({ binDir, jobs, signal }: LoadJob, { connection, database }: RestoredInstance): Promise<string[]> {
+  const args = ['--analyze-only', '--quiet', '--no-password', `--jobs=${jobs}`, `--dbname=${databaseArgument(database)}`]
+  const session = await withClient(connection, {}, (client) => longRunningEnvironment(client, connection))
+  // A sample of 3,000 rows per table is enough for checks, and takes a tenth of the time of the default.
+  const env = { ...session, PGOPTIONS: `${session['PGOPTIONS']} -c default_statistics_target=10` }
   const { stderr } = await run({ program: join(binDir, 'vacuumdb'), args, env }, { signal, accept: [0, 1] })
   // ANALYZE can fail if an index function needs the database's search path, which is not safe to use as a superuser.
   const slow = /^vacuumdb: error: .*$/m.exec(stderr)?.[0]

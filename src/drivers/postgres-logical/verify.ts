@@ -15,8 +15,7 @@ import type { VerifyJob } from '../job.ts'
 import { runCheck } from '../kit/checks.ts'
 import type { LogicalSourceConfig } from './config.ts'
 import { findRestoreBinDir, readDatabaseInfo, readRecordedSource } from './database-info.ts'
-import { measureDump, measureRows } from './dump-stats.ts'
-import { archiveCommand, copyRowsCommand } from './dump/pg-dump.ts'
+import { measureRestored } from './dump/measure-restored.ts'
 import { acceptRepairedRows } from './load/extension-steps.ts'
 import { startScratchInstance } from './restore.ts'
 
@@ -109,12 +108,7 @@ export async function checkContent(check: ContentCheck): Promise<VerificationChe
 async function compareDumps(check: ContentCheck, expected: DatabaseContent): Promise<VerificationCheck[]> {
   const { manifest, binDir, signal } = check
   const options = { ...check, info: await readDatabaseInfo(check.connection), applicationName: 'holdfast verify' }
-  const actual = await measureDump(archiveCommand('database', options, readRecordedSource(manifest).selection), signal)
-  for (const [name, { columns }] of Object.entries(expected.tables)) {
-    const table = actual.tables[name]
-    if (columns === undefined || table?.columns === undefined || table.columns === columns) continue
-    actual.tables[name] = await measureRows(copyRowsCommand(name, columns, options), signal)
-  }
+  const actual = await measureRestored(options, readRecordedSource(manifest).selection, expected)
   const printed = { postgresql: options.info.version, pg_dump: await readProgramVersion(join(binDir, 'pg_dump'), signal) }
   const other = Object.entries(printed).find(([name, version]) => !isSameMajorVersion(manifest.versions[name], version))
   if (other) actual.schema = ''

@@ -199,10 +199,11 @@ function dumpProgramCommand({ config, connection, binDir, info, applicationName 
   }
 }
 
-/** Builds a psql command that prints the rows of a table in pg_dump's text format, with the given column order. */
-export function copyRowsCommand(table: string, columns: string, { binDir, connection }: PgDumpOptions): Command {
-  const settings = { timezone: 'UTC', bytea_output: 'hex', extra_float_digits: '3', IntervalStyle: 'postgres' }
-  const args = ['-X', '-q', '-w', '-v', 'ON_ERROR_STOP=1', '-c', `copy (select ${columns} from only ${table}) to stdout`]
+/** Builds a psql command that prints the rows of a table in pg_dump's text format. `columns` overrides the column order. */
+export function copyRowsCommand(table: string, columns: string | undefined, { binDir, connection, info }: PgDumpOptions): Command {
+  const settings = { timezone: 'UTC', bytea_output: 'hex', extra_float_digits: '3', IntervalStyle: 'postgres', role: 'none' }
+  const copy = `copy ${table} ${columns ? `(${columns})` : ''} to stdout (encoding '${info.encoding}')`
+  const args = ['-X', '-q', '-w', '-v', 'ON_ERROR_STOP=1', '-c', copy]
   return { program: join(binDir, 'psql'), args, env: psqlEnvironment(connection, settings) }
 }
 

@@ -1,0 +1,47 @@
+/** Computes the content statistics of a restored database in the same way as the backup computed those of the source. */
+import { Readable } from 'node:stream'
+import type { DatabaseContent } from '../../../core/records.ts'
+import { queryColumn } from '../../../postgres/client.ts'
+import type { TableSelection } from '../../../postgres/table-selection.ts'
+import { forEachConcurrently } from '../../../process/concurrency.ts'
+import { measureDump, measureRows } from '../dump-stats.ts'
+import { archiveCommand, copyRowsCommand, type PgDumpOptions } from './pg-dump.ts'
+import { DEFAULT_SPLIT_SIZES } from './split-and-reuse-tables.ts'
+
+/**
+ * Dumps a restored database, and returns its row counts, digests and schema hash. One pg_dump uses only one core of the server, so large
+ * tables are read by separate sessions, `config.jobs` at a time. The database must not change meanwhile.
+ *
+ * @param expected - The statistics of the backup, which have the column order of inheriting tables.
+ */
+export async function measureRestored(
+  options: PgDumpOptions & { signal: AbortSignal },
+  selection: TableSelection,
+  expected: DatabaseContent,
+): Promise<DatabaseContent> {
+  const { config, connection, signal } = options
+  const { object: minBytes } = config.splitSizes ?? DEFAULT_SPLIT_SIZES
+  const large = (await queryColumn(connection, LARGE_TABLES_SQL, minBytes)).filter((name) => expected.tables[name] !== undefined)
+  const dump = archiveCommand('database', options, selection)
+  const dumped = measureDump({ ...dump, args: [...dump.args, ...large.map((name) => `--exclude-table-data=${name}`)] }, signal)
+  const tables: DatabaseContent['tables'] = {}
+  const measureTable = async (name: string) => {
+    tables[name] = await measureRows(copyRowsCommand(name, expected.tables[name]?.columns, options), signal)
+  }
+  const tasks = [() => dumped, ...large.map((name) => () => measureTable(name))]
+  await forEachConcurrently<() => Promise<unknown>>(Readable.from(tasks), config.jobs, (task) => task())
+  const actual = await dumped
+  // A restore puts inherited columns first, which changes the digest.
+  for (const [name, { columns }] of Object.entries(actual.tables))
+    if (columns !== undefined && columns !== (expected.tables[name]?.columns ?? columns)) await measureTable(name)
+  return { ...actual, tables: { ...actual.tables, ...tables } }
+}
+
+/**
+ * Lists the tables of at least $1 bytes, largest first. Omits the tables of extensions, of which pg_dump may select only some rows, and
+ * names outside of ASCII, which would need a conversion to the server's encoding.
+ */
+const LARGE_TABLES_SQL = `select c.oid::regclass::text from pg_class c
+  where c.relkind = 'r' and c.oid >= 16384 and pg_table_size(c.oid) >= $1 and c.oid::regclass::text ~ '^[ -~]+$'
+    and not exists (select from pg_depend where classid = 'pg_class'::regclass and objid = c.oid and deptype = 'e')
+  order by pg_table_size(c.oid) desc`
