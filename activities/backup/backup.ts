@@ -182,7 +182,7 @@ function createDueCheck(services: Services) {
 async function runPreflight(services: Services, context: AttemptContext, { source, kind = 'manual' }: PreflightInput) {
   const { checks, estimateBytes, versions } = await (await services.driver(source)).preflight(context)
   const failed = checks.filter(({ ok }) => !ok)
-  const blocking = failed.filter(({ required }) => required)
+  const blocking = failed.filter(({ required, allowsSafetyBackup }) => required && !(allowsSafetyBackup && kind === 'pre_restore'))
   if (blocking.length > 0)
     throw errors.sourceUnfit(`Cannot back up ${source}: ${blocking.map(({ name, detail }) => `${name}: ${detail}`).join('; ')}`, {
       object: source,

@@ -3,6 +3,9 @@ import type { Cluster } from '../toolbox/postgres.ts'
 
 export const WORLDS = ['11111111-1111-4111-8111-111111111111', '22222222-2222-4222-8222-222222222222'] as const
 
+/** The setting `events.lenses` for this schema. */
+export const LENSES = Object.fromEntries(['rel', 'sem', 'graph', 'emo'].map((projector) => [`lens_${projector}`, { projector }]))
+
 const SCHEMA = `
   create schema event_core;
   create table event_core.event_log (

@@ -1,6 +1,6 @@
 /** Sample source: an event store on its own PostgreSQL server, with four projections and the events of two tenants. */
 import { createCluster, OS_USER, POSTGRES_BIN } from '../toolbox/postgres.ts'
-import { appendEvents, eventStoreContents, fillEventStore } from './event-store.ts'
+import { appendEvents, eventStoreContents, fillEventStore, LENSES } from './event-store.ts'
 import type { OpenSample } from './sample.ts'
 
 const DATABASE = 'nexus'
@@ -16,7 +16,7 @@ export const openEvents: OpenSample = async (dir) => {
   return {
     driver: 'postgres-logical',
     config: {
-      events: {},
+      events: { lenses: LENSES },
       connection: '${env:EVENTS_DSN}',
       binDir: POSTGRES_BIN,
       ...(OS_USER && { osUser: OS_USER }),

@@ -90,6 +90,8 @@ export interface SourcePreflightCheck extends HealthCheckResult {
   report?: 'note' | 'byBackup'
   /** If true, `holdfast doctor` treats a failure as a suggestion, because backups are complete and can be verified regardless. */
   isAdvice?: boolean
+  /** If true, a failure does not block the safety backup of a restore in place, because that restore may be the repair. */
+  allowsSafetyBackup?: boolean
 }
 
 /** The parameters of one backup attempt. */

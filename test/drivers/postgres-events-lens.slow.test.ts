@@ -3,11 +3,14 @@ import { chmod, mkdtemp, rm } from 'node:fs/promises'
 import { tmpdir } from 'node:os'
 import { join } from 'node:path'
 import { afterAll, beforeAll, beforeEach, describe, expect, it } from 'vitest'
+import { createBackupActivities } from '../../activities/backup/backup.ts'
+import type { Services } from '../../activities/runtime/services.ts'
 import { appendEvents, eventStoreContents, fillEventStore, runProjectors, WORLDS } from '../../scripts/sources/event-store.ts'
 import { type Cluster, createCluster } from '../../scripts/toolbox/postgres.ts'
 import type { Manifest } from '../../src/core/records.ts'
 import { createArtifactSource } from '../../src/repository/stream/artifact-source.ts'
 import { contextFor, nextRequest, openRepository, type Repository, takePoint } from '../conformance/driver.ts'
+import { inActivity } from '../support/activity.ts'
 import { eventsConfig } from '../support/events.ts'
 import { inPlaceOf, type InPlaceSteps, openLogicalSource } from '../support/logical-cases.ts'
 import { CACHED_INITDB_BIN } from '../support/postgres-programs.ts'
@@ -106,7 +109,7 @@ describe('restoring a lens in place', () => {
     })
     await expect(load(['eventlog'], 'replace')).rejects.toMatchObject({
       code: 'INPUT_INVALID',
-      next: expect.stringContaining('lens_rel, lens_sem'),
+      message: expect.stringContaining('lens_rel, lens_sem'),
     })
     await expect(live.check(manifest, 'other', { parts: ['lens_rel'], mode: 'replace' })).rejects.toMatchObject({
       code: 'CONFIRM_MISMATCH',
@@ -164,6 +167,34 @@ describe('restoring a lens in place', () => {
     await run(`update lens_emo.emo set "a, ""b" = 'new'`)
     await load(['lens_emo'], 'upsert')
     expect(await run('select distinct "a, ""b" as value from lens_emo.emo')).toEqual([{ value: 'old' }])
+  })
+
+  it('restores the tables that a lens names in another schema, and refreshes the views that read them', async () => {
+    await run(`create table "Search" as select 1 as n; create view plain as table "Search";
+      create materialized view b as table plain; create materialized view a as table b`)
+    const driver = driverOf({
+      parts: ['database', 'watermarks', 'lenses'],
+      lenses: { search: { projector: 'rel', tables: ['public.S*'] } },
+    })
+    manifest = await takePoint(driver, repository, nextRequest())
+    await run('update "Search" set n = 2; refresh materialized view b; refresh materialized view a')
+    await inPlaceOf(driver, repository).commit(manifest, await live.fingerprint(), { parts: ['search'], mode: 'replace' })
+    expect(await run('table a')).toEqual([{ n: 1 }])
+  })
+
+  it('refuses a lens that has a partition in another schema, because its dump lacks those rows', async () => {
+    await run('create table lens_sem.log (n int) partition by range (n); create table public.log_1 partition of lens_sem.log default')
+    await expect(load(['lens_sem'], 'replace')).rejects.toThrow('lens_sem also has rows in public.log_1')
+  })
+
+  it('a dropped lens blocks a backup, but not the safety backup of the restore that repairs it', async () => {
+    await run('drop schema lens_emo cascade')
+    const config = { sources: { nexus: { repository: 'hot' } }, repositories: {} }
+    const { preflight } = createBackupActivities({ config, driver: async () => driverOf({}) } as unknown as Services)
+    const problem = 'no table matches lens_emo.*'
+    await expect(inActivity(() => preflight({ source: 'nexus' }))).rejects.toThrow(problem)
+    const { warnings } = await inActivity(() => preflight({ source: 'nexus', kind: 'pre_restore' }))
+    expect(warnings).toEqual([expect.stringContaining(problem)])
   })
 
   it('upsert mode is rejected for tables without a primary key', async () => {

@@ -93,7 +93,7 @@ describe('restoring to an event in a new instance', () => {
       expect(stoppedAt).toEqual({ sequence: '20', paused: false })
       expect(await summarizeStore(target.connection)).toEqual(AT_20)
       expect(notes).toEqual([
-        'lens_rel had processed events up to 30, so it was emptied, and the watermark of rel is 0. To rebuild it: holdfast projection rebuild rel-lens --set from_global_seq=0 --set world_id=all',
+        'lens_rel had processed events up to 30, so it was emptied, and the watermark of rel is 0. To rebuild it: holdfast projection rebuild rel-lens',
         'lens_graph had processed events up to 30, so it was emptied, and the watermark of graph is 0. To rebuild it: run its projector',
         'emo was set back to 20. Any data that it stores elsewhere still has the removed events',
         'event numbers are not reused: numbering continues after the removed events',

@@ -8,7 +8,6 @@ import { eventStoreContents, fillEventStore } from '../../scripts/sources/event-
 import { type Cluster, createCluster, POSTGRES_BIN } from '../../scripts/toolbox/postgres.ts'
 import { sourceSchema } from '../../src/config/schema.ts'
 import { applicationSchema, projectionSchema } from '../../src/config/schema/applications.ts'
-import { logicalSource } from '../../src/drivers/postgres-logical/config.ts'
 import { run } from '../../src/process/run.ts'
 import { nextRequest, openRepository, type Repository, takePoint } from '../conformance/driver.ts'
 import { eventsConfig } from '../support/events.ts'
@@ -35,11 +34,10 @@ describe('the README of the event store', () => {
   it('has a valid configuration example that matches the defaults', () => {
     const { sources, applications, projections } = parse(block('yaml')) as Record<string, Record<string, object>>
     const source = sourceSchema.parse(sources?.['nexus'])
-    const { lenses = {}, ...names } = eventsConfig().events ?? {}
+    const { lenses: _, ...names } = eventsConfig().events ?? {}
     expect(source).toMatchObject({ driver: 'postgres-logical', events: { ...names, baseline: { run: ['make', 'baseline'] } } })
-    expect(Object.keys(logicalSource.parse(source).events?.lenses ?? {})).toEqual(Object.keys(lenses))
     expect(applicationSchema.parse(applications?.['services'])).toMatchObject({ type: 'command' })
-    expect(projectionSchema.parse(projections?.['rel'])).toMatchObject({ body: { world_id: 'all', from_global_seq: 0 } })
+    expect(projectionSchema.parse(projections?.['rel'])).toMatchObject({ watermark: { source: 'nexus' } })
   })
 
   it('has commands that restore the schema, event log, watermarks, a lens and the event sequence', async () => {

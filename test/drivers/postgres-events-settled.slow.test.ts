@@ -170,7 +170,7 @@ describe('backup of lenses', () => {
     ])
     expect(inventory).toMatchObject({ 'part lens_emo': { outcome: 'failed' }, 'part lens_rel': { outcome: 'stored' } })
     expect(omissions).toMatchObject([
-      { cause: 'unavailable', reason: expect.stringContaining('no matching schemas'), names: ['the separate dump of lens_emo'] },
+      { cause: 'unavailable', reason: expect.stringContaining('no matching tables'), names: ['the separate dump of lens_emo'] },
     ])
   })
 

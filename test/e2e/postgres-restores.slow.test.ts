@@ -3,6 +3,7 @@ import { globSync } from 'node:fs'
 import { readFile, writeFile } from 'node:fs/promises'
 import { dirname, join } from 'node:path'
 import { afterAll, beforeAll, describe, expect, it, onTestFinished } from 'vitest'
+import { LENSES } from '../../scripts/sources/event-store.ts'
 import { openEvents } from '../../scripts/sources/events.ts'
 import type { OpenSample, SampleSource } from '../../scripts/sources/sample.ts'
 import { createCluster } from '../../scripts/toolbox/postgres.ts'
@@ -45,7 +46,7 @@ beforeAll(async () => {
         cwd: dir,
       }
       await writeFile(join(dir, 'expected'), '400\n')
-      return { ...opened, config: { ...opened.config, events: { baseline } } }
+      return { ...opened, config: { ...opened.config, events: { lenses: LENSES, baseline } } }
     },
   })
 }, 300_000)

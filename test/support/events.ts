@@ -1,10 +1,11 @@
 /** Shared helpers for event store tests. */
+import { LENSES } from '../../scripts/sources/event-store.ts'
 import { POSTGRES_BIN } from '../../scripts/toolbox/postgres.ts'
 import { logicalSource, type LogicalSourceConfig } from '../../src/drivers/postgres-logical/config.ts'
 import { withClient } from './session.ts'
 
 /** Returns the configuration of an event store. `lenses` and `baseline` go into its section `events`. */
-export function eventsConfig({ lenses, baseline, ...more }: Record<string, unknown> = {}): LogicalSourceConfig {
+export function eventsConfig({ lenses = LENSES, baseline, ...more }: Record<string, unknown> = {}): LogicalSourceConfig {
   const source = { driver: 'postgres-logical', connection: '${env:UNUSED}', repository: 'hot', binDir: POSTGRES_BIN }
   return logicalSource.parse({ ...source, events: { lenses, baseline }, ...more })
 }

@@ -10,15 +10,33 @@ const table = z
   .string()
   .regex(new RegExp(`^${IDENTIFIER}\\.${IDENTIFIER}$`), 'write a table with its schema, in lower case letters, like event_core.event_log')
 
+const NAME_PATTERN = '[A-Za-z0-9_*-]+'
+const schemaPattern = z.string().regex(new RegExp(`^${NAME_PATTERN}$`), 'use letters, digits, "_", "-" and "*", like g_*')
+const tablePattern = z
+  .string()
+  .regex(new RegExp(`^${NAME_PATTERN}\\.${NAME_PATTERN}$`), 'write a table with its schema, like public.search_index or public.cache_*')
+const projector = z.string().min(1)
+
 const lens = z.strictObject({
-  projector: z.string().min(1).describe("name of the lens's projector in the watermarks table"),
-  projection: name.optional().describe('projection that rebuilds the lens'),
+  projector: z
+    .union([projector, z.array(projector).min(1)])
+    .describe('name of each projector that fills the lens, as in the watermarks table'),
+  schemas: z
+    .array(schemaPattern)
+    .min(1)
+    .optional()
+    .describe("the lens's schemas and AGE graphs, with * for any text; by default its own name"),
+  tables: z.array(tablePattern).min(1).optional().describe("the lens's tables in other schemas, with * for any text"),
+  projection: z
+    .union([name, z.array(name)])
+    .optional()
+    .describe('projections that rebuild the lens'),
 })
 
 /**
  * The configuration schema of the `events` section, which names the tables of an event-sourced database. A projector is a consumer that
- * derives data from the event log. `watermarks` is the table with each projector's last processed event, and `lenses` lists the PostgreSQL
- * schemas that hold the derived data.
+ * derives data from the event log. `watermarks` is the table with each projector's last processed event, and `lenses` lists the schemas
+ * and tables that hold the derived data.
  */
 const eventsSchema = z.strictObject({
   table: table.default('event_core.event_log'),
@@ -38,8 +56,12 @@ const eventsSchema = z.strictObject({
     .prefault({}),
   lenses: z
     .record(identifier, lens)
-    .default(Object.fromEntries(['rel', 'sem', 'graph', 'emo'].map((projector) => [`lens_${projector}`, { projector }])))
-    .describe('schemas that projectors fill. Each is a separate part, which can be restored alone'),
+    .default({})
+    .describe('data that projectors derive. Each is a separate part, which can be restored alone'),
+  otherTables: z
+    .array(tablePattern)
+    .default([])
+    .describe('tables that are not derived from events, with * for any text. A restore warns about any others that no lens covers'),
   baseline: z
     .strictObject({
       run: command.default(['make', 'baseline']),

@@ -1,8 +1,8 @@
 /**
  * Backs up an event store from one exported snapshot. In addition to the logical dump, stores SQL scripts of the event log, the projector
- * watermarks and each lens (a schema that a projector fills).
+ * watermarks and each lens (the tables that a projector fills).
  */
-import { messageOf } from '../../../core/errors.ts'
+import { errors, messageOf } from '../../../core/errors.ts'
 import type { Artifact, Inventory } from '../../../core/records.ts'
 import type { Client } from '../../../postgres/client.ts'
 import { withTablesOnly } from '../../../postgres/session-settings.ts'
@@ -10,27 +10,34 @@ import type { BackupJob, BackupOutput } from '../../job.ts'
 import { backUpDatabase } from '../backup.ts'
 import { type EventStoreConfig, listParts } from '../config.ts'
 import type { DumpPart } from '../dump/pg-dump.ts'
+import { readGraphs } from './age-graphs.ts'
 import { describeLog, readEventLog, readWatermarks, waitForSettledSequence } from './event-log.ts'
+import { describeMissedPartitions, type Lens, listCatalogTables, listLenses, toDumpPattern } from './lenses.ts'
 
 export async function backUpEventStore(job: BackupJob<EventStoreConfig>): Promise<BackupOutput> {
   const { events } = job.config
   job.onProgress({ phase: 'wait for open transactions' })
   const boundary = await waitForSettledSequence(job)
   return backUpDatabase(job, async ({ read, store, omissions, signal, onWarning }) => {
-    const readState = async (client: Client) =>
-      [await readEventLog(client, events, boundary), await readWatermarks(client, events)] as const
-    const [log, watermarks] = await read((client) => withTablesOnly(client, () => readState(client)))
+    const readState = async (client: Client) => ({
+      log: await readEventLog(client, events, boundary),
+      recorded: { ...(await readWatermarks(client, events)), ...(await readGraphs(client)) },
+      tables: await listCatalogTables(client),
+    })
+    const { log, recorded, tables } = await read((client) => withTablesOnly(client, () => readState(client)))
     const reason = boundary.unsettledReason ?? 'transactions were open during the backup'
     if (log.inFlight.length > 0)
       onWarning(`the event log ends at ${log.max}, but is known to be complete only up to ${log.settled}: ${reason}`)
 
-    const inventory: Inventory = { ...describeLog(log), ...watermarks }
+    const inventory: Inventory = { ...describeLog(log), ...recorded }
     const artifacts: Artifact[] = []
-    for (const part of listScriptParts(job.config)) {
+    for (const { lens, ...part } of listScriptParts(job.config)) {
       job.onProgress({ phase: part.part })
       try {
+        const missed = lens && describeMissedPartitions(lens, tables)
+        if (missed) throw errors.sourceUnfit(missed, { object: part.part })
         artifacts.push(...(await store(part)))
-        if (!part.required) inventory[`part ${part.part}`] = { outcome: 'stored' }
+        if (lens) inventory[`part ${part.part}`] = { outcome: 'stored', tables: lens.patterns.join(' ') }
       } catch (error) {
         if (part.required || signal.aborted) throw error
         inventory[`part ${part.part}`] = { outcome: 'failed' }
@@ -41,13 +48,15 @@ export async function backUpEventStore(job: BackupJob<EventStoreConfig>): Promis
   })
 }
 
-function listScriptParts(config: EventStoreConfig): DumpPart[] {
-  const { table, outbox, watermarks, lenses } = config.events
+function listScriptParts(config: EventStoreConfig) {
+  const { table, outbox, watermarks } = config.events
   const rows = { contents: 'data', script: true } as const
-  const all: DumpPart[] = [
+  const all: (DumpPart & { lens?: Lens })[] = [
     { part: 'eventlog', role: 'eventlog', required: true, selection: { tables: [table, outbox.table] }, ...rows },
     { part: 'watermarks', role: 'watermarks', required: true, selection: { tables: [watermarks.table] }, ...rows },
-    ...Object.keys(lenses).map((lens) => ({ part: lens, role: 'lens', required: false, selection: { schemas: [lens] }, ...rows })),
+    ...listLenses(config.events).map((lens) => {
+      return { part: lens.name, role: 'lens', required: false, selection: { tables: lens.patterns.map(toDumpPattern) }, lens, ...rows }
+    }),
   ]
   const parts: string[] = listParts(config)
   return all.filter(({ role }) => parts.includes(role === 'lens' ? 'lenses' : role))

@@ -5,7 +5,8 @@
 import { setTimeout as delay } from 'node:timers/promises'
 import { errors } from '../../../core/errors.ts'
 import type { Inventory, Manifest } from '../../../core/records.ts'
-import { type Client, queryRow, queryRows, queryValue, withClient } from '../../../postgres/client.ts'
+import { type Client, queryColumn, queryRow, queryRows, queryValue, withClient } from '../../../postgres/client.ts'
+import { withTablesOnly } from '../../../postgres/session-settings.ts'
 import { quoteIdentifier } from '../../../postgres/sql.ts'
 import type { Job } from '../../job.ts'
 import type { EventsConfig, EventStoreConfig } from '../config.ts'
@@ -192,6 +193,16 @@ export async function readWatermarks(client: Client, { watermarks }: EventsConfi
 }
 
 const watermarkKey = (projector: string) => `watermark ${projector}`
+
+/** Lists the projectors that have a watermark. */
+export function listProjectors(client: Client, { watermarks }: EventsConfig): Promise<string[]> {
+  const sql = `select distinct ${columnAsText(watermarks.projector)} from ${quoteQualifiedName(watermarks.table)} order by 1`
+  return withTablesOnly(client, () => queryColumn(client, sql))
+}
+
+/** Lists the projectors that had a watermark at backup time. */
+export const listRecordedProjectors = ({ inventory = {} }: Manifest): string[] =>
+  Object.keys(inventory).flatMap((key) => /^watermark (.*)$/s.exec(key)?.[1] ?? [])
 
 /**
  * Returns the number of the last event that a projector (event consumer) had processed at backup time. Returns undefined if the backup's

@@ -1,25 +1,28 @@
 /**
- * Restores an event store in place. Replaces either the whole database, optionally rewound to an event, or individual lenses (schemas that
+ * Restores an event store in place. Replaces either the whole database, optionally rewound to an event, or individual lenses (the tables that
  * projectors fill).
  */
 import { errors } from '../../../core/errors.ts'
 import { withClient } from '../../../postgres/client.ts'
-import type { ConfirmedJob, InPlace } from '../../driver.ts'
+import type { ConfirmedJob, InPlace, InPlaceCommitResult } from '../../driver.ts'
 import type { DriverRestoreOptions } from '../../job.ts'
 import type { EventStoreConfig } from '../config.ts'
 import { findLoadBinDir } from '../database-info.ts'
 import { databaseInPlace, stageDatabase } from '../in-place.ts'
+import { createLabels } from './age-graphs.ts'
 import { readRecordedLog, readRecordedWatermark } from './event-log.ts'
 import {
   isAlreadyLoaded,
   type LensLoad,
   loadLenses,
+  mayOnlyRewind,
   requireLoadable,
   requireWatermarksArtifact,
   type SelectedLens,
   selectLenses,
 } from './lens-load.ts'
-import { describeRewind, requireSettled, rewindToEvent } from './restore.ts'
+import { listCatalogTables, warnOfUncoveredTables } from './lenses.ts'
+import { describeRewind, requireRewindable, rewindToEvent } from './restore.ts'
 import { listBaselineCommands, runCheckCommand } from './verify.ts'
 
 /**
@@ -34,23 +37,26 @@ export const eventStoreInPlace: InPlace<EventStoreConfig, string> = {
   async check(job) {
     const { parts, toSequence } = job.options
     requireValidOptions(job.options)
-    if (toSequence !== undefined) requireSettled(job.manifest, toSequence)
+    if (toSequence !== undefined) requireRewindable(job.config.events, job.manifest, toSequence)
     if (!parts) return databaseInPlace.check(job)
     requireWatermarksArtifact(job.manifest)
     await withClient(job.connection, {}, async (client) => requireLoadable(client, job, await selectLenses(client, job)))
   },
   async stage(job) {
     const { parts, toSequence } = job.options
-    if (!parts)
-      return stageDatabase(job, async (connection) => {
-        if (toSequence !== undefined) await rewindToEvent(job.config.events, connection, job.manifest, toSequence)
+    if (!parts) {
+      const warnings: string[] = []
+      const staged = await stageDatabase(job, async (connection) => {
+        if (toSequence !== undefined) warnings.push(...(await rewindToEvent(job.config.events, connection, job.manifest, toSequence)))
       })
+      return warnings.length > 0 ? { ...staged, warnings: [...(staged.warnings ?? []), ...warnings] } : staged
+    }
     const selected = job.manifest.artifacts.filter(({ part }) => parts.includes(part))
     return { database: parts.join(', '), bytes: selected.reduce((sum, { storedBytes }) => sum + storedBytes, 0), staged: '' }
   },
   async commit(job, oid) {
     const { parts, toSequence } = job.options
-    if (parts) return { database: parts.join(', '), notes: await commitLenses(job) }
+    if (parts) return commitLenses(job)
     const result = await databaseInPlace.commit(job, oid)
     if (toSequence !== undefined) result.notes?.push(...describeRewind(job.config.events, job.manifest, toSequence))
     return result
@@ -79,26 +85,36 @@ function requireValidOptions({ parts, mode, toSequence }: DriverRestoreOptions):
     refuse('toSequence', 'Cannot restore a lens up to an event', 'omit --to-sequence, or rebuild the lens from the events')
 }
 
-/** Loads the selected lenses (projector schemas) into the live database, and returns a note for the operator about each lens. */
-async function commitLenses(job: ConfirmedJob<EventStoreConfig>): Promise<string[]> {
+/** Loads the selected lenses into the live database, and returns a note for the operator about each lens. */
+async function commitLenses(job: ConfirmedJob<EventStoreConfig>): Promise<InPlaceCommitResult> {
   const binDir = await findLoadBinDir(job)
   await job.requireConfirmed()
-  const lenses = await withClient(job.connection, {}, (client) => selectLenses(client, job))
+  const { lenses, warnings } = await withClient(job.connection, {}, async (client) => {
+    const selected = await selectLenses(client, job)
+    const labels = selected.flatMap(({ missingLabels }) => missingLabels)
+    const created = await createLabels(client, labels)
+    const uncovered = warnOfUncoveredTables(job.config.events, await listCatalogTables(client), 'these tables were not restored')
+    return { lenses: labels.length > 0 ? await selectLenses(client, job) : selected, warnings: [...created, ...uncovered] }
+  })
   const load = { ...job, binDir, lenses, mode: job.options.mode ?? 'empty' }
   if (load.mode !== 'empty' || !(await isAlreadyLoaded(load))) {
     await withClient(job.connection, {}, (client) => requireLoadable(client, job, lenses))
     job.onProgress({ phase: 'load' })
     await loadLenses(load)
   }
-  return lenses.map((lens) => describeLensRestore(load, lens))
+  const notes = lenses.map((lens) => describeLensRestore(load, lens))
+  return { database: lenses.map(({ name }) => name).join(', '), notes, warnings: warnings.length > 0 ? warnings : undefined }
 }
 
-function describeLensRestore({ manifest, mode }: LensLoad, { lens, projector }: SelectedLens): string {
-  const watermark = readRecordedWatermark(manifest, projector)
-  const { settled } = readRecordedLog(manifest)
-  const isCapped = watermark !== undefined && watermark > settled
-  const from = isCapped ? `${settled}, before the events that were not committed yet` : (watermark ?? 'the beginning')
-  return mode === 'upsert'
-    ? `the rows of the backup were added to ${lens}; ${projector} continues from ${from}, or from its current watermark if that is lower`
-    : `${lens} now matches the backup; ${projector} continues from ${from}`
+function describeLensRestore(load: LensLoad, { name, projectors }: SelectedLens): string {
+  const { settled } = readRecordedLog(load.manifest)
+  const positions = projectors.map((projector) => {
+    const watermark = readRecordedWatermark(load.manifest, projector)
+    const isCapped = watermark !== undefined && watermark > settled
+    const from = isCapped ? `${settled}, before the events that were not committed yet` : (watermark ?? 'the beginning')
+    return mayOnlyRewind(load, projector) ? `${projector} continues from ${from} or earlier` : `${projector} continues from ${from}`
+  })
+  return [load.mode === 'upsert' ? `the rows of the backup were added to ${name}` : `${name} now matches the backup`, ...positions].join(
+    '; ',
+  )
 }

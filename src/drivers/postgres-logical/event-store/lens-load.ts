@@ -1,19 +1,37 @@
 /**
- * Restores lenses, which are the schemas that projectors build from the event log. Validates the selected lenses, then loads their rows and
+ * Restores lenses, which are the tables that projectors build from the event log. Validates the selected lenses, then loads their rows and
  * the projectors' positions into the live database in one transaction.
  */
 import { errors } from '../../../core/errors.ts'
 import type { Artifact, Manifest } from '../../../core/records.ts'
 import { type Client, queryColumn, queryRows, withClient } from '../../../postgres/client.ts'
 import { digestSettingsSql } from '../../../postgres/content-digests.ts'
-import { listRelations } from '../../../postgres/table-selection.ts'
 import { RowDigest } from '../../../postgres/row-digest.ts'
 import { quoteLiteral } from '../../../postgres/sql.ts'
 import type { DriverRestoreOptions, RestoreJob } from '../../job.ts'
 import type { EventStoreConfig } from '../config.ts'
-import { readLogSize, readRecordedLog, readRecordedWatermark } from './event-log.ts'
+import { findMissingLabels, type GraphLabel } from './age-graphs.ts'
+import {
+  findEventColumnProblems,
+  findOverlapProblems,
+  findPatternProblems,
+  findProjectorProblems,
+  requireNames,
+} from './configured-names.ts'
+import { listProjectors, listRecordedProjectors, readLogSize, readRecordedLog, readRecordedWatermark } from './event-log.ts'
+import {
+  type CatalogTable,
+  describeMissedPartitions,
+  formatNames,
+  type Lens,
+  listCatalogTables,
+  listLenses,
+  listViewsToRefresh,
+  matchesTable,
+  splitTableName,
+} from './lenses.ts'
 import { type CopyHooks, generateCopyStatements, runPsqlScript } from './lens-script.ts'
-import { buildTriggerToggles, columnAsText, filterTablesBySchema, quoteEventNames, quoteQualifiedName } from './sql.ts'
+import { buildTriggerToggles, columnAsText, quoteEventNames, quoteQualifiedName } from './sql.ts'
 
 type LensJob = Omit<RestoreJob<EventStoreConfig>, 'dir'>
 
@@ -34,55 +52,85 @@ const INCOMING_FOREIGN_KEYS_SQL = `select distinct format('%s by %s', c.confreli
 
 const listTableNames = (lenses: readonly SelectedLens[]): string[] => lenses.flatMap(({ tables }) => tables.map(({ name }) => name))
 
-export interface SelectedLens {
-  lens: string
-  projector: string
+export interface SelectedLens extends Lens {
   artifact: Artifact
-  /** The tables of the selected schema in the live database. */
+  /** The tables of the lens in the live database. */
   tables: LensTable[]
   views: string[]
+  /** The labels of Apache AGE graphs to create before the load. */
+  missingLabels: GraphLabel[]
 }
 
 /**
- * Finds the artifact and the live tables of each lens (projector schema) that the user selected.
+ * Finds the artifact and the live tables of each lens that the user selected.
  *
  * @throws INPUT_INVALID if a lens is not configured.
- * @throws SOURCE_UNFIT if the recovery point lacks the lens, or the live database lacks its tables.
+ * @throws SOURCE_UNFIT if a configured name matches nothing, the recovery point lacks the lens, or the live database lacks its tables.
  */
 export async function selectLenses(client: Client, job: LensJob): Promise<SelectedLens[]> {
-  return Array.fromAsync(new Set(job.options.parts), (lens) => selectLens(client, job, lens))
+  const { config, manifest, options } = job
+  const all = listLenses(config.events)
+  const lenses = [...new Set(options.parts)].map((part) => {
+    const lens = all.find(({ name }) => name === part)
+    if (lens) return lens
+    throw errors.inputInvalid(`${manifest.source} has no lens "${part}" (lenses: ${formatNames(all.map(({ name }) => name))})`, {
+      object: part,
+      next: 'choose one of these; everything else is restored with the whole recovery point',
+    })
+  })
+  const action = `restore ${lenses.map(({ name }) => name).join(', ')}`
+  requireNames(action, await findEventColumnProblems(client, config.events))
+  const tables = await listCatalogTables(client)
+  const [live, recorded] = [await listProjectors(client, config.events), listRecordedProjectors(manifest)]
+  // The live watermarks may have been deleted along with the lens, so a recorded name counts too. A new name that no lens has suggests
+  // instead that the projector was renamed.
+  const hasNewName = live.some((name) => !recorded.includes(name) && !all.some(({ projectors }) => projectors.includes(name)))
+  requireNames(action, [
+    ...findProjectorProblems(lenses, hasNewName ? live : [...new Set([...live, ...recorded])]),
+    ...findOverlapProblems(config.events, lenses, tables),
+    ...lenses.flatMap((lens) => describeMissedPartitions(lens, tables) ?? []),
+  ])
+  return Array.fromAsync(lenses, (lens) => selectLens(client, job, lens, tables))
 }
 
-async function selectLens(client: Client, { config, manifest }: LensJob, lens: string): Promise<SelectedLens> {
-  const object = `${manifest.source}/${manifest.id}`
-  const projector = config.events.lenses[lens]?.projector
-  if (projector === undefined)
-    throw errors.inputInvalid(`${manifest.source} has no lens "${lens}"`, {
-      object: lens,
-      next: `choose one of ${Object.keys(config.events.lenses).join(', ')}; everything else is restored with the whole recovery point`,
-    })
-  const artifact = manifest.artifacts.find(({ role, part }) => role === 'lens' && part === lens)
-  if (!artifact)
-    throw errors.sourceUnfit(`${object} has no part ${lens}`, {
-      object,
-      next: 'choose another recovery point, or rebuild the lens from the events',
-    })
-  const relations = await listRelations(client, { schemas: [`"${lens}"`] })
-  const recorded = filterTablesBySchema(lens, Object.keys(manifest.content?.tables ?? {}))
-  const missing = recorded.filter((table) => !relations.some(({ name }) => name === table))
-  if (relations.length === 0 || missing.length > 0) {
-    const reason = `it has no ${missing.join(', ') || `tables in ${lens}`}, and the backup of a lens contains only rows`
-    const next = 'create the tables first (the "schema" part of the recovery point defines them), or restore the whole recovery point'
-    throw errors.sourceUnfit(`Cannot restore ${lens} into the live database: ${reason}`, { object: lens, next })
+async function selectLens(client: Client, { manifest, options }: LensJob, lens: Lens, all: CatalogTable[]): Promise<SelectedLens> {
+  const backedUp = Object.keys(manifest.content?.tables ?? {})
+  requireNames(`restore ${lens.name}`, findPatternProblems(lens.patterns, backedUp))
+  const artifact = requireLensArtifact(manifest, lens, backedUp)
+  const relations = all.filter(({ name }) => matchesTable(lens.patterns, name))
+  const missingLabels = await findMissingLabels(client, manifest, lens)
+  const isCreated = (table: string) =>
+    options.mode !== 'upsert' && missingLabels.some(({ graph, name }) => `${graph}.${name}` === splitTableName(table).join('.'))
+  const live = new Set(relations.map(({ name }) => name))
+  const missing = backedUp.filter((table) => matchesTable(lens.patterns, table) && !live.has(table) && !isCreated(table))
+  if (missing.length > 0) {
+    const reason = `it has no ${formatNames(missing)}, and the backup of a lens contains only rows`
+    const next =
+      missingLabels.length > 0 && options.mode === 'upsert'
+        ? 'choose --mode replace, which creates missing graphs and labels'
+        : 'create the tables first (the "schema" part of the recovery point defines them), or restore the whole recovery point'
+    throw errors.sourceUnfit(`Cannot restore ${lens.name} into the live database: ${reason}`, { object: lens.name, next })
   }
   const tables: LensTable[] = []
-  for (const { name, kind } of relations.toSorted((a, b) => (a.name < b.name ? -1 : 1)))
-    if (kind === 'table') tables.push({ name, key: (await queryRows<PrimaryKey>(client, PRIMARY_KEY_SQL, name))[0] })
-  return { lens, projector, artifact, tables, views: relations.filter(({ kind }) => kind !== 'table').map(({ name }) => name) }
+  for (const { name, isView } of relations)
+    if (!isView) tables.push({ name, key: (await queryRows<PrimaryKey>(client, PRIMARY_KEY_SQL, name))[0] })
+  return { ...lens, artifact, tables, missingLabels, views: relations.filter(({ isView }) => isView).map(({ name }) => name) }
+}
+
+/** Returns the dump of a lens. Throws SOURCE_UNFIT if it is missing, or was taken while the lens was configured with other tables. */
+function requireLensArtifact(manifest: Manifest, { name, patterns }: Lens, backedUp: readonly string[]): Artifact {
+  const object = `${manifest.source}/${manifest.id}`
+  const artifact = manifest.artifacts.find(({ role, part }) => role === 'lens' && part === name)
+  const dumped = String(manifest.inventory?.[`part ${name}`]?.['tables']).split(' ')
+  if (artifact && backedUp.every((table) => matchesTable(dumped, table) === matchesTable(patterns, table))) return artifact
+  const problem = artifact
+    ? `The part ${name} of ${object} has ${dumped.join(', ')}, but the lens is now configured with ${patterns.join(', ')}`
+    : `${object} has no part ${name}`
+  throw errors.sourceUnfit(problem, { object, next: 'choose another recovery point, or rebuild the lens from the events' })
 }
 
 /**
- * Checks that backed-up lenses (read-model schemas built from the event log) can be loaded into the live database.
+ * Checks that backed-up lenses (read models built from the event log) can be loaded into the live database.
  *
  * @throws SOURCE_UNFIT if a lens was built from events that the live event log lacks, or if a live table does not suit the mode:
  * - `empty`: the table has rows.
@@ -91,7 +139,7 @@ async function selectLens(client: Client, { config, manifest }: LensJob, lens: s
  */
 export async function requireLoadable(client: Client, { config, manifest, options }: LensJob, lenses: SelectedLens[]): Promise<void> {
   const { mode = 'empty' } = options
-  const unfit = (message: string, next: string) => errors.sourceUnfit(message, { object: lenses.map(({ lens }) => lens).join(', '), next })
+  const unfit = (message: string, next: string) => errors.sourceUnfit(message, { object: lenses.map(({ name }) => name).join(', '), next })
   if (mode === 'empty') {
     const filled: string[] = []
     for (const name of listTableNames(lenses)) if ((await client.query(`select from ${name} limit 1`)).rowCount) filled.push(name)
@@ -106,7 +154,7 @@ export async function requireLoadable(client: Client, { config, manifest, option
     if (referring.length > 0) throw unfit(`other tables refer to ${referring.join(', ')}`, 'choose --mode upsert')
   }
   const { max } = await readLogSize(client, config.events)
-  for (const { lens, projector } of lenses) {
+  for (const [lens, projector] of lenses.flatMap(({ name, projectors }) => projectors.map((projector) => [name, projector] as const))) {
     const watermark = readRecordedWatermark(manifest, projector)
     if (watermark === undefined || watermark <= max) continue
     const next = 'choose an earlier recovery point, or rebuild the lens from the events'
@@ -145,7 +193,10 @@ export async function loadLenses(load: LensLoad): Promise<void> {
   const watermarks = config.events.watermarks.table
   const tables = listTableNames(lenses)
   const written = [...tables, quoteQualifiedName(watermarks)]
-  const triggers = await withClient(load.connection, {}, (client) => buildTriggerToggles(client, written))
+  const { triggers, views } = await withClient(load.connection, {}, async (client) => ({
+    triggers: await buildTriggerToggles(client, written),
+    views: await listViewsToRefresh(client, [...tables, ...lenses.flatMap((lens) => lens.views)]),
+  }))
   const columns = new Map<string, string>()
   await runPsqlScript(load, async function* (digestTable) {
     yield `begin;\n${digestSettingsSql()};\nlock table ${written.join(', ')} in share row exclusive mode;\n${triggers.off};\n`
@@ -162,7 +213,7 @@ export async function loadLenses(load: LensLoad): Promise<void> {
       const expected = manifest.content?.tables[name] ?? EMPTY_TABLE
       yield checkSql(String(rows === expected.rows && digest === expected.digest), `${name} differs from the manifest`)
     }
-    for (const view of lenses.flatMap(({ views }) => views)) yield `refresh materialized view ${view};\n`
+    for (const view of views) yield `refresh materialized view ${view};\n`
     yield `${triggers.on};\ncommit;\n`
   })
 }
@@ -220,22 +271,33 @@ export function requireWatermarksArtifact(manifest: Manifest): Artifact {
  * has applied to its read model.
  *
  * Events can commit out of order, so the backup's event log may have gaps. A watermark beyond the first gap is lowered to that gap, so that
- * the projector skips no event. In mode `upsert`, a live watermark that is lower still is kept.
+ * the projector skips no event. A live watermark that is lower still is kept for the projectors that `mayOnlyRewind`.
  */
-function watermarkHooks({ config, manifest, lenses, mode }: LensLoad): CopyHooks {
+function watermarkHooks(load: LensLoad): CopyHooks {
+  const { config, manifest, lenses } = load
   const { table: into, projector: name, sequence: mark } = quoteEventNames(config.events).watermarks
   const settled = readRecordedLog(manifest).settled
-  const isSelected = `${columnAsText(config.events.watermarks.projector)} in (${lenses.map((lens) => quoteLiteral(lens.projector)).join(', ')})`
+  const selected = lenses.flatMap(({ projectors }) => projectors)
+  const { rewound = [], replaced = [] } = Object.groupBy(selected, (projector) => (mayOnlyRewind(load, projector) ? 'rewound' : 'replaced'))
+  const isIn = (projectors: string[]) =>
+    `${columnAsText(config.events.watermarks.projector)} = any(array[${projectors.map(quoteLiteral).join(', ')}]::text[])`
   const least = `(select min(p.${mark}) from pg_temp.holdfast_watermarks p where p.${name} = ${into}.${name})`
   return {
     into: () => 'pg_temp.holdfast_watermarks',
     before: () => `create temporary table holdfast_watermarks (like ${into}) on commit drop;`,
-    after: (_, columns) =>
-      mode === 'upsert'
-        ? `update ${into} set ${mark} = least(${mark}, ${settled}, coalesce(${least}, 0)) where ${isSelected};`
-        : `update pg_temp.holdfast_watermarks set ${mark} = ${settled} where ${mark} > ${settled};
-delete from ${into} where ${isSelected};
-insert into ${into} ${columns} overriding system value select ${columns.slice(1, -1)} from pg_temp.holdfast_watermarks where ${isSelected};`,
+    after: (_, columns) => `update pg_temp.holdfast_watermarks set ${mark} = ${settled} where ${mark} > ${settled};
+update ${into} set ${mark} = least(${mark}, coalesce(${least}, 0)) where ${isIn(rewound)};
+delete from ${into} where ${isIn(replaced)};
+insert into ${into} ${columns} overriding system value select ${columns.slice(1, -1)} from pg_temp.holdfast_watermarks where ${isIn(replaced)};`,
     sequence: () => '',
   }
+}
+
+/**
+ * Returns true if the restore must not raise the projector's watermark, because live data that the projector has derived remains: in mode
+ * `upsert`, or in a lens that is not restored.
+ */
+export function mayOnlyRewind({ config, lenses, mode }: LensLoad, projector: string): boolean {
+  const others = listLenses(config.events).filter((lens) => !lenses.some(({ name }) => name === lens.name))
+  return mode === 'upsert' || others.some(({ projectors }) => projectors.includes(projector))
 }

@@ -1,35 +1,34 @@
 /** Read-only checks that an event store can be backed up and matches its configuration. */
-import { type Client, queryColumn, queryRows, withClient } from '../../../postgres/client.ts'
+import { type Client, withClient } from '../../../postgres/client.ts'
 import type { Job, PreflightResult, SourcePreflightCheck } from '../../job.ts'
-import { noteCheck, requiredCheck, warningCheck } from '../../kit/checks.ts'
+import { adviceCheck, noteCheck, requiredCheck } from '../../kit/checks.ts'
 import type { EventsConfig, EventStoreConfig } from '../config.ts'
 import { preflightDatabase } from '../preflight.ts'
-import { findEventSequence } from './event-log.ts'
-import { quoteQualifiedName } from './sql.ts'
+import {
+  findEventColumnProblems,
+  findOverlapProblems,
+  findPatternProblems,
+  findProjectorProblems,
+  listTableNames,
+  NAMES_ADVICE,
+} from './configured-names.ts'
+import { findEventSequence, listProjectors } from './event-log.ts'
+import { formatNames, listCatalogTables, listEventTables, listLenses, listUncoveredTables, UNCOVERED_ADVICE } from './lenses.ts'
 
 export async function preflightEventStore(job: Job<EventStoreConfig>): Promise<PreflightResult> {
   const { events } = job.config
   const result = await preflightDatabase(job)
+  // Without the grants, reading the watermarks would throw and hide the check that names the missing grants.
+  if (result.checks.some(({ name, ok }) => name === 'grants' && !ok)) return result
   await withClient(job.connection, {}, async (client) => {
-    const tables = await checkEventTables(client, events)
-    result.checks.push(tables, ...(tables.ok ? [await checkEventSequence(client, events)] : []), await checkLensSchemas(client, events))
+    await client.query('set lock_timeout = 10000')
+    const problems = await findEventColumnProblems(client, events)
+    result.checks.push(
+      requiredCheck('events', problems.length === 0, problems.join('; ') || listEventTables(events).join(', '), NAMES_ADVICE),
+    )
+    if (problems.length === 0) result.checks.push(await checkEventSequence(client, events), ...(await checkLenses(client, events)))
   })
   return result
-}
-
-async function checkEventTables(client: Client, { table, sequence, outbox, watermarks }: EventsConfig): Promise<SourcePreflightCheck> {
-  const columns = [
-    [table, sequence],
-    [outbox.table, outbox.sequence],
-    [watermarks.table, watermarks.projector],
-    [watermarks.table, watermarks.sequence],
-  ] as const
-  const findColumn = 'select from pg_attribute where attrelid = to_regclass($1) and attname = $2 and attnum > 0 and not attisdropped'
-  const missing: string[] = []
-  for (const [name, column] of columns)
-    if ((await queryRows(client, findColumn, quoteQualifiedName(name), column)).length === 0) missing.push(`${name}.${column}`)
-  const detail = missing.length === 0 ? `${table}, ${outbox.table}, ${watermarks.table}` : `missing columns: ${missing.join(', ')}`
-  return requiredCheck('events', missing.length === 0, detail, 'correct the "events" section of the source in holdfast.yaml')
 }
 
 async function checkEventSequence(client: Client, events: EventsConfig): Promise<SourcePreflightCheck> {
@@ -41,10 +40,24 @@ async function checkEventSequence(client: Client, events: EventsConfig): Promise
   return noteCheck('sequence', ok, detail, `use a sequence with cache 1 and increment 1 for ${events.table}.${events.sequence}`)
 }
 
-async function checkLensSchemas(client: Client, events: EventsConfig): Promise<SourcePreflightCheck> {
-  const lenses = Object.keys(events.lenses)
-  const schemas = await queryColumn(client, 'select nspname::text from pg_namespace')
-  const missing = lenses.filter((lens) => !schemas.includes(lens))
-  const detail = missing.length === 0 ? lenses.join(', ') || 'none' : `there is no schema ${missing.join(', ')}`
-  return warningCheck('lenses', missing.length === 0, detail, 'correct events.lenses of the source')
+async function checkLenses(client: Client, events: EventsConfig): Promise<SourcePreflightCheck[]> {
+  const lenses = listLenses(events)
+  const tables = await listCatalogTables(client)
+  const projectors = await listProjectors(client, events)
+  const patterns = lenses.flatMap((lens) => lens.patterns)
+  const problems = [
+    ...findProjectorProblems(lenses, projectors),
+    ...findPatternProblems(patterns, listTableNames(tables)),
+    ...findPatternProblems(events.otherTables, [...new Set(tables.flatMap(({ name, ancestors }) => [name, ...ancestors]))]),
+    ...findOverlapProblems(events, lenses, tables),
+  ]
+  const detail = problems.join('; ') || formatNames(lenses.map(({ name }) => name))
+  const uncovered = listUncoveredTables(events, tables)
+  const coverage = uncovered.length === 0 ? 'every table is accounted for' : `no lens covers ${formatNames(uncovered)}`
+  const checks = [
+    { ...requiredCheck('lenses', problems.length === 0, detail, NAMES_ADVICE), allowsSafetyBackup: true },
+    adviceCheck('derived data', uncovered.length === 0, coverage, UNCOVERED_ADVICE),
+  ]
+  if (projectors.length > 0 || lenses.length === 0) return checks
+  return [...checks, adviceCheck('projectors', false, `${events.watermarks.table} is empty, so their names were not checked`, 'start them')]
 }

@@ -2,24 +2,38 @@
 import { errors, messageOf } from '../../../core/errors.ts'
 import type { Manifest } from '../../../core/records.ts'
 import { withClient } from '../../../postgres/client.ts'
-import { listRelations } from '../../../postgres/table-selection.ts'
+import { withUserSearchPath } from '../../../postgres/session-settings.ts'
 import type { ReplayStopTarget, RestoreJob, RestoreOutput } from '../../job.ts'
 import type { EventsConfig, EventStoreConfig } from '../config.ts'
 import { restoreDatabase } from '../restore.ts'
-import { readLogSize, readRecordedLog, readRecordedWatermark } from './event-log.ts'
-import { buildTriggerToggles, columnAsText, filterTablesBySchema, quoteEventNames } from './sql.ts'
+import {
+  findEventColumnProblems,
+  findOverlapProblems,
+  findPatternProblems,
+  findProjectorProblems,
+  listTableNames,
+  requireNames,
+} from './configured-names.ts'
+import { listRecordedProjectors, readLogSize, readRecordedLog, readRecordedWatermark } from './event-log.ts'
+import { coversTable, listCatalogTables, listLenses, listViewsToRefresh, matchesTable, warnOfUncoveredTables } from './lenses.ts'
+import { buildTriggerToggles, columnAsText, quoteEventNames } from './sql.ts'
 import { checkInvariants } from './verify.ts'
 
 export async function restoreEventStore(job: RestoreJob<EventStoreConfig>): Promise<RestoreOutput> {
   const { config, manifest, stopAt } = job
   const sequence = stopAt ? requireTargetSequence(stopAt) : job.options.toSequence
-  if (sequence !== undefined) requireSettled(manifest, sequence)
+  if (sequence !== undefined) requireRewindable(config.events, manifest, sequence)
   // The option `tables` is dropped, because an event store is always restored with all its rows.
   const restored = await restoreDatabase({ ...job, options: {} })
   if (sequence === undefined) return restored
   job.onProgress({ phase: 'rewind' })
-  await rewindToEvent(config.events, restored.target.connection, manifest, sequence)
-  return { ...restored, stoppedAt: { sequence: String(sequence), paused: false }, notes: describeRewind(config.events, manifest, sequence) }
+  const warnings = [...(restored.warnings ?? []), ...(await rewindToEvent(config.events, restored.target.connection, manifest, sequence))]
+  return {
+    ...restored,
+    stoppedAt: { sequence: String(sequence), paused: false },
+    notes: describeRewind(config.events, manifest, sequence),
+    warnings: warnings.length > 0 ? warnings : undefined,
+  }
 }
 
 function requireTargetSequence(target: ReplayStopTarget): number {
@@ -56,7 +70,7 @@ export function planEventRecovery(target: ReplayStopTarget, manifests: readonly 
  * @throws TARGET_OUT_OF_RANGE if any of these events may be missing. Always thrown for an imported recovery point, which does not record
  *   how complete its event log is.
  */
-export function requireSettled(manifest: Manifest, sequence: number): void {
+function requireSettled(manifest: Manifest, sequence: number): void {
   const object = `${manifest.source}/${manifest.id}`
   if (manifest.imported)
     throw errors.targetOutOfRange(
@@ -76,37 +90,67 @@ export function requireSettled(manifest: Manifest, sequence: number): void {
 }
 
 /**
+ * Checks from the manifest alone that a recovery point can be rewound to the event number `sequence`.
+ *
+ * @throws TARGET_OUT_OF_RANGE if an event up to that number may be missing.
+ * @throws SOURCE_UNFIT if a projector, schema or table of a lens matches nothing in the recovery point.
+ */
+export function requireRewindable(events: EventsConfig, manifest: Manifest, sequence: number): void {
+  requireSettled(manifest, sequence)
+  const lenses = listLenses(events)
+  const patterns = lenses.flatMap((lens) => lens.patterns)
+  requireNames(
+    `restore ${manifest.source}/${manifest.id} up to event ${sequence}`,
+    [
+      ...findProjectorProblems(lenses, listRecordedProjectors(manifest)),
+      ...findPatternProblems(patterns, Object.keys(manifest.content?.tables ?? {})),
+    ],
+    'make events.lenses of the source match this recovery point, or restore it without a target event',
+  )
+}
+
+/**
  * Returns the read models (called lenses) that may contain the effects of events after the event number `sequence`. These effects cannot be
  * undone, so the read models must be emptied and rebuilt. `position` is the last event that a read model processed, if recorded.
  */
-function findLensesAhead({ lenses }: EventsConfig, manifest: Manifest, sequence: number) {
-  const tables = manifest.content?.tables ?? {}
-  const hasRows = (lens: string) => filterTablesBySchema(lens, Object.keys(tables)).some((table) => tables[table]?.rows)
-  return Object.entries(lenses)
-    .map(([lens, config]) => ({ lens, ...config, position: readRecordedWatermark(manifest, config.projector) }))
-    .filter(({ lens, position }) => (position === undefined ? hasRows(lens) : position > BigInt(sequence)))
+function findLensesAhead(events: EventsConfig, manifest: Manifest, sequence: number) {
+  const tables = Object.entries(manifest.content?.tables ?? {})
+  return listLenses(events).flatMap((lens) => {
+    const positions = lens.projectors.flatMap((projector) => readRecordedWatermark(manifest, projector) ?? [])
+    const position = positions.sort((a, b) => Number(a - b)).at(-1)
+    const hasRows = () => tables.some(([name, { rows }]) => rows > 0 && matchesTable(lens.patterns, name))
+    return (position === undefined ? hasRows() : position > BigInt(sequence)) ? [{ ...lens, position }] : []
+  })
 }
 
 /**
  * Rewinds a restored event store to the event number `target` in one transaction. Deletes later events and their outbox rows, moves the
- * projectors' positions back, and empties the lenses (read-model schemas) that contain the effects of later events. The SQL sequence is not
- * reset, so event numbers are never reused.
+ * projectors' positions back, and empties the lenses (read models) that contain the effects of later events. The SQL sequence is not
+ * reset, so event numbers are never reused. Materialized views of the changed tables are refreshed.
+ *
+ * @returns A warning if the database has tables that no lens covers.
  */
-export async function rewindToEvent(events: EventsConfig, connection: string, manifest: Manifest, target: number): Promise<void> {
-  requireSettled(manifest, target)
+export async function rewindToEvent(events: EventsConfig, connection: string, manifest: Manifest, target: number): Promise<string[]> {
+  requireRewindable(events, manifest, target)
   const { table, sequence, outbox, watermarks } = quoteEventNames(events)
   const ahead = findLensesAhead(events, manifest, target)
-  await withClient(connection, {}, async (client) => {
+  return withClient(connection, {}, async (client) => {
     await client.query('begin; set local statement_timeout = 0; set local idle_in_transaction_session_timeout = 0')
-    const relations = ahead.length > 0 ? await listRelations(client, { schemas: ahead.map(({ lens }) => `"${lens}"`) }) : []
-    const lensTables = relations.filter(({ kind }) => kind === 'table').map(({ name }) => name)
-    const triggers = await buildTriggerToggles(client, [table, outbox.table, watermarks.table, ...lensTables])
+    const tables = await listCatalogTables(client)
+    const problems = [...(await findEventColumnProblems(client, events)), ...findOverlapProblems(events, ahead, tables)]
+    requireNames(`remove the events after ${target}`, problems)
+    const patterns = ahead.flatMap((lens) => lens.patterns)
+    const emptied = tables.filter((candidate) => candidate.isPopulated && coversTable(patterns, candidate))
+    const lensTables = listTableNames(emptied)
+    const written = [table, outbox.table, watermarks.table, ...emptied.map(({ name }) => name)]
+    const triggers = await buildTriggerToggles(client, written)
+    const views = await listViewsToRefresh(client, written)
     await client.query(triggers.off)
     try {
       // No CASCADE, which would silently empty other tables that refer to a lens.
       if (lensTables.length > 0) await client.query(`truncate ${lensTables.join(', ')}`)
       const setWatermark = `update ${watermarks.table} set ${watermarks.sequence}`
-      const projectors = ahead.map(({ projector }) => projector)
+      const projectors = ahead.flatMap((lens) => lens.projectors)
       await client.query(`${setWatermark} = 0 where ${columnAsText(events.watermarks.projector)} = any($1)`, [projectors])
       await client.query(`${setWatermark} = $1 where ${watermarks.sequence} > $1`, [target])
       await client.query(`delete from ${outbox.table} where ${outbox.sequence} > $1`, [target])
@@ -119,31 +163,36 @@ export async function rewindToEvent(events: EventsConfig, connection: string, ma
       })
     }
     await client.query(triggers.on)
+    for (const view of views) await client.query(withUserSearchPath(`refresh materialized view ${view}`))
 
     const { max } = await readLogSize(client, events)
     const failed = (await checkInvariants(client, events, max)).filter(({ ok }) => !ok)
-    const problems = failed.map(({ name, expected, actual }) => `${name}: expected ${expected}, found ${actual}`)
-    if (failed.length > 0) throw errors.verifyFailed(problems.join('; '), { object: events.table })
+    const failures = failed.map(({ name, expected, actual }) => `${name}: expected ${expected}, found ${actual}`)
+    if (failed.length > 0) throw errors.verifyFailed(failures.join('; '), { object: events.table })
     await client.query('commit')
-    for (const name of lensTables) await client.query(`analyze ${name}`)
+    const remaining = await listCatalogTables(client)
+    for (const name of listTableNames(remaining)) if (lensTables.includes(name)) await client.query(`analyze ${name}`)
+    if (readRecordedLog(manifest).max <= BigInt(target)) return []
+    return warnOfUncoveredTables(events, remaining, `these tables may still have the effects of events after ${target}`)
   })
 }
 
 /**
- * Returns notes for the operator after an event store was rewound. The notes name the lenses (read-model schemas) to rebuild, and any other
+ * Returns notes for the operator after an event store was rewound. The notes name the lenses (read models) to rebuild, and any other
  * projectors that had processed the deleted events.
  */
 export function describeRewind(events: EventsConfig, manifest: Manifest, sequence: number): string[] {
   const ahead = findLensesAhead(events, manifest, sequence)
-  const own = new Set(Object.values(events.lenses).map(({ projector }) => projector))
-  const others = Object.keys(manifest.inventory ?? {})
-    .flatMap((key) => /^watermark (.*)$/s.exec(key)?.[1] ?? [])
-    .filter((projector) => !own.has(projector) && (readRecordedWatermark(manifest, projector) ?? 0n) > BigInt(sequence))
+  const own = new Set(listLenses(events).flatMap(({ projectors }) => projectors))
+  const others = listRecordedProjectors(manifest).filter(
+    (projector) => !own.has(projector) && (readRecordedWatermark(manifest, projector) ?? 0n) > BigInt(sequence),
+  )
   return [
-    ...ahead.map(
-      ({ lens, projector, position, projection }) =>
-        `${lens} had processed events ${position === undefined ? 'that its watermark does not show' : `up to ${position}`}, so it was emptied, and the watermark of ${projector} is 0. To rebuild it: ${projection === undefined ? 'run its projector' : `holdfast projection rebuild ${projection} --set from_global_seq=0 --set world_id=all`}`,
-    ),
+    ...ahead.map(({ name, projectors, position, projections }) => {
+      const processed = position === undefined ? 'that its watermark does not show' : `up to ${position}`
+      const rebuild = projections.map((projection) => `holdfast projection rebuild ${projection}`).join(' && ') || 'run its projector'
+      return `${name} had processed events ${processed}, so it was emptied, and the watermark of ${projectors.join(' and ')} is 0. To rebuild it: ${rebuild}`
+    }),
     ...others.map(
       (projector) => `${projector} was set back to ${sequence}. Any data that it stores elsewhere still has the removed events`,
     ),
