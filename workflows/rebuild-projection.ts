@@ -3,7 +3,8 @@ import { control, dataWorker } from './lib/activity-options.ts'
 import { defineWorkflow } from './lib/define-workflow.ts'
 
 /**
- * Asks an application to rebuild one of its projections (read models) from the stored events.
+ * Asks an application to rebuild one of its projections (read models) from the stored events, and waits until the rebuild
+ * is done. Ends as degraded if the configuration gives no way to observe that.
  *
  * @throws BUSY if another rebuild of this projection is running.
  */
@@ -13,6 +14,8 @@ export const rebuildProjection = defineWorkflow('rebuildProjection', {
   async execute({ projection, parameters }, run) {
     run.phase('rebuild')
     const { host } = await control.locateProjection({ projection })
-    return dataWorker(host, 'restore').rebuildProjection({ projection, parameters }, projection)
+    const result = await dataWorker(host, 'restore').rebuildProjection({ projection, parameters }, projection)
+    run.warn(...(result.warnings ?? []))
+    return result
   },
 })

@@ -245,9 +245,10 @@ async function stopApplications(run: Run, { applications, projections }: SourceD
   return async () => {
     for (const restart of restarts) await restart()
     for (const { name: projection, host } of projections)
-      await runStepAfterCommit(run, `rebuild ${projection}`, () =>
-        dataWorker(host, 'restore').rebuildProjection({ projection }, projection),
-      )
+      await runStepAfterCommit(run, `rebuild ${projection}`, async () => {
+        const { warnings = [] } = await dataWorker(host, 'restore').rebuildProjection({ projection }, projection)
+        run.warn(...warnings)
+      })
   }
 }
 

@@ -1,8 +1,13 @@
 /** Activities that stop and start the dependent applications of a source and rebuild its projections. */
 import { getConfigEntry } from '../../src/config/lookup.ts'
 import type { Config } from '../../src/config/schema.ts'
-import { type ApplicationState, openApplication, rebuildProjection } from '../../src/applications/application.ts'
+import { type ApplicationState, openApplication } from '../../src/applications/application.ts'
+import { rebuildProjection } from '../../src/applications/rebuild-projection.ts'
 import { resolveSecret } from '../../src/config/secrets.ts'
+import type { ProjectionResult } from '../../src/contract/results.ts'
+import { errors } from '../../src/core/errors.ts'
+import { openProjectorWatermarks } from '../../src/drivers/postgres-logical/event-store/projector-progress.ts'
+import { withClient } from '../../src/postgres/client.ts'
 import { withContext } from '../runtime/heartbeat-context.ts'
 import { type Services, getSourceConfig } from '../runtime/services.ts'
 
@@ -23,7 +28,8 @@ export interface SourceDependents {
 }
 
 /** Creates the activities that control dependent applications and projections. */
-export function createApplicationActivities({ config }: Services) {
+export function createApplicationActivities(services: Services) {
+  const { config } = services
   const open = (name: string) => openApplication(getApplicationConfig(config, name))
   return {
     /**
@@ -42,14 +48,25 @@ export function createApplicationActivities({ config }: Services) {
       return { name: projection, host: getProjectionConfig(config, projection).host }
     },
 
-    rebuildProjection: withContext(async (input: { projection: string; parameters?: Record<string, unknown> }, context) => {
-      const { projection, parameters = {} } = input
-      const { signal, onProgress, attempt } = context
-      const configured = getProjectionConfig(config, projection)
-      const token = configured.token && (await resolveSecret(configured.token))
-      const request = { name: projection, config: configured, parameters, isRetry: attempt > 1, token, signal, onProgress }
-      return { projection, response: await rebuildProjection(request) }
-    }),
+    rebuildProjection: withContext(
+      async (input: { projection: string; parameters?: Record<string, unknown> }, context): Promise<ProjectionResult> => {
+        const { projection, parameters = {} } = input
+        const { signal, onProgress, attempt } = context
+        const configured = getProjectionConfig(config, projection)
+        const token = configured.token && (await resolveSecret(configured.token))
+        const request = { name: projection, config: configured, parameters, isRetry: attempt > 1, token, signal, onProgress }
+        const { watermark } = configured
+        if (!watermark) return { projection, ...(await rebuildProjection(request)) }
+        const source = getSourceConfig(config, watermark.source)
+        const events = 'events' in source ? source.events : undefined
+        if (!events)
+          throw errors.configInvalid(`Cannot rebuild ${projection}: ${watermark.source} has no events section`, { object: projection })
+        return withClient(await services.liveConnection(watermark.source), { signal }, async (client) => {
+          const watermarks = await openProjectorWatermarks(client, events, watermark)
+          return { projection, ...(await rebuildProjection({ ...request, watermarks })) }
+        })
+      },
+    ),
   }
 }
 

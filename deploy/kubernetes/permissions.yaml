@@ -17,6 +17,9 @@ rules:
     resources: [deployments/scale]
     resourceNames: [mind-api]
     verbs: [get, patch]
+  - apiGroups: [""] # to wait until the terminating pods are gone
+    resources: [pods]
+    verbs: [list]
 ---
 apiVersion: rbac.authorization.k8s.io/v1
 kind: RoleBinding

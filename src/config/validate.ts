@@ -36,6 +36,8 @@ export function validateSemantics(config: unknown, report: Report): void {
   }
   for (const [key, archive] of asEntries(archives))
     checkReference(['archives', key, 'repository'], archive.repository, 'repository', repositories, report)
+  for (const [key, projection] of asEntries(sections.projections))
+    checkProjection(projection, sources, prefixPaths(report, 'projections', key))
   for (const [key, set] of asEntries(sets)) checkSet(['sets', key], set, sources, report)
   for (const [key, group] of asEntries(failoverGroups)) {
     checkReference(['failoverGroups', key, 'primary'], group.primary, 'site', group.sites, report)
@@ -72,6 +74,9 @@ function checkSource(key: string, source: Fields, sections: Fields, report: Repo
   checkReplicaTargets(source, repositories, report)
   checkReferences(['applications'], source.applications, 'application', applications, report)
   checkReferences(['projections'], source.projections, 'projection', projections, report)
+  for (const [name, { projection }] of asEntries(asFields(source.events).lenses))
+    for (const entry of [projection].flat())
+      checkReference(['events', 'lenses', name, 'projection'], entry, 'projection', projections, report)
 
   const windows = asFields(source.windows)
   for (const window of asList(windows.open)) checkSyntax(['windows', 'open'], window, parseWeeklyWindow, report)
@@ -81,6 +86,16 @@ function checkSource(key: string, source: Fields, sections: Fields, report: Repo
   checkScheduleRules(key, source, report)
   for (const name of Object.keys(asFields(asFields(source.retention).repositories)))
     checkReference(['retention', 'repositories', name], name, 'repository', repositories, report)
+}
+
+function checkProjection({ watermark, rebuild, body }: Fields, sources: unknown, report: Report): void {
+  const { source, per } = asFields(watermark)
+  const eventStores = Object.fromEntries(asEntries(sources).filter(([, { events }]) => events !== undefined))
+  checkReference(['watermark', 'source'], source, 'source with events', eventStores, report)
+  const columns = Object.fromEntries(asList(per).map((column) => [String(column), true]))
+  for (const [key, value] of Object.entries({ rebuild, body }))
+    for (const [, column] of JSON.stringify(value ?? '').matchAll(/\{(\w+)\}/g))
+      checkReference([key], column, 'column of watermark.per', columns, report)
 }
 
 /** Reports a configuration problem if `parse` throws for the text. Ignores values that are not strings. */

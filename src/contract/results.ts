@@ -219,6 +219,8 @@ export interface MigrationResult {
 export interface ProjectionResult {
   projection: string
   response: Record<string, unknown>
+  /** Set if Holdfast did not observe the rebuild. */
+  warnings?: string[]
 }
 
 /** The result of removing a restored instance. */

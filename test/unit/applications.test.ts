@@ -43,6 +43,12 @@ describe('a Kubernetes workload', () => {
     expect(await readFile(`${file}.log`, 'utf8')).toContain('rollout status deployment/mind-api')
   })
 
+  it('has stopped only when its terminating pods are gone', async () => {
+    await set({ ...five, running: 0, terminating: 1 })
+    await open(API).stop(signal)
+    expect(await state()).toMatchObject({ terminating: 0 })
+  })
+
   it('stays at zero replicas if it had none before', async () => {
     await set({ ...five, replicas: 0, running: 0 })
     const api = open(API)
@@ -78,6 +84,11 @@ describe('a systemd unit', () => {
     expect(await state()).toEqual({ 'resonant-api': 'inactive' })
   })
 
+  it('causes CHECK_FAILED if it is active again after the stop', async () => {
+    await set({ 'resonant-api': 'active', 'resonant-api.restarts': true })
+    await expect(open(UNIT).stop(signal)).rejects.toThrow('The stop command succeeded, but resonant-api is active')
+  })
+
   it('causes CHECK_FAILED if it does not start', async () => {
     await set({ 'resonant-api': 'active', 'resonant-api.fails': true })
     await expect(open(UNIT).start({ running: true }, signal)).rejects.toMatchObject({ code: 'CHECK_FAILED', object: 'resonant-api' })
@@ -100,6 +111,17 @@ describe('an application with custom commands', () => {
     await api.stop(signal)
     await api.stop(signal)
     expect(await api.inspect(signal)).toEqual({ running: false })
+  })
+
+  it('causes CHECK_FAILED if a command succeeds without effect', async () => {
+    const api = open({ ...commands(), stop: ['true'], start: ['true'] })
+    await expect(api.start({ running: true }, signal)).rejects.toThrow('The start command succeeded, but the application is stopped')
+    await writeFile(join(dir, 'up'), '')
+    await expect(api.stop(signal)).rejects.toThrow('The stop command succeeded, but the application is running')
+  })
+
+  it('is not taken for stopped if the shell cannot find the program of its status command', async () => {
+    await expect(open({ ...commands(), running: ['sh', '-c', 'no-such-program'] }).inspect(signal)).rejects.toThrow('not found')
   })
 
   it('is assumed to be running if it has no status command', async () => {

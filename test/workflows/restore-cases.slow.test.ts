@@ -79,7 +79,10 @@ const fakesWithDependents = (did: string[], own: Parameters<typeof sourceFakes>[
     inspectApplication: async ({ application }) => ({ running: true, replicas: application === 'api' ? 5 : 1 }),
     stopApplication: async ({ application }) => void did.push(`stop ${application}`),
     startApplication: async ({ application, state }) => void did.push(`start ${application} ${state.replicas}`),
-    rebuildProjection: async ({ projection }) => void did.push(`rebuild ${projection}`),
+    rebuildProjection: async ({ projection }) => {
+      did.push(`rebuild ${projection}`)
+      return { projection, response: {} }
+    },
     dump: async (input) => {
       did.push('safety backup')
       return sourceFakes()['dump']?.(input)

@@ -227,7 +227,10 @@ function addProjectionCommands(program: CliCommand): void {
     .option(...DETACH_OPTION)
     .startsWorkflow(
       'rebuildProjection',
-      (result, { projection }) => [`rebuilt ${projection}: ${JSON.stringify(result.response)}`],
+      ({ response, warnings }, { projection }) => [
+        `${warnings ? 'not confirmed:' : 'rebuilt'} ${projection}: ${JSON.stringify(response)}`,
+        ...formatWarnings(warnings),
+      ],
       ({ set = [], ...input }) => ({ ...input, parameters: Object.fromEntries(set.map(parseParameter)) }),
     )
 }

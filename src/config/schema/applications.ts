@@ -1,6 +1,6 @@
 /** Schemas of two configuration sections: `applications` to stop during a restore in place, and `projections` to rebuild afterwards. */
 import { z } from 'zod'
-import { command, duration, secret, taskHost } from './values.ts'
+import { command, duration, name, secret, taskHost } from './values.ts'
 
 const timing = {
   host: taskHost.optional(),
@@ -40,6 +40,17 @@ export const projectionSchema = z.strictObject({
   rebuild: z.url().describe('URL that starts the rebuild on a POST request, like http://shop:8000/admin/replay'),
   body: z.record(z.string(), z.json()).default({}).describe('JSON request body; holdfast projection rebuild --set overrides its values'),
   token: secret.optional().describe('bearer token to send'),
+  watermark: z
+    .strictObject({
+      source: name.describe('postgres-logical source with an events section'),
+      projector: z.string().min(1).describe('name of the projector in the watermarks table'),
+      per: z
+        .array(z.string().regex(/^[a-z_][a-z0-9_]*$/, 'use lower case letters, digits and "_", like world_id'))
+        .default([])
+        .describe('columns with a watermark for each value, like world_id. {world_id} in rebuild or body sends one request per value'),
+    })
+    .optional()
+    .describe('the rebuild is done when this watermark has gone back and then reached the last event'),
   status: z
     .strictObject({
       url: z.url().describe('URL that reports the status, like http://shop:8000/admin/replay/status'),
@@ -50,7 +61,9 @@ export const projectionSchema = z.strictObject({
       progress: z.string().optional().describe('response field that contains the progress'),
     })
     .optional()
-    .describe('how to poll the status. If omitted, the rebuild is complete when the request returns'),
+    .describe('how to poll the status'),
+  check: command.optional().describe('command that exits with 0 if the projection is complete; polled if there is no watermark or status'),
+  stallTimeout: duration.default('10m').describe('how long to wait for the rebuild to start, and for a watermark to move'),
   timeout: duration.default('6h'),
 })
 export type ProjectionConfig = z.infer<typeof projectionSchema>
