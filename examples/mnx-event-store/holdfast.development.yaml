@@ -25,7 +25,7 @@ sources:
     driver: postgres-logical
     connection: ${env:NEXUS_DSN}
     repository: local
-    events: {} # an event store with the default table names
+    events: {} # an event store with the default table names; to restore single lenses, copy them from holdfast.yaml
     schedules:
       logical: { calendar: "Sun 02:30", retention: 7d }
     freshness: 8d

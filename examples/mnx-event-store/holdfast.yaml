@@ -1,4 +1,4 @@
-# MNX in production: an event store on PostgreSQL, its lenses and its configuration.
+# MNX in production: an event store on PostgreSQL with pgvector and Apache AGE, its lenses and its configuration.
 # A backup every night, kept for 30 days, and one a week for a year. Any moment of the last month can be recovered. Back up the
 # configuration on every deployment: holdfast backup configuration --description "deploy v1.2.3".
 # This follows docs/plans/mnx-event-store.md. holdfast.development.yaml is for developers.
@@ -22,6 +22,8 @@ sources:
   nexus: # event log, outbox, watermarks, lenses and schema, all from one moment
     driver: postgres-logical
     connection: ${file:/run/secrets/nexus-backup-dsn} # a role that may only read
+    rolePasswords: false # only a superuser can read them
+    restore: { connection: "${file:/run/secrets/nexus-restore-dsn}" } # a superuser, for restores in place
     repository: near
     replicas: [far]
     events:
@@ -30,10 +32,12 @@ sources:
       outbox: { table: event_core.outbox, sequence: global_seq }
       watermarks: { table: event_core.projector_watermarks, projector: projector_name, sequence: last_processed_seq }
       lenses:
-        lens_rel: { projector: rel, projection: rel }
-        lens_sem: { projector: sem, projection: sem }
-        lens_graph: { projector: graph, projection: graph }
-        lens_emo: { projector: emo, projection: emo }
+        lens_rel: { projector: projector_rel, projection: rel }
+        lens_sem: { projector: projector_sem, projection: sem }
+        # Each world and branch has an AGE graph in its own schema. Add "emo_*" once there are EMO graphs.
+        lens_graph: { projector: graph-projector, projection: graph, schemas: [lens_graph, "g_*"] }
+        lens_emo: { projector: [projector_rel, projector_sem], projection: [rel, sem] } # has no projector of its own
+      # A restore warns about all further tables. List those that are not derived from events: otherTables: [event_core.dead_letter_queue]
       baseline: { run: [make, baseline], cwd: /srv/mnx }
     schedules:
       logical: { calendar: "daily 02:00", retention: 30d, weekly: 52 }
@@ -81,9 +85,23 @@ applications:
     host: mnx-app
     stop: [docker, compose, --project-directory, /srv/mnx, stop]
     start: [docker, compose, --project-directory, /srv/mnx, start]
+    running: [sh, -c, "docker compose --project-directory /srv/mnx ps --quiet --status running | grep -q ."]
 
+# The endpoint takes one world and branch per request, and answers before it rebuilds. The watermarks show when a rebuild is done, so the
+# worker on mnx-app also needs the connection of nexus.
 projections:
-  rel: { rebuild: "http://localhost:8081/v1/admin/projectors/rel/rebuild", body: { world_id: all, from_global_seq: 0 }, host: mnx-app }
-  sem: { rebuild: "http://localhost:8081/v1/admin/projectors/sem/rebuild", body: { world_id: all, from_global_seq: 0 }, host: mnx-app }
-  graph: { rebuild: "http://localhost:8081/v1/admin/projectors/graph/rebuild", body: { world_id: all, from_global_seq: 0 }, host: mnx-app }
-  emo: { rebuild: "http://localhost:8081/v1/admin/projectors/emo/rebuild", body: { world_id: all, from_global_seq: 0 }, host: mnx-app }
+  rel:
+    host: mnx-app
+    rebuild: http://localhost:8081/v1/admin/projectors/rel/rebuild
+    body: { world_id: "{world_id}", branch: "{branch}", from_global_seq: 0, clear_existing: true }
+    watermark: { source: nexus, projector: projector_rel, per: [world_id, branch] }
+  sem:
+    host: mnx-app
+    rebuild: http://localhost:8081/v1/admin/projectors/sem/rebuild
+    body: { world_id: "{world_id}", branch: "{branch}", from_global_seq: 0, clear_existing: true }
+    watermark: { source: nexus, projector: projector_sem, per: [world_id, branch] }
+  graph:
+    host: mnx-app
+    rebuild: http://localhost:8081/v1/admin/projectors/graph/rebuild
+    body: { world_id: "{world_id}", branch: "{branch}", from_global_seq: 0, clear_existing: true }
+    watermark: { source: nexus, projector: graph-projector, per: [world_id, branch] }
