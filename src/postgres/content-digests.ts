@@ -2,9 +2,11 @@
  * Summarizes a database so that two copies can be compared: a row count and an order-independent digest per table, sequence values, large
  * objects and a schema hash.
  */
+import { to as copyTo } from 'pg-copy-streams'
 import type { DatabaseContent } from '../core/records.ts'
 import { type Client, queryRow, queryRows, queryValue } from './client.ts'
 import { listRelations, type Relation, selectionCondition, type TableSelection } from './table-selection.ts'
+import { RowDigest } from './row-digest.ts'
 import { hashSchema, type SchemaHashOptions } from './schema-hash.ts'
 import { quoteLiteral } from './sql.ts'
 
@@ -40,6 +42,8 @@ const DIGEST_SETTINGS: Record<string, string> = {
   xmlbinary: 'base64',
   search_path: 'pg_catalog',
   row_security: 'off',
+  // Otherwise the planner evaluates the functions in CHECK constraints.
+  constraint_exclusion: 'off',
   statement_timeout: '0',
   idle_in_transaction_session_timeout: '0',
 }
@@ -68,6 +72,8 @@ export async function measureContent(clients: Client | readonly Client[], option
   const { selection, signal, backupKind = 'physical', tables: filter = () => true } = options
   const relations = selectedRelations
     .filter(({ populated, unlogged }) => populated && (backupKind === 'logical' || !unlogged))
+    // Before PostgreSQL 18, COPY cannot read a materialized view.
+    .filter(({ kind, plansUserCode }) => kind === 'table' || !plansUserCode)
     .filter(filter)
   const [tables, schema] = await Promise.all([
     measureTables(readers, relations, options),
@@ -111,7 +117,13 @@ async function readDumpConditions(client: Client): Promise<Map<number, string>> 
  */
 const TABLE_DIGEST_SQL = `coalesce(sum(hashtextextended(textin(record_out(holdfast_row.*)) collate "C", 0)), 0)::text`
 
-async function measureTable(client: Client, { kind, name }: Relation, depth: ContentOptions['depth'] = 'digests', condition = '') {
+async function measureTable(client: Client, { kind, name, plansUserCode }: Relation, depth: ContentOptions['depth'] = 'digests', condition = '') {
+  if (plansUserCode && !condition) {
+    // The restored table has the same definition, so it gets the same kind of digest.
+    const copied = new RowDigest()
+    for await (const chunk of client.query(copyTo(`copy ${name} to stdout`))) copied.updateFrom(chunk as Buffer)
+    return { rows: copied.rows, digest: depth === 'digests' ? copied.digest() : '' }
+  }
   const digest = depth === 'digests' ? TABLE_DIGEST_SQL : `''`
   const rows = `${kind === 'table' ? 'only ' : ''}${name}`
   const sql = `select count(*) as rows, ${digest} as digest from ${condition ? `(select * from ${rows} ${condition})` : rows} as holdfast_row`

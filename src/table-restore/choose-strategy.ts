@@ -4,7 +4,8 @@ import { formatRestoreLoginHint } from '../core/shell.ts'
 import { type Client, queryColumn, queryRow } from '../postgres/client.ts'
 import { withTablesOnly } from '../postgres/session-settings.ts'
 import { appendIdentifierSuffix } from '../postgres/sql.ts'
-import { buildRowTextSql, generateTempName, HAS_USER_CODE_SQL, type TableRestoreSessions, transferRows } from './sessions.ts'
+import { PLANS_USER_CODE_SQL } from '../postgres/user-code.ts'
+import { buildRowTextSql, generateTempName, type TableRestoreSessions, transferRows } from './sessions.ts'
 import { findTable, type TableInfo } from './table-info.ts'
 
 /**
@@ -63,9 +64,9 @@ async function qualifyTableName(live: Client, { schema }: TableInfo, into: strin
   throw errors.inputInvalid(`${into} is not the name of a table`, { object: into, next: 'write it as table or schema.table' })
 }
 
-/** Lists the tables in `$1` that hold rows, if any of them has an index with user-defined code. */
+/** Lists the tables in `$1` that hold rows, if a query on any table in `$1` would run user-defined code. */
 const PARTS_WITH_USER_CODE_SQL = `select oid::regclass::text from pg_class where oid = any($1::regclass[]) and relkind <> 'p'
-  and exists (select from pg_index where indrelid = any($1::regclass[]) and ${HAS_USER_CODE_SQL})`
+  and exists (select from pg_class c where c.oid = any($1::regclass[]) and ${PLANS_USER_CODE_SQL})`
 
 /**
  * Compares the rows of a restored table with the live table. The comparison runs on the restored instance, so that the live table is read

@@ -128,7 +128,7 @@ async function planAndWrite(sessions: TableRestoreSessions, tables: readonly Tab
 /** The next step to suggest if the live database rejects the restored rows, keyed by SQLSTATE. */
 const HINTS_BY_SQLSTATE: Record<string, string> = {
   '23503': `copy the referenced table back in the same command, with another --table. If you already did, a live row in that table conflicts with a restored row on a unique key, or the tables reference each other. ${INTO_HINT}`,
-  '23514': `restored rows violate the check constraint, or their partition was dropped. In the latter case, restore the partition by name. ${INTO_HINT}`,
+  '23514': `restored rows violate a check constraint or the bounds of a partition, or a default partition has rows within those bounds. ${INTO_HINT}`,
   '57014': 'attaching a large partition would block other tables for too long. Add --into NAME, and attach that table at a quiet time',
   '42P07': 'choose an unused table name: --into NAME',
   '42501': `grant the missing privilege to the table's owner. If a superuser is required, ${formatRestoreLoginHint('a superuser')}`,

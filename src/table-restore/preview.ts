@@ -2,6 +2,7 @@
 import type { LostDependents, RestoredTable } from '../contract/results.ts'
 import { hasErrorCode, messageOf } from '../core/errors.ts'
 import { plural } from '../core/format.ts'
+import { findPartitionChanges } from './changed-partitions.ts'
 import { compareRows, planTableRestore, requireOwnerPrivileges, type TableRestorePlan } from './choose-strategy.ts'
 import type { CopyTablesOptions } from './copy-tables.ts'
 import { describeDependents, findLostDependents } from './find-dependents.ts'
@@ -105,9 +106,11 @@ async function describePlan(sessions: TableRestoreSessions, plan: TableRestorePl
   await requireNoReusedKeys(sessions, plan, rows.changed)
   const [missing, changed] = [await countRows(sessions.restored, rows.missing), await countRows(sessions.restored, rows.changed)]
   const { triggers } = plan.existing
+  const partitions = await findPartitionChanges(sessions, plan, rows.missing)
   return [
     `Copying it back inserts ${plural(missing, 'row')} that the live table lacks, matched by the key (${plan.key.join(', ')})`,
     ...(changed > 0 ? [`It skips ${plural(changed, 'changed row')}. To get the old values in a new table, add --into NAME`] : []),
+    ...(partitions ? [`${partitions.description}. The copy-back is refused if these rows fit no partition other than a default`] : []),
     ...(triggers.length > 0 ? [`These triggers fire, unless you add --no-triggers: ${triggers.join(', ')}`] : []),
   ]
 }

@@ -7,15 +7,17 @@ import { formatBytes } from '../core/format.ts'
 import { queryColumn } from '../postgres/client.ts'
 import { readTablespaceFreeSpace } from '../postgres/server-space.ts'
 import { quoteIdentifier } from '../postgres/sql.ts'
+import { findPartitionChanges, type PartitionChanges } from './changed-partitions.ts'
 import { compareRows, type TableRestorePlan } from './choose-strategy.ts'
 import { requireNoReusedKeys } from './sequences.ts'
-import { buildRowTextSql, generateTempName, type TableRestoreSessions, transferRows, withoutUserIndexes } from './sessions.ts'
+import { buildRowTextSql, generateTempName, type TableRestoreSessions, transferRows, withoutUserCode } from './sessions.ts'
 import { findTable, type TableColumn, type TableInfo } from './table-info.ts'
 
 export interface StagedRows {
   count: number
   /** The statement that inserts the staged rows into the target table. */
   insert: string
+  partitionChanges?: PartitionChanges | undefined
 }
 
 export interface RowsToCopy {
@@ -23,6 +25,7 @@ export interface RowsToCopy {
   from: string
   to: TableInfo
   isMerged?: boolean
+  partitionChanges?: PartitionChanges | undefined
 }
 
 /** Determines which restored rows to copy. Returns one entry for each live table that receives rows. */
@@ -33,7 +36,8 @@ export async function selectRowsToCopy(sessions: TableRestoreSessions, plan: Tab
     const columns = getWritableColumns(plan.existing).filter(({ name }) => table.columns.some((column) => column.name === name))
     const { missing, changed } = await compareRows(sessions, plan)
     await requireNoReusedKeys(sessions, plan, changed)
-    return [{ from: missing, to: { ...plan.existing, columns }, isMerged: true }]
+    const partitionChanges = await findPartitionChanges(sessions, plan, missing)
+    return [{ from: missing, to: { ...plan.existing, columns }, isMerged: true, partitionChanges }]
   }
   const all: RowsToCopy[] = []
   // PostgreSQL routes inserted rows to partitions, but not to inheritance children.
@@ -53,19 +57,21 @@ const getWritableColumns = ({ columns }: TableInfo): TableColumn[] => columns.fi
  *
  * Run the INSERT as the table's owner, because the conversion evaluates domain constraints, which may contain untrusted code.
  */
-export async function stageRows({ restored, live }: TableRestoreSessions, { from, to, isMerged }: RowsToCopy): Promise<StagedRows> {
+export async function stageRows({ restored, live }: TableRestoreSessions, rows: RowsToCopy): Promise<StagedRows> {
+  const { from, to, isMerged, partitionChanges } = rows
   const { name, columns, bareOwner } = to
   const lines = `pg_temp.${generateTempName()}`
   const names = columns.map((column) => column.name)
   await live.query(`create table ${lines} (line text); grant select on ${lines} to ${quoteIdentifier(bareOwner)};
     create type ${lines}_row as (${columns.map((column) => `${column.name} ${column.type}`).join(', ')})`)
-  const count = await withoutUserIndexes(restored, () =>
+  const count = await withoutUserCode(restored, () =>
     transferRows(restored, `(select ${buildRowTextSql(names)} from ${from})`, live, lines),
   )
   const values = `select (r).* from (select line::${lines}_row as r from ${lines} offset 0) parsed`
   const columnList = names.length > 0 ? `(${names.join(', ')})` : ''
   return {
     count,
+    partitionChanges,
     insert: `insert into ${name} ${columnList} overriding system value ${values}${isMerged ? ' on conflict do nothing' : ''}`,
   }
 }
@@ -78,7 +84,7 @@ export async function requireLiveDiskSpace({ restored, live }: TableRestoreSessi
   let need = 0
   for (const { from } of all) {
     const sizeSql = `select coalesce(sum(pg_column_size(t.*)), 0) from ${from}`
-    need += DISK_USAGE_FACTOR * Number(await withoutUserIndexes(restored, () => queryColumn(restored, sizeSql)))
+    need += DISK_USAGE_FACTOR * Number(await withoutUserCode(restored, () => queryColumn(restored, sizeSql)))
   }
   // A server without a shell or `df` cannot report its free space. Skip the check in that case.
   const space = await readTablespaceFreeSpace(live).catch(() => undefined)

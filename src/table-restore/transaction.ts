@@ -9,6 +9,7 @@ import { plural } from '../core/format.ts'
 import { type Client, queryColumn } from '../postgres/client.ts'
 import { readJson } from '../repository/stores/durable-files.ts'
 import type { TableDdl } from './ddl.ts'
+import { insertOutsideDefaults } from './changed-partitions.ts'
 import { getTargetOwner, type TableRestorePlan } from './choose-strategy.ts'
 import { applyGrants } from './privileges.ts'
 import { fireDeferredTriggers, grantTemporarySchemaAccess, runAsOwner } from './run-as-owner.ts'
@@ -79,7 +80,11 @@ async function insertRows(live: Client, all: readonly PreparedTable[], { isSuper
       bypassPolicies: isSuperuser && method === 'merge' && plan.existing.forcesPolicies,
     }
     let inserted = 0
-    for (const { insert } of rows) inserted += await runAsOwner(live, owner, [insert], options)
+    for (const { insert, partitionChanges } of rows) {
+      const run = () => runAsOwner(live, owner, [insert], options)
+      inserted += await (partitionChanges ? insertOutsideDefaults(live, partitionChanges, run) : run())
+      if (partitionChanges) copied.warnings.push(partitionChanges.description)
+    }
     // Fire deferred triggers as late as possible, because deferred foreign keys may form a cycle.
     if (owners[at + 1] !== owner) await fireDeferredTriggers(live, owner, options)
     const skipped = rows.reduce((sum, { count }) => sum + count, 0) - inserted
