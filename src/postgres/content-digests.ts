@@ -5,27 +5,25 @@
 import { to as copyTo } from 'pg-copy-streams'
 import type { DatabaseContent } from '../core/records.ts'
 import { type Client, queryRow, queryRows, queryValue } from './client.ts'
-import { listRelations, type Relation, selectionCondition, type TableSelection } from './table-selection.ts'
+import { listRelations, type Relation } from './table-selection.ts'
 import { RowDigest } from './row-digest.ts'
 import { hashSchema, type SchemaHashOptions } from './schema-hash.ts'
 import { quoteLiteral } from './sql.ts'
 
 export interface ContentOptions {
-  /** The schemas and tables to measure. Defaults to the whole database. */
-  selection?: TableSelection
   /**
    * The kind of backup that the measurement is for. `logical` includes unlogged tables. `physical`, the default, skips unlogged tables
    * because they are empty after recovery.
    */
   backupKind?: 'logical' | 'physical'
-  /** Additional filter on the selected tables. */
+  /** Returns true for each table to measure. By default, all tables are measured. */
   tables?: (relation: Relation) => boolean
   /** The level of detail: row counts only (`counts`), or also row digests (`digests`, the default). */
   depth?: 'counts' | 'digests'
   /** If false, sequences are skipped. */
   sequences?: boolean
   /** Options for `pg_dump --schema-only`. If omitted, the schema hash is empty. */
-  schema?: Omit<SchemaHashOptions, 'selection' | 'signal'>
+  schema?: Omit<SchemaHashOptions, 'signal'>
   onTable?(done: number, of: number): void
   signal?: AbortSignal
 }
@@ -42,8 +40,6 @@ const DIGEST_SETTINGS: Record<string, string> = {
   xmlbinary: 'base64',
   search_path: 'pg_catalog',
   row_security: 'off',
-  // Otherwise the planner evaluates the functions in CHECK constraints.
-  constraint_exclusion: 'off',
   statement_timeout: '0',
   idle_in_transaction_session_timeout: '0',
 }
@@ -65,27 +61,24 @@ export function digestSettingsSql(): string {
 export async function measureContent(clients: Client | readonly Client[], options: ContentOptions = {}): Promise<DatabaseContent> {
   const readers = [clients].flat()
   const [first] = readers as [Client, ...Client[]]
-  // Resolve the selection first, because unqualified names refer to the user's search path.
-  const selectedRelations = await listRelations(first, options.selection)
-  const sequences = options.sequences === false ? [] : await listSequences(first, options.selection, options.backupKind)
+  const allRelations = await listRelations(first)
+  const sequences = options.sequences === false ? [] : await listSequences(first, options.backupKind)
   for (const reader of readers) await reader.query(digestSettingsSql())
-  const { selection, signal, backupKind = 'physical', tables: filter = () => true } = options
-  const relations = selectedRelations
+  const { signal, backupKind = 'physical', tables: filter = () => true } = options
+  const relations = allRelations
     .filter(({ populated, unlogged }) => populated && (backupKind === 'logical' || !unlogged))
     // Before PostgreSQL 18, COPY cannot read a materialized view.
     .filter(({ kind, plansUserCode }) => kind === 'table' || !plansUserCode)
     .filter(filter)
   const [tables, schema] = await Promise.all([
     measureTables(readers, relations, options),
-    options.schema ? hashSchema({ ...options.schema, selection, signal }) : '',
+    options.schema ? hashSchema({ ...options.schema, signal }) : '',
   ])
-  // pg_dump omits large objects when tables or schemas are selected.
-  const isWholeDatabase = !selection?.tables?.length && !selection?.schemas?.length
   return {
     digestMethod: 'sql-2',
     tables,
     sequences: await readSequenceValues(first, sequences),
-    largeObjects: isWholeDatabase ? await measureLargeObjects(first, options.depth) : { count: 0, digest: '' },
+    largeObjects: await measureLargeObjects(first, options.depth),
     schema,
   }
 }
@@ -117,7 +110,12 @@ async function readDumpConditions(client: Client): Promise<Map<number, string>> 
  */
 const TABLE_DIGEST_SQL = `coalesce(sum(hashtextextended(textin(record_out(holdfast_row.*)) collate "C", 0)), 0)::text`
 
-async function measureTable(client: Client, { kind, name, plansUserCode }: Relation, depth: ContentOptions['depth'] = 'digests', condition = '') {
+async function measureTable(
+  client: Client,
+  { kind, name, plansUserCode }: Relation,
+  depth: ContentOptions['depth'] = 'digests',
+  condition = '',
+) {
   if (plansUserCode && !condition) {
     // The restored table has the same definition, so it gets the same kind of digest.
     const copied = new RowDigest()
@@ -184,34 +182,29 @@ interface SequenceDefinition {
   increment: string
 }
 
-/** Lists the selected sequences. As in pg_dump, a sequence that a column owns is selected with its table, and a logical backup has the sequences that extensions register for it. */
-async function listSequences(client: Client, selection: TableSelection = {}, backupKind = 'physical'): Promise<SequenceDefinition[]> {
-  const values: string[] = []
-  const { rows } = await client.query<SequenceDefinition>(
+/** Lists the sequences. Those of extensions are listed only for a logical backup, and only if the extension registers them for dumps. */
+function listSequences(client: Client, backupKind = 'physical'): Promise<SequenceDefinition[]> {
+  return queryRows(
+    client,
     `select format('%I.%I', qn.nspname, q.relname) as name, s.seqincrement::text as increment
      from pg_catalog.pg_sequence s
        join pg_catalog.pg_class q on q.oid = s.seqrelid
        join pg_catalog.pg_namespace qn on qn.oid = q.relnamespace
        left join pg_catalog.pg_depend owned on owned.classid = 'pg_catalog.pg_class'::regclass and owned.objid = q.oid and owned.objsubid = 0
          and owned.refclassid = 'pg_catalog.pg_class'::regclass and owned.refobjsubid > 0 and owned.deptype in ('a', 'i')
-       join pg_catalog.pg_class c on c.oid = coalesce(owned.refobjid, q.oid)
-       join pg_catalog.pg_namespace n on n.oid = c.relnamespace
      where q.relpersistence <> 't' and qn.nspname !~ '^pg_' and qn.nspname <> 'information_schema'
-       and (not exists (select from pg_catalog.pg_depend d where d.classid = 'pg_catalog.pg_class'::regclass and d.objid in (q.oid, c.oid) and d.deptype = 'e')
+       and (not exists (select from pg_catalog.pg_depend d where d.classid = 'pg_catalog.pg_class'::regclass and d.objid in (q.oid, owned.refobjid) and d.deptype = 'e')
          or ${backupKind === 'logical'} and q.oid in (select unnest(extconfig) from pg_catalog.pg_extension))
-       and ${selectionCondition(selection, values)}
      order by 1`,
-    values,
   )
-  return rows
 }
 
 /**
- * Returns the next value and increment of each selected sequence, by qualified name. Sequences are not transactional, so these are the
+ * Returns the next value and increment of each sequence, by qualified name. Sequences are not transactional, so these are the
  * current values even inside a snapshot.
  */
-export async function readSequences(client: Client, selection: TableSelection = {}): Promise<Sequences> {
-  return readSequenceValues(client, await listSequences(client, selection))
+export async function readSequences(client: Client): Promise<Sequences> {
+  return readSequenceValues(client, await listSequences(client))
 }
 
 const SEQUENCES_PER_QUERY = 200

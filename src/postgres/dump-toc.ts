@@ -45,6 +45,10 @@ export interface TocEntry {
 /** Returns the entry's name as `"schema"."name"`. */
 export const qualifiedEntryName = ({ schema, name }: TocEntry): string => `${quoteIdentifier(schema)}.${quoteIdentifier(name)}`
 
+/** Names an entry for messages and manifests, like `view public.totals`. The name is the same in an archive and in its SQL script. */
+export const describeEntry = ({ kind, schema, name }: Pick<TocEntry, 'kind' | 'schema' | 'name'>): string =>
+  `${kind === 'TABLE DATA' ? 'rows of' : kind.toLowerCase()} ${schema === '' ? '' : `${schema}.`}${name}`
+
 /** Returns the table name and column list of a COPY statement, as SQL. */
 export function parseCopyTarget(copy: string): { name: string; columns: string } {
   const [, name, columns = ''] = COPY_TARGET.exec(copy) ?? []

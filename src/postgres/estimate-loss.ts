@@ -57,8 +57,9 @@ export async function estimateLoss({ connection, manifest, options, signal }: Es
   const limited = { signal: AbortSignal.any([signal, AbortSignal.timeout(TIMEOUT_MS)]) }
   const all = await withClient(connection, limited, (client) => queryRows<LiveTable>(client, LIVE_TABLES_SQL))
   // A dump has no rows of most extension tables, because CREATE EXTENSION fills them again.
+  const omitted = new Set(manifest.omissions?.flatMap(({ names }) => names))
   const live = all
-    .filter(({ name, isExtensionMember }) => !isExtensionMember || backedUp.has(name))
+    .filter(({ name, isExtensionMember }) => !isExtensionMember || backedUp.has(name) || omitted.has(name))
     .map((table) => ({ ...table, growth: table.rows - (backedUp.get(table.name) ?? 0) }))
     .toSorted((a, b) => Math.abs(b.growth) - Math.abs(a.growth))
   const { removed = [], changed = [] } = Object.groupBy(live, ({ name }) => (backedUp.has(name) ? 'changed' : 'removed'))

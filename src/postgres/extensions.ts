@@ -30,6 +30,13 @@ export interface ExtensionSupport {
   /** Set if the extension cannot be created in the staging database of a restore in place, which then omits it. */
   omittedInPlace?: InPlaceOmission
   probe?: ExtensionProbe
+  /**
+   * Query for the relations that the extension's configuration tables refer to, as `oid` and `parent`. A dump with the extension always has
+   * their definitions. Their rows are selected and excluded with the relation `parent`, which may be null.
+   */
+  managedRelationsSql?: string
+  /** True if the rows that the extension keeps out of dumps are only statistics or caches, and so are not an omission. */
+  hasDisposableRows?: boolean
 }
 
 /** Describes the objects of an extension that a restore in place omits. */
@@ -52,6 +59,26 @@ export interface ExtensionProbe {
 /** SQL condition for a table `c` whose rows can be read. A server in recovery rejects queries on unlogged tables. */
 const IS_READABLE = `c.relkind in ('r', 'm') and c.relispopulated and (c.relpersistence = 'p' or c.relpersistence = 'u' and not pg_is_in_recovery())`
 
+/**
+ * Lists hypertables, chunks, compressed chunks and the parts of continuous aggregates. Rows are read as JSON, because the columns of these
+ * catalogs differ between versions.
+ */
+const TIMESCALE_RELATIONS_SQL = `with named as (
+    select c.oid, n.nspname::text as schema, c.relname::text as name from pg_class c join pg_namespace n on n.oid = c.relnamespace
+  ), hypertable as (
+    select h.id, oid, to_jsonb(h) as fields from _timescaledb_catalog.hypertable h join named on (schema, name) = (h.schema_name, h.table_name))
+  select h.oid, parent.oid as parent from hypertable h left join hypertable parent on (parent.fields ->> 'compressed_hypertable_id')::int = h.id
+  union all select inhrelid, oid from hypertable join pg_inherits on inhparent = oid
+  union all select named.oid, h.oid from _timescaledb_catalog.chunk k join hypertable h on h.id = k.hypertable_id
+    join named on (schema, name) = (to_jsonb(k) ->> 'schema_name', to_jsonb(k) ->> 'table_name')
+  union all select (to_jsonb(s) ->> 'compress_relid')::regclass::oid, relid::oid from _timescaledb_catalog.compression_settings s
+    where to_jsonb(s) ->> 'compress_relid' is not null
+  union all select part, nullif(shown.oid, part) from _timescaledb_catalog.continuous_agg a join hypertable h on h.id = a.mat_hypertable_id
+    join named shown on (shown.schema, shown.name) = (a.user_view_schema, a.user_view_name)
+    join named partial on (partial.schema, partial.name) = (a.partial_view_schema, a.partial_view_name)
+    join named direct on (direct.schema, direct.name) = (a.direct_view_schema, a.direct_view_name),
+    unnest(array[h.oid, shown.oid, partial.oid, direct.oid]) part`
+
 /** The supported extensions, by their name in `pg_extension`. */
 export const EXTENSIONS: Readonly<Record<string, ExtensionSupport>> = {
   age: {
@@ -61,6 +88,7 @@ export const EXTENSIONS: Readonly<Record<string, ExtensionSupport>> = {
       update ag_catalog.ag_graph set graphid = -namespace::oid::int; update ag_catalog.ag_graph set graphid = namespace;
       update ag_catalog.ag_label set graph = -relnamespace::int from pg_class c where c.oid = relation;
       update ag_catalog.ag_label set graph = -graph::int`,
+    managedRelationsSql: 'select relation::oid as oid, null as parent from ag_catalog.ag_label',
     repairedTables: ['ag_catalog.ag_graph', 'ag_catalog.ag_label'],
     probe: {
       setup: `load 'age'; set local search_path = pg_catalog, ag_catalog, pg_temp`,
@@ -110,6 +138,8 @@ export const EXTENSIONS: Readonly<Record<string, ExtensionSupport>> = {
     preload: 'timescaledb',
     needsSameVersion: true,
     needsSerialLoad: true,
+    managedRelationsSql: TIMESCALE_RELATIONS_SQL,
+    hasDisposableRows: true,
     // The dump has its own metadata rows. A trigger would merge them with the new ones, but some loads disable triggers.
     beforeLoad: `select @extschema@.timescaledb_pre_restore(); delete from _timescaledb_catalog.metadata where key in ('install_timestamp', 'timescaledb_version', 'exported_uuid')`,
     afterLoad: 'select @extschema@.timescaledb_post_restore(); select _timescaledb_functions.stop_background_workers()',

@@ -3,7 +3,6 @@ import { hash } from 'node:crypto'
 import { join } from 'node:path'
 import { errors } from '../core/errors.ts'
 import { run } from '../process/run.ts'
-import { selectionArguments, type TableSelection } from './table-selection.ts'
 import { programEnvironment } from './session-settings.ts'
 import { blankAttverOptions } from './sql.ts'
 
@@ -12,7 +11,6 @@ export interface SchemaHashOptions {
   binDir: string
   /** An exported snapshot, so that the definitions are consistent with the rows. */
   snapshot?: string | undefined
-  selection?: TableSelection
   lockWaitMs?: number
   signal?: AbortSignal
 }
@@ -20,8 +18,8 @@ export interface SchemaHashOptions {
 const MAX_DDL_BYTES = 256 * 1024 * 1024
 
 /** Returns the SHA-256 of the normalised output of `pg_dump --schema-only`. */
-export async function hashSchema({ connection, binDir, snapshot, selection = {}, lockWaitMs = 60_000, signal }: SchemaHashOptions) {
-  const args = ['--schema-only', `--lock-wait-timeout=${lockWaitMs}`, ...selectionArguments(selection)]
+export async function hashSchema({ connection, binDir, snapshot, lockWaitMs = 60_000, signal }: SchemaHashOptions) {
+  const args = ['--schema-only', `--lock-wait-timeout=${lockWaitMs}`]
   if (snapshot) args.push(`--snapshot=${snapshot}`)
   const env = { ...programEnvironment(connection), PGTZ: 'UTC' }
   const { stdout, truncated } = await run({ program: join(binDir, 'pg_dump'), args, env }, { maxOutputBytes: MAX_DDL_BYTES, signal })

@@ -78,6 +78,8 @@ export function translateLockTimeout(error: unknown, server: string): unknown {
   // 55P03 is lock_not_available. pg_dump's error quotes the LOCK TABLE statement that failed.
   const table = /LOCK TABLE (.+) IN ACCESS SHARE MODE/.exec(messageOf(error))?.[1]
   if ((error as { code?: string }).code !== '55P03' && table === undefined) return error
+  // A full lock table also makes LOCK TABLE fail, and the server's hint names the setting to raise.
+  if (/max_locks_per_transaction/.test(messageOf(error))) return error
   return errors.sourceLocked(`Cannot read ${table ?? 'a table'} of ${server}: another session holds a lock on it: ${messageOf(error)}`, {
     object: table ?? server,
     cause: error,

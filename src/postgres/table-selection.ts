@@ -1,5 +1,5 @@
-/** Determines which tables a selection includes, and which table data a backup omits. */
-import { createOmissions, excludedBy, type OmissionCollector } from '../core/omissions.ts'
+/** Matches tables against the patterns of a selection, and lists the table data that a physical backup omits. */
+import { createOmissions } from '../core/omissions.ts'
 import type { Omission } from '../core/records.ts'
 import { type Client, queryColumn, withClient } from './client.ts'
 import { USER_SEARCH_PATH } from './session-settings.ts'
@@ -30,6 +30,17 @@ export interface TableSelection {
   excludeTables?: readonly string[] | undefined
 }
 
+/** The objects that pg_dump is asked for. If `tables` is set, `schemas` only names their schemas, which such a dump does not create. */
+export interface DumpSelection extends TableSelection {
+  /** Patterns for pg_dump's `--extension` and `--exclude-table-data` options. */
+  extensions?: readonly string[] | undefined
+  excludeRows?: readonly string[] | undefined
+}
+
+/** Returns the names of the settings that restrict a selection. Empty for the whole database. */
+export const listUsedSettings = (selection: DumpSelection): string[] =>
+  (['schemas', 'tables', 'excludeTables', 'excludeRows'] as const).filter((setting) => selection[setting]?.length)
+
 /**
  * SQL expression for the size of a table in bytes. The size of an exclusively locked table is estimated from its statistics, because
  * `pg_table_size` would block.
@@ -40,8 +51,10 @@ const TABLE_SIZE_SQL = `case when exists (select from pg_catalog.pg_locks l wher
 /**
  * Lists the selected tables and materialized views, largest first. Partitions are listed instead of their parents, which hold no rows.
  * Foreign, temporary and system tables are excluded.
+ *
+ * @param oids - If given, only these relations are listed.
  */
-export async function listRelations(client: Client, selection: TableSelection = {}): Promise<Relation[]> {
+export async function listRelations(client: Client, selection: TableSelection = {}, oids?: readonly number[]): Promise<Relation[]> {
   const values: string[] = []
   const { rows } = await client.query<Relation>(
     `select c.oid::int8::float8 as oid, format('%I.%I', n.nspname, c.relname) as name, n.nspname as schema, c.relname as table,
@@ -51,7 +64,7 @@ export async function listRelations(client: Client, selection: TableSelection = 
        ${TABLE_SIZE_SQL} as bytes, ${PLANS_USER_CODE_SQL} as "plansUserCode"
      from pg_catalog.pg_class c join pg_catalog.pg_namespace n on n.oid = c.relnamespace
      where c.relkind in ('r', 'm') and c.relpersistence <> 't' and n.nspname !~ '^pg_' and n.nspname <> 'information_schema'
-       and ${selectionCondition(selection, values)}
+       and ${selectionCondition(selection, values)} ${oids ? `and c.oid in (select unnest('{${oids}}'::oid[]))` : ''}
      order by 9 desc, 2`,
     values,
   )
@@ -59,14 +72,19 @@ export async function listRelations(client: Client, selection: TableSelection = 
 }
 
 /** Returns the pg_dump arguments for a selection. */
-export function selectionArguments({ schemas = [], tables = [], excludeTables = [] }: TableSelection): string[] {
+export function selectionArguments({ schemas = [], tables = [], excludeTables = [], extensions = [], excludeRows = [] }: DumpSelection) {
   return [
-    ...schemas.map((name) => `--schema=${name}`),
+    ...(tables.length > 0 ? [] : schemas).map((name) => `--schema=${name}`),
     ...tables.map((name) => `--table=${name}`),
     ...excludeTables.map((name) => `--exclude-table=${name}`),
-    ...(schemas.length + tables.length > 0 ? ['--strict-names'] : []),
+    ...extensions.map((name) => `--extension=${name}`),
+    ...excludeRows.map((name) => `--exclude-table-data=${name}`),
   ]
 }
+
+/** Returns an SQL condition on `pg_namespace n` that matches any of the patterns, and appends the query parameters to `values`. */
+export const schemaCondition = (patterns: readonly string[], values: string[]): string =>
+  `(${patterns.map((pattern) => regexCondition('n.nspname', parsePattern(pattern).at(-1) ?? '', values)).join(' or ')})`
 
 /**
  * Returns an SQL condition on `pg_class c` and `pg_namespace n` that matches the selection. As in pg_dump, `tables` overrides `schemas`,
@@ -75,13 +93,11 @@ export function selectionArguments({ schemas = [], tables = [], excludeTables = 
  * @param values - Query parameters. The patterns are appended to this array.
  */
 export function selectionCondition({ schemas = [], tables = [], excludeTables = [] }: TableSelection, values: string[]): string {
-  const any = (patterns: readonly string[], toSql: (pattern: string) => string) => `(${patterns.map(toSql).join(' or ')})`
-  const table = (pattern: string) => tableCondition(pattern, values)
-  const schema = (pattern: string) => regexCondition('n.nspname', parsePattern(pattern).at(-1) ?? '', values)
+  const anyTable = (patterns: readonly string[]) => `(${patterns.map((pattern) => tableCondition(pattern, values)).join(' or ')})`
   let included = 'true'
-  if (tables.length > 0) included = any(tables, table)
-  else if (schemas.length > 0) included = any(schemas, schema)
-  return excludeTables.length > 0 ? `${included} and not ${any(excludeTables, table)}` : included
+  if (tables.length > 0) included = anyTable(tables)
+  else if (schemas.length > 0) included = schemaCondition(schemas, values)
+  return excludeTables.length > 0 ? `${included} and not ${anyTable(excludeTables)}` : included
 }
 
 /**
@@ -122,40 +138,8 @@ function parsePattern(pattern: string): string[] {
   return parts
 }
 
-function listTableNames(client: Client, condition: string, values: string[] = []): Promise<string[]> {
-  return queryColumn(
-    client,
-    `select format('%I.%I', n.nspname, c.relname) as name
-     from pg_catalog.pg_class c join pg_catalog.pg_namespace n on n.oid = c.relnamespace
-     where n.nspname !~ '^pg_' and n.nspname <> 'information_schema' and ${condition} order by 1`,
-    ...values,
-  )
-}
-
-const UNLOGGED = `c.relkind = 'r' and c.relpersistence = 'u'`
-
-/**
- * Records the tables whose rows pg_dump skips: tables outside the selection, foreign tables and, on a standby, unlogged tables. Reads only
- * catalogs and locks no tables.
- */
-export async function recordUndumpedTables(
-  omissions: OmissionCollector,
-  client: Client,
-  selection: TableSelection,
-  isReplica: boolean,
-): Promise<void> {
-  const values: string[] = []
-  const isSelected = `(${selectionCondition(selection, values)}) is true`
-  const settings = (['schemas', 'tables', 'excludeTables'] as const).filter((setting) => selection[setting]?.length)
-  if (settings.length > 0)
-    omissions.add(excludedBy(settings.join(' or ')), await listTableNames(client, `c.relkind in ('r', 'm') and not ${isSelected}`, values))
-  const foreign = await listTableNames(client, `c.relkind = 'f' and ${isSelected}`, values)
-  omissions.add({ cause: 'unsupported', reason: 'rows of foreign tables are stored outside the database' }, foreign)
-  if (!isReplica) return
-  const unlogged = await listTableNames(client, `${UNLOGGED} and ${isSelected}`, values)
-  const next = 'Back up the primary, or add these tables to excludeTables'
-  omissions.add({ cause: 'unavailable', reason: 'a standby has no rows of unlogged tables', next }, unlogged)
-}
+const UNLOGGED_TABLES_SQL = `select format('%I.%I', n.nspname, c.relname) from pg_class c join pg_namespace n on n.oid = c.relnamespace
+  where c.relkind = 'r' and c.relpersistence = 'u' order by 1`
 
 /**
  * Lists the data that a physical backup omits: the unlogged tables of every database, which are empty after a restore.
@@ -169,7 +153,7 @@ export async function listPhysicalOmissions(connection: string, signal: AbortSig
   const sql = 'select datname as database from pg_database where datallowconn and not datistemplate order by 1'
   for (const database of await withClient(connection, { signal }, (client) => queryColumn(client, sql))) {
     // A backup role may lack access to a database. That must not fail a backup that is otherwise complete.
-    const names = await withClient(connection, { database, signal }, (client) => listTableNames(client, UNLOGGED)).then(
+    const names = await withClient(connection, { database, signal }, (client) => queryColumn(client, UNLOGGED_TABLES_SQL)).then(
       (tables) => tables.map((table) => `${database}.${table}`),
       () => [`any in ${database} (cannot connect to list them)`],
     )

@@ -24,10 +24,13 @@ export interface Command {
 
 /** Formats a command as one line for messages, without its environment and input. */
 export function describeCommand(command: Command): string {
-  return [command.program, ...command.args.map((word) => (word.startsWith('age1') ? abbreviateRecipient(word) : word))]
-    .map((word) => (/^[\w@%+=:,./-]+$/.test(word) ? word : JSON.stringify(word)))
-    .join(' ')
+  const args = command.args.slice(0, MAX_DESCRIBED_ARGS).map((word) => (word.startsWith('age1') ? abbreviateRecipient(word) : word))
+  const line = [command.program, ...args].map((word) => (/^[\w@%+=:,./-]+$/.test(word) ? word : JSON.stringify(word))).join(' ')
+  return command.args.length > args.length ? `${line} …` : line
 }
+
+/** Keeps error messages short. A pg_dump command can name thousands of tables. */
+const MAX_DESCRIBED_ARGS = 60
 
 type ProgramQuery = Pick<Command, 'program' | 'env' | 'cwd'>
 

@@ -87,7 +87,10 @@ export function describeExit({ code, signal }: Exit): string {
 
 /** Returns the last lines of stderr, with the secrets from the command's environment masked. */
 export function formatStderrTail(stderr: string, command: Command): string {
-  const tail = maskSecrets(stderr, command).trimEnd().split('\n').slice(-TAIL_LINES).join('\n')
+  const lines = maskSecrets(stderr, command).trimEnd().split('\n').slice(-TAIL_LINES)
+  // A long line, such as a quoted statement, must not push out the error message before it.
+  const half = TAIL_CHARS / 4
+  const tail = lines.map((line, at) => (at > 0 && line.length > 2 * half ? `${line.slice(0, half)}…${line.slice(-half)}` : line)).join('\n')
   return tail.length > TAIL_CHARS ? `…${tail.slice(-TAIL_CHARS)}` : tail
 }
 

@@ -263,8 +263,8 @@ describe('preflight', () => {
     const { checks, manifest } = result
     expect(failures(checks)).toEqual([])
     expect(manifest.omissions?.filter(({ cause }) => cause === 'unavailable').flatMap(({ names }) => names)).toEqual([
+      'subscription news',
       'role passwords',
-      'subscriptions',
     ])
     expect(commandLines).toContainEqual(expect.stringContaining('pg_dump'))
     expect(commandLines.filter((line) => line.includes('p-e-e-k'))).toEqual([])
@@ -423,25 +423,4 @@ it.skipIf(!lookUpProgram('postgres-17'))('timeouts set on the database do not ap
   expect(failures(await driver.verify(contextFor(), manifest, target, { depth: 'full', checks: own }))).toEqual([])
   const logged = (await readFile(join(dir, 'data.log'), 'utf8')).match(/(?<=LOG: +timeouts of ).*/g)
   expect(new Set(logged)).toEqual(new Set(['CREATE INDEX: 0 0', 'ANALYZE: 0 0']))
-})
-
-it('a preflight check lists the views, partitions and foreign keys that depend on an excluded table', async () => {
-  await createDatabase('needy')
-  await cluster.query(
-    `create table log (id int primary key) partition by range (id); create table log_1 partition of log default;
-     create table notes (id int references log) partition by range (id);
-     create view recent as select id from log; create view sessions as select pid from pg_stat_activity`,
-    'needy',
-  )
-  const needs = async (selection: object) => {
-    const { checks } = await driverOf(selection, cluster.connection('needy')).preflight(contextFor())
-    return checks
-      .find(({ name }) => name === 'excluded tables')
-      ?.detail.replaceAll('public.', '')
-      .match(/\w+ refers to \w+/g)
-  }
-  expect(await needs({ excludeTables: ['log*'] })).toEqual(['notes refers to log', 'recent refers to log'])
-  expect(await needs({ excludeTables: ['log_1'] })).toEqual(['notes refers to log_1'])
-  expect(await needs({ tables: ['log_1'] })).toEqual(['log_1 refers to log'])
-  expect(await needs({ schemas: ['public'] })).toBeUndefined()
 })

@@ -222,16 +222,15 @@ describe('restoring a dump that the server partly rejects', () => {
   })
 })
 
-it('preflight reports unavailable extensions, unreadable large objects and references to excluded tables', async () => {
+it('preflight reports unavailable extensions and unreadable large objects', async () => {
   await createDatabase('doubtful')
   await cluster.query(
     `create role dumper login in role pg_read_all_data; select lo_from_bytea(0, 'x'); insert into pg_extension
-       select 99999, 'no_such_extension', 10, extnamespace, true, '1', null, null from pg_extension limit 1;
-     create table left_out (id int primary key); create table kept (id int references left_out)`,
+       select 99999, 'no_such_extension', 10, extnamespace, true, '1', null, null from pg_extension limit 1`,
     'doubtful',
   )
   const connection = formatConnection(parseConnection(cluster.connection('doubtful')), { user: 'dumper' })
-  const { checks } = await driverOf({ excludeTables: ['left_out'] }, connection).preflight(contextFor())
+  const { checks } = await driverOf({}, connection).preflight(contextFor())
   const wrong = checks.filter(({ ok }) => !ok).map(({ name, required, detail, next }) => [name, required, detail, next])
   expect(wrong).toContainEqual(['extensions', false, expect.stringContaining('no_such_extension'), expect.stringContaining('install')])
   expect(wrong).toContainEqual([
@@ -239,12 +238,6 @@ it('preflight reports unavailable extensions, unreadable large objects and refer
     true,
     expect.any(String),
     expect.stringContaining('alter role "dumper" set lo_compat_privileges'),
-  ])
-  expect(wrong).toContainEqual([
-    'excluded tables',
-    false,
-    expect.stringContaining('public.kept refers to public.left_out'),
-    expect.any(String),
   ])
 })
 

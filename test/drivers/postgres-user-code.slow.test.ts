@@ -20,12 +20,8 @@ it.each([
   'create index on t (by_path(id))',
   'create index on t (note) where id > who()',
   'create statistics s on (id + who()) from t',
-  'alter table t add check (id >= who()); reset role; alter database live set constraint_exclusion = on',
 ])('row counts and digests do not evaluate the expression of: %s', async (sql) => {
-  await mistake(
-    `${TABLE}; ${sql.replace(/;.*/, '')}`,
-    `set role app; update t set note = note where id = 1; ${sql.replace(/^[^;]*;?/, '')}`,
-  )
+  await mistake(`${TABLE}; ${sql}`, 'set role app; update t set note = note where id = 1')
   const original = await measure('copy')
   expect(original?.rows).toBe(2)
   expect(await measure('live')).toEqual(original)

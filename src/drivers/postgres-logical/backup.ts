@@ -13,7 +13,6 @@ import { buildRunName, terminateNamedSessions } from '../../postgres/backup-sess
 import { type Client, describeConnection, queryColumn, queryRows, withClient } from '../../postgres/client.ts'
 import { EXTENSIONS } from '../../postgres/extensions.ts'
 import { resolveDumpPrograms } from '../../postgres/programs.ts'
-import { recordUndumpedTables } from '../../postgres/table-selection.ts'
 import { translateLockTimeout, withReaders } from '../../postgres/snapshot-readers.ts'
 import { runAllOrStop } from '../../process/concurrency.ts'
 import { asPolling } from '../../process/watchdog.ts'
@@ -22,6 +21,7 @@ import { keepDirAlive, removeAbandonedDirs } from '../kit/scratch-dir.ts'
 import { listParts, type LogicalSourceConfig } from './config.ts'
 import { type DatabaseInfo, readDatabaseInfo, type RecordedSource, toRecordedDatabase } from './database-info.ts'
 import { mergeDumpStats } from './dump-stats.ts'
+import { recordDumpOmissions } from './dump/find-omissions.ts'
 import {
   type DumpJob,
   type DumpPart,
@@ -32,6 +32,8 @@ import {
   startDump,
   storeGlobals,
 } from './dump/pg-dump.ts'
+import { translateDumpError } from './dump/pg-dump-errors.ts'
+import { addDescendants, resolveSelection } from './dump/resolve-selection.ts'
 import { findReusablePieces } from './dump/split-and-reuse-tables.ts'
 
 /** Operations on the exported PostgreSQL snapshot of a running backup. The event store driver uses them to dump additional tables. */
@@ -56,6 +58,7 @@ const MAX_SNAPSHOT_ATTEMPTS = 20
  * verification.
  *
  * @throws SOURCE_LOCKED if a table stays locked or is rewritten repeatedly.
+ * @throws SOURCE_UNFIT if pg_dump fails for a permanent reason, such as a missing privilege or a value that is too large.
  */
 export async function backUpDatabase(job: BackupJob<LogicalSourceConfig>, extend?: BackupExtension): Promise<BackupOutput> {
   const { connection, config, request } = job
@@ -80,7 +83,7 @@ export async function backUpDatabase(job: BackupJob<LogicalSourceConfig>, extend
         // original error is more useful.
         await terminateNamedSessions(connection, [applicationName]).catch(() => {})
         const rewritten = job.signal.aborted ? undefined : asTableRewrite(error)
-        if (!rewritten) throw translateLockTimeout(error, describeConnection(connection))
+        if (!rewritten) throw translateLockTimeout(translateDumpError(error, connection), describeConnection(connection))
         if (snapshots === MAX_SNAPSHOT_ATTEMPTS) throw repeatedRewriteError(rewritten, connection)
         job.onProgress({ phase: 'snapshot' })
       }
@@ -108,20 +111,19 @@ async function backUpSnapshot(
   const { info, binDir } = await withClient(connection, { applicationName }, async (client) => {
     const { binDir } = await resolveDumpPrograms(config, client)
     const found = await readDatabaseInfo(client)
-    await recordUndumpedTables(omissions, client, config, found.replica)
     return { info: found, binDir }
   })
-  recordMissingParts(omissions, config, info)
 
   return withReaders(connection, { signal, applicationName }, async ({ clients: [reader], snapshot, time, lsn }) => {
     const warnings = new Set<string>()
-    let hasSkippedSubscriptions = false
     const onWarning = (warning: string) => {
-      if (/subscriptions not dumped/.test(warning)) hasSkippedSubscriptions = true
-      else if (!Object.keys(info.extensions).some((name) => EXTENSIONS[name]?.harmlessDumpWarning?.test(warning))) warnings.add(warning)
+      // The omissions name the skipped subscriptions.
+      if (/subscriptions not dumped/.test(warning)) return
+      if (!Object.keys(info.extensions).some((name) => EXTENSIONS[name]?.harmlessDumpWarning?.test(warning))) warnings.add(warning)
     }
+    const selection = await resolveSelection(reader, config)
     const reusable = findReusablePieces(backup.request.base, new Date())
-    const job: DumpJob = { ...backup, signal, binDir, info, snapshot, reusable, onWarning }
+    const job: DumpJob = { ...backup, signal, binDir, info, snapshot, selection: selection.dump, reusable, onWarning }
     const dumps = startDumps(job)
     const lockAndStoreExtras = async () => {
       const locked = dumps.map((dump) => requireTablesUnchanged(reader, connection, dump))
@@ -137,11 +139,12 @@ async function backUpSnapshot(
     const tasks = [lockAndStoreExtras, ...dumps.map((dump) => () => dump.finished)] as const
     const [extras, ...dumped] = await runAllOrStop(tasks, () => stopDumps(job, failed, dumps))
 
-    if (hasSkippedSubscriptions) omissions.add({ cause: 'unavailable', reason: 'only a superuser may dump them' }, ['subscriptions'])
     const artifacts = [extras, ...dumped].flatMap((result) => result.artifacts)
     const stats = dumped.map((result) => result.stats)
-    const { schemas, tables, excludeTables } = config
-    const source: RecordedSource = { database: toRecordedDatabase(info), selection: { schemas, tables, excludeTables } }
+    const skipped = await recordDumpOmissions(omissions, { reader, config, selection, archives: stats, isReplica: info.replica })
+    recordMissingParts(omissions, config, info)
+    const unrestorable = skipped.length > 0 ? skipped : undefined
+    const source: RecordedSource = { database: toRecordedDatabase(info), selection: selection.dump, unrestorable }
     return {
       artifacts,
       sizeBytes: Math.max(0, ...stats.map(({ bytes }) => bytes)),
@@ -149,7 +152,7 @@ async function backUpSnapshot(
       fileCount: artifacts.length,
       warnings: [...warnings],
       omissions: omissions.list(),
-      content: mergeDumpStats(stats),
+      content: mergeDumpStats(stats, unrestorable),
       inventory: extras.inventory,
       consistency: { time, lsn, snapshot, ...source, systemId: info.systemId ?? undefined, timeline: info.timeline ?? undefined },
     }
@@ -200,7 +203,8 @@ async function storeExtraParts(job: DumpJob, reader: Client, omissions: Omission
     const failed = new AbortController()
     // A separate session name allows terminating this dump without affecting the others.
     const partJob = { ...job, signal: AbortSignal.any([signal, failed.signal]), applicationName: `${applicationName} ${++count}` }
-    const dump = startDump(partJob, part)
+    const tables = part.selection?.tables
+    const dump = startDump(partJob, tables ? { ...part, selection: { tables: await addDescendants(reader, tables) } } : part)
     const release = () => requireTablesUnchanged(reader, connection, dump).then(() => dump.release(true))
     const [{ artifacts }] = await runAllOrStop([() => dump.finished, release], () => stopDumps(partJob, failed, [dump]))
     return artifacts

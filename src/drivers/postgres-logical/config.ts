@@ -104,8 +104,12 @@ export const logicalSource = z
     verify: buildVerifySchema(userCheck),
     schedules: buildSchedulesSchema('logical'),
     schemas: z.array(z.string()).optional().describe('back up only these schemas, as pg_dump patterns'),
-    tables: z.array(z.string()).optional().describe('back up only these tables, as pg_dump patterns'),
-    excludeTables: z.array(z.string()).optional().describe('exclude these tables, as pg_dump patterns'),
+    tables: z.array(z.string()).optional().describe('back up only these tables and their partitions, as pg_dump patterns'),
+    excludeTables: z.array(z.string()).optional().describe('exclude these tables and their partitions, as pg_dump patterns'),
+    acceptOmissions: z
+      .array(z.string())
+      .optional()
+      .describe('names of objects that a backup may lack without being degraded, as its warning prints them; * matches any text'),
     ignoreDatabases: z.array(z.string()).optional().describe('databases on this server that need no backup; doctor warns about any others'),
     parts: z
       .array(z.enum([...DUMP_PARTS, ...EVENT_PARTS]))

@@ -6,7 +6,7 @@ import { errors } from '../../core/errors.ts'
 import type { Manifest } from '../../core/records.ts'
 import { type Client, queryRow } from '../../postgres/client.ts'
 import { findBinDir, parseMajorVersion, readServerVersion } from '../../postgres/programs.ts'
-import type { TableSelection } from '../../postgres/table-selection.ts'
+import type { DumpSelection } from '../../postgres/table-selection.ts'
 import { quoteIdentifier, quoteLiteral } from '../../postgres/sql.ts'
 import type { RestoreJob } from '../job.ts'
 
@@ -65,7 +65,10 @@ export function readDatabaseInfo(on: Client | string): Promise<DatabaseInfo> {
 /** The fields that this driver adds to the manifest's `consistency`. */
 export interface RecordedSource {
   database: RecordedDatabase
-  selection: TableSelection
+  /** The names that were passed to pg_dump. */
+  selection: DumpSelection
+  /** The entries that a restore skips, because they depend on an object outside the selection. `describeEntry` gives their names. */
+  unrestorable?: string[] | undefined
 }
 
 export function toRecordedDatabase(info: DatabaseInfo): RecordedDatabase {
@@ -79,10 +82,10 @@ export function toRecordedDatabase(info: DatabaseInfo): RecordedDatabase {
  * @throws INTEGRITY if the manifest lacks them.
  */
 export function readRecordedSource(manifest: Manifest): RecordedSource {
-  const { database, selection } = manifest.consistency as Partial<RecordedSource>
+  const { database, selection, unrestorable } = manifest.consistency as Partial<RecordedSource>
   const object = `${manifest.source}/${manifest.id}`
   if (!database?.name || !selection) throw errors.integrity(`the manifest of ${object} does not describe its database`, { object })
-  return { database, selection }
+  return { database, selection, unrestorable }
 }
 
 /** Returns a CREATE DATABASE statement with the source's encoding and locale, for a server with the given `server_version_num`. */

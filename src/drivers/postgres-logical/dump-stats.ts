@@ -4,12 +4,13 @@ import { json } from 'node:stream/consumers'
 import { fileURLToPath } from 'node:url'
 import { ignoreErrno } from '../../core/errors.ts'
 import type { DatabaseContent } from '../../core/records.ts'
+import { describeEntry } from '../../postgres/dump-toc.ts'
 import { startChain } from '../../process/pipeline.ts'
 import type { Command } from '../../process/command.ts'
 import { nodeCommand } from '../../process/compile-cache.ts'
 import { until } from '../../process/wait.ts'
 import { pathExists } from '../../repository/stores/missing-files.ts'
-import type { DumpStats } from './dump/measure-archive.ts'
+import { type DumpStats, hashEntries } from './dump/measure-archive.ts'
 
 /** Identifies the digest method in the manifest. Digests from different methods cannot be compared. */
 const DIGEST_METHOD = 'copy-1'
@@ -42,8 +43,8 @@ export const TOC_TIMEOUT_MS = 24 * 3_600_000
 export const readDumpStats = async (file: string): Promise<DumpStats> => JSON.parse(await readFile(file, 'utf8')) as DumpStats
 
 /** Runs a dump, discards its output and returns its content statistics. */
-export const measureDump = async (dump: Command, signal: AbortSignal): Promise<DatabaseContent> =>
-  mergeDumpStats([await runForJson<DumpStats>([dump, measureCommand('only')], signal)])
+export const measureDump = async (dump: Command, signal: AbortSignal, unrestorable?: readonly string[]): Promise<DatabaseContent> =>
+  mergeDumpStats([await runForJson<DumpStats>([dump, measureCommand('only')], signal)], unrestorable)
 
 /** Returns the row count and digest of a command's COPY output. */
 export const measureRows = (copy: Command, signal: AbortSignal) =>
@@ -54,8 +55,14 @@ async function runForJson<T>(programs: Command[], signal: AbortSignal): Promise<
   return (await json(chain.stdout).finally(() => chain.stop())) as T
 }
 
-/** Merges the statistics of all archives from one snapshot, since definitions and rows may be in different archives. */
-export function mergeDumpStats(archives: readonly DumpStats[]): DatabaseContent {
+/**
+ * Merges the statistics of all archives from one snapshot, since definitions and rows may be in different archives.
+ *
+ * @param unrestorable - The entries to leave out of the schema hash, as `describeEntry` names them.
+ */
+export function mergeDumpStats(archives: readonly DumpStats[], unrestorable: readonly string[] = []): DatabaseContent {
+  const skipped = new Set(unrestorable)
+  const definitions = archives.find(({ schema }) => schema !== '')?.entries ?? []
   const merge = <K extends keyof DumpStats>(key: K) => Object.assign({}, ...archives.map((archive) => archive[key])) as DumpStats[K]
   const [tables, sequences, increments] = [merge('tables'), merge('sequences'), merge('increments')]
   const inheritingTables = new Set(archives.flatMap((archive) => archive.inheritingTables))
@@ -73,6 +80,6 @@ export function mergeDumpStats(archives: readonly DumpStats[]): DatabaseContent 
       }),
     ),
     largeObjects: archives.find(({ largeObjects }) => largeObjects.count > 0)?.largeObjects ?? { count: 0, digest: '' },
-    schema: archives.find(({ schema }) => schema !== '')?.schema ?? '',
+    schema: hashEntries(definitions.filter((entry) => !skipped.has(describeEntry(entry)))),
   }
 }

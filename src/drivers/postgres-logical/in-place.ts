@@ -4,13 +4,15 @@ import { tmpdir } from 'node:os'
 import { join } from 'node:path'
 import { errors, type HoldfastError } from '../../core/errors.ts'
 import { formatKeyTimestamp } from '../../core/ids.ts'
+import { omittedNames } from '../../core/omissions.ts'
 import type { Manifest, VerificationCheck } from '../../core/records.ts'
 import { formatRestoreLoginHint } from '../../core/shell.ts'
-import { type Client, queryValue, withClient } from '../../postgres/client.ts'
+import { type Client, queryColumn, queryValue, withClient } from '../../postgres/client.ts'
 import { describeConnection, withDatabase } from '../../postgres/conninfo.ts'
 import { estimateLoss } from '../../postgres/estimate-loss.ts'
 import { requireServerSpace } from '../../postgres/server-space.ts'
 import { appendIdentifierSuffix, quoteIdentifier } from '../../postgres/sql.ts'
+import { listUsedSettings } from '../../postgres/table-selection.ts'
 import type { ConfirmedJob, InPlace, InPlaceCommitResult, LiveTarget, StageResult } from '../driver.ts'
 import type { RestoreJob } from '../job.ts'
 import { requireFreeSpace } from '../kit/free-space.ts'
@@ -85,8 +87,25 @@ async function requireConfirmedReplacement(job: CheckJob): Promise<void> {
   ]
   effects.push(...(await withClient(job.connection, {}, describeReplicationEffects)))
   effects.push(...listOmittedExtensions(job.manifest).map(({ effect }) => effect))
+  effects.push(...describeOmittedData(job.manifest))
   const target = await identifyDatabase(job.connection)
   await job.requireConfirmed({ ...target, condition: `${target.condition} (${effects.join('; ')})` })
+}
+
+/** Describes the data that the backup unexpectedly lacks. Role passwords are left out, because existing roles keep theirs. */
+const describeOmittedData = ({ omissions = [] }: Manifest): string[] =>
+  omissions
+    .filter(({ cause, names }) => cause === 'unavailable' && !names.some((name) => /^(?:role passwords$|the separate dump )/.test(name)))
+    .map((omission) => `the restored database lacks ${omittedNames(omission)} (${omission.reason})`)
+
+/** Returns a warning if extensions have tables in the live database that they lack in the staging database, unless an omission names them. */
+async function describeLostExtensionTables({ connection, manifest }: InPlaceJob, staging: string): Promise<string[]> {
+  const sql = `select objid::regclass::text from pg_depend join pg_class c on c.oid = objid join pg_extension e on e.oid = refobjid
+    where classid = 'pg_class'::regclass and deptype = 'e' and relkind in ('r', 'p') and extname = any($1) order by 1`
+  const extensions = await queryColumn(staging, 'select extname from pg_extension')
+  const known = new Set([...(await queryColumn(staging, sql, extensions)), ...(manifest.omissions ?? []).flatMap(({ names }) => names)])
+  const lost = (await queryColumn(connection, sql, extensions)).filter((name) => !known.has(name))
+  return lost.length > 0 ? [`the restored database lacks these tables of extensions: ${lost.slice(0, 20).join(', ')}`] : []
 }
 
 const newInstanceHint = ({ source, id }: Manifest): string =>
@@ -97,11 +116,10 @@ const newInstanceHint = ({ source, id }: Manifest): string =>
  * lose all other data.
  */
 function requireFullBackup(manifest: Manifest): void {
-  const { schemas, tables, excludeTables } = readRecordedSource(manifest).selection
   const hasRows =
     findSplitArchive(manifest) !== undefined ||
     manifest.artifacts.some(({ role }) => ['database', 'directory-entry', 'data', 'plain'].includes(role))
-  if (hasRows && !schemas?.length && !tables?.length && !excludeTables?.length) return
+  if (hasRows && listUsedSettings(readRecordedSource(manifest).selection).length === 0) return
   const object = `${manifest.source}/${manifest.id}`
   throw errors.sourceUnfit(
     `Cannot restore ${object} in place: it has only ${hasRows ? 'a selection of tables' : 'definitions'}, so the rest of the database would be lost`,
@@ -160,6 +178,8 @@ export async function stageDatabase(job: InPlaceJob, finish?: (connection: strin
     if (oid === undefined || oid !== (await findDatabaseOid(server, staging))) throw stagingReplacedError(staging)
 
     warnings.push(...omitted.map(({ warning }) => warning))
+    const losses = [...describeOmittedData(manifest), ...(await describeLostExtensionTables(job, connection))]
+    warnings.push(...losses.map((loss) => `${loss}. Copy what you need from the old database, which is kept`))
     const bytes = await queryValue<number>(server, 'select pg_database_size($1)::float8', staging)
     return { database: staging, staged: oid, bytes, warnings: warnings.length > 0 ? warnings : undefined }
   } catch (error) {

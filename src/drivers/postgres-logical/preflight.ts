@@ -4,12 +4,13 @@ import { errors } from '../../core/errors.ts'
 import { type Client, queryRow, queryValue, withClient } from '../../postgres/client.ts'
 import { checkCollations, checkExtensions } from '../../postgres/collations-and-extensions.ts'
 import { parseMajorVersion, parseMinorVersion, readProgramVersion, resolveDumpPrograms } from '../../postgres/programs.ts'
-import { listRelations, type Relation, selectionCondition, type TableSelection } from '../../postgres/table-selection.ts'
+import { listRelations, type Relation, schemaCondition, selectionCondition } from '../../postgres/table-selection.ts'
 import { quoteIdentifier } from '../../postgres/sql.ts'
 import type { Job, PreflightResult, SourcePreflightCheck } from '../job.ts'
 import { noteCheck, requiredCheck, warningCheck } from '../kit/checks.ts'
 import { listParts, type LogicalSourceConfig } from './config.ts'
 import { type DatabaseInfo, readDatabaseInfo } from './database-info.ts'
+import { isSelected, resolveSelection } from './dump/resolve-selection.ts'
 
 /**
  * Runs the preflight checks of a logical backup: the configured dump parts, table selection, privileges, extensions and collations. Also
@@ -30,14 +31,14 @@ export async function preflightDatabase({ config, connection, signal, onProgress
         object: binDir,
         next: `remove binDir from the source: Holdfast then finds the programs of PostgreSQL ${major} itself`,
       })
-    const relations = (await listRelations(client, config)).filter(({ isExtensionMember }) => !isExtensionMember)
+    const selection = await checkSelection(client, config)
+    const relations = (await listSelectedRelations(client, config, selection?.ok)).filter(({ isExtensionMember }) => !isExtensionMember)
     const checks = [
       checkParts(config),
       await checkMinorRelease(client, dump, info),
-      await checkSelection(client, config),
+      selection,
       await checkGrants(client, relations),
       await checkLargeObjects(client, info),
-      await checkExcludedDependencies(client, config),
       await checkExtensions(binDir, Object.keys(info.extensions), info.version, signal),
       await checkCollations(client),
       checkRolePasswords(config, info),
@@ -90,11 +91,26 @@ function checkParts(config: LogicalSourceConfig): SourcePreflightCheck {
 async function checkSelection(client: Client, config: LogicalSourceConfig): Promise<SourcePreflightCheck | undefined> {
   const { schemas = [], tables = [], excludeTables = [] } = config
   const empty: string[] = []
-  for (const table of [...tables, ...excludeTables]) if ((await listRelations(client, { tables: [table] })).length === 0) empty.push(table)
-  for (const schema of schemas) if ((await listRelations(client, { schemas: [schema] })).length === 0) empty.push(schema)
+  const matches = async (from: string, toCondition: (values: string[]) => string) => {
+    const values: string[] = []
+    return queryValue<boolean>(client, `select exists (select from ${from} and ${toCondition(values)})`, ...values)
+  }
+  const relations = `pg_class c join pg_namespace n on n.oid = c.relnamespace where c.relkind in ('r', 'p', 'f', 'v', 'm', 'S')`
+  for (const table of [...tables, ...excludeTables])
+    if (!(await matches(relations, (values) => selectionCondition({ tables: [table] }, values)))) empty.push(table)
+  for (const schema of schemas) if (!(await matches(relations, (values) => schemaCondition([schema], values)))) empty.push(schema)
   if (schemas.length + tables.length + excludeTables.length === 0) return undefined
   const detail = empty.length === 0 ? 'every pattern matches' : `nothing matches ${empty.join(', ')}`
   return requiredCheck('selection', empty.length === 0, detail, 'correct "schemas", "tables" or "excludeTables" in the source')
+}
+
+/** Lists the tables and materialized views whose rows the backup reads. `isValid` is undefined if the source has no selection. */
+async function listSelectedRelations(client: Client, config: LogicalSourceConfig, isValid: boolean | undefined): Promise<Relation[]> {
+  if (!isValid) return listRelations(client, config)
+  await client.query('begin isolation level repeatable read read only')
+  const selected = (await resolveSelection(client, config)).relations.filter(isSelected).map(({ oid }) => oid)
+  await client.query('commit')
+  return listRelations(client, {}, selected)
 }
 
 async function checkGrants(client: Client, relations: Relation[]): Promise<SourcePreflightCheck> {
@@ -150,30 +166,4 @@ async function checkLargeObjects(client: Client, { superuser }: DatabaseInfo): P
   )
   const detail = ok ? `${role} can read all large objects` : `${role} cannot read all large objects, so pg_dump would fail`
   return requiredCheck('large objects', ok, detail, `run as a superuser: alter role ${quoteIdentifier(role)} set lo_compat_privileges = on`)
-}
-
-/** Warns if a backed-up table or view depends on an excluded table. The affected foreign keys, views and partitions cannot be restored. */
-async function checkExcludedDependencies(client: Client, selection: TableSelection): Promise<SourcePreflightCheck | undefined> {
-  const values: string[] = []
-  const isSelected = selectionCondition(selection, values)
-  if (values.length === 0) return undefined
-  const { rows } = await client.query<{ name: string; needed: string }>(
-    `with relations as (
-       select c.oid, (${isSelected}) is true as kept from pg_class c join pg_namespace n on n.oid = c.relnamespace
-       where c.relkind in ('r', 'p', 'v', 'm', 'f') and n.nspname !~ '^pg_' and n.nspname <> 'information_schema'
-         and not exists (select from pg_depend where classid = 'pg_class'::regclass and objid = c.oid and deptype = 'e')
-     ), needs (name, needed) as (
-       select k.conrelid, k.confrelid from pg_constraint k left join pg_constraint parent on parent.oid = k.conparentid
-         where k.contype = 'f' and (parent.oid is null or parent.confrelid in (select oid from relations where kept))
-       union select ev_class, refobjid from pg_rewrite r
-         join pg_depend on classid = 'pg_rewrite'::regclass and objid = r.oid and refclassid = 'pg_class'::regclass
-       union select inhrelid, inhparent from pg_inherits)
-     select name::regclass::text, needed::regclass::text from needs
-     join relations a on a.oid = name and a.kept join relations b on b.oid = needed and not b.kept order by 1, 2 limit 5`,
-    values,
-  )
-  if (rows.length === 0) return undefined
-  const references = rows.map(({ name, needed }) => `${name} refers to ${needed}`).join(', ')
-  const detail = `${references}, which is not backed up: a restore cannot create the foreign keys, views or partitions that need it`
-  return noteCheck('excluded tables', false, detail, 'back up these tables too, or accept an incomplete restore')
 }

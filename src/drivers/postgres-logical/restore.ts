@@ -1,5 +1,6 @@
 /** Restores a logical recovery point to a new, isolated PostgreSQL instance. */
 import { join } from 'node:path'
+import { omissionLines } from '../../core/omissions.ts'
 import { formatConnection, queryRows, queryValue, withClient } from '../../postgres/client.ts'
 import { databaseArgument } from '../../postgres/conninfo.ts'
 import {
@@ -17,6 +18,7 @@ import type { RestoredInstance, RestoreJob, RestoreOutput, ScratchJob } from '..
 import { requireFreeSpace } from '../kit/free-space.ts'
 import type { LogicalSourceConfig } from './config.ts'
 import { findRestoreBinDir, readRecordedSource } from './database-info.ts'
+import { NOT_RESTORED } from './dump/find-omissions.ts'
 import { estimateDumpFraction } from './load/load-archive.ts'
 import type { LoadJob } from './load/load-job.ts'
 import { loadDatabase, loadRoles } from './load/roles-and-database.ts'
@@ -80,7 +82,8 @@ export async function restoreDatabase(job: RestoreJob<LogicalSourceConfig>): Pro
   job.onProgress({ phase: 'analyze' })
   if (!tables) warnings.push(...(await analyze(load, target)))
   const bytes = await queryValue<number>(target.connection, 'select pg_database_size(current_database())::float8')
-  return { target, bytes, warnings: warnings.length > 0 ? warnings : undefined }
+  const notes = omissionLines(manifest.omissions?.filter(({ cause, reason }) => cause === 'unavailable' || reason.startsWith(NOT_RESTORED)))
+  return { target, bytes, notes: notes.length > 0 ? notes : undefined, warnings: warnings.length > 0 ? warnings : undefined }
 }
 
 /**

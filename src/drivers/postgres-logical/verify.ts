@@ -10,6 +10,7 @@ import { probeExtensions } from '../../postgres/extension-checks.ts'
 import { findRunningInstance } from '../../postgres/isolated-instance.ts'
 import { parseMajorVersion, readProgramVersion } from '../../postgres/programs.ts'
 import { withReaders } from '../../postgres/snapshot-readers.ts'
+import { listUsedSettings } from '../../postgres/table-selection.ts'
 import { runAllOrStop } from '../../process/concurrency.ts'
 import type { VerifyJob } from '../job.ts'
 import { runCheck } from '../kit/checks.ts'
@@ -79,7 +80,7 @@ async function checkServerStarts(job: VerifyJob<LogicalSourceConfig>, binDir: st
 
 /** Uses each extension of the restored database. */
 export const checkExtensionsWork = ({ connection, manifest, signal }: Pick<ContentCheck, 'connection' | 'manifest' | 'signal'>) =>
-  probeExtensions(connection, { signal, excludesTables: Boolean(readRecordedSource(manifest).selection.excludeTables?.length) })
+  probeExtensions(connection, { signal, excludesTables: listUsedSettings(readRecordedSource(manifest).selection).length > 0 })
 
 /** Compares row counts with the manifest, and at depth `full` also digests and definitions. */
 export async function checkContent(check: ContentCheck): Promise<VerificationCheck[]> {
@@ -94,7 +95,6 @@ export async function checkContent(check: ContentCheck): Promise<VerificationChe
       backupKind: 'logical',
       depth: 'counts',
       signal,
-      selection: readRecordedSource(manifest).selection,
       // Skip relations that the backup did not measure, such as materialized views or the unlogged tables of a standby.
       tables: ({ name, kind, unlogged, isExtensionMember }) =>
         expected.tables[name] !== undefined || (kind === 'table' && !unlogged && !isExtensionMember),
@@ -108,7 +108,7 @@ export async function checkContent(check: ContentCheck): Promise<VerificationChe
 async function compareDumps(check: ContentCheck, expected: DatabaseContent): Promise<VerificationCheck[]> {
   const { manifest, binDir, signal } = check
   const options = { ...check, info: await readDatabaseInfo(check.connection), applicationName: 'holdfast verify' }
-  const actual = await measureRestored(options, readRecordedSource(manifest).selection, expected)
+  const actual = await measureRestored(options, readRecordedSource(manifest), expected)
   const printed = { postgresql: options.info.version, pg_dump: await readProgramVersion(join(binDir, 'pg_dump'), signal) }
   const other = Object.entries(printed).find(([name, version]) => !isSameMajorVersion(manifest.versions[name], version))
   if (other) actual.schema = ''

@@ -8,7 +8,11 @@ import { RowDigest } from '../../../postgres/row-digest.ts'
 import { normaliseArrayCasts } from '../../../postgres/schema-hash.ts'
 import { blankAttverOptions } from '../../../postgres/sql.ts'
 
+/** An entry of the table of contents. `digests` replaces its SQL, and is empty unless the entry counts toward the schema hash. */
+export type ListedEntry = Pick<TocEntry, 'id' | 'catalog' | 'oid' | 'kind' | 'schema' | 'name' | 'needs'> & { digests: string[] }
+
 export interface DumpStats {
+  entries: ListedEntry[]
   /** SHA-256 of the definitions, stable across a dump and restore. Empty for a data-only archive. */
   schema: string
   /** The last value and `is_called` flag of each sequence, keyed by SQL name. */
@@ -251,8 +255,14 @@ export function measureDirectoryDump(folder: string, onContents: (entries: reado
 }
 
 function measureSchema(entries: readonly TocEntry[]) {
+  const listed = entries.map((entry): ListedEntry => {
+    const { id, catalog, oid, kind, schema, name, needs } = entry
+    const digests = isDefinition(entry) ? splitCheckConstraints(entry).map(hashDefinition) : []
+    return { id, catalog, oid, kind, schema, name, needs, digests }
+  })
   return {
-    schema: hashDefinitions(entries.filter(isDefinition).flatMap(splitCheckConstraints)),
+    entries: listed,
+    schema: listed.some(({ digests }) => digests.length > 0) ? hashEntries(listed) : '',
     sequences: parseSequenceValues(entries),
     increments: parseSequenceIncrements(entries),
     inheritingTables: entries.flatMap(({ kind, sql }) => (kind === 'TABLE' && INHERITING_TABLE.exec(sql)?.[1]) || []),
@@ -267,12 +277,11 @@ function measureSchema(entries: readonly TocEntry[]) {
 
 type Definition = Pick<TocEntry, 'kind' | 'schema' | 'name' | 'owner' | 'sql'>
 
-function hashDefinitions(definitions: readonly Definition[]): string {
-  const statements = definitions.map(({ kind, schema, name, owner, sql }) =>
-    hashStrings([kind, schema, name, owner, normaliseDefinition(sql, kind === 'TABLE' && INHERITING_TABLE.test(sql))]),
-  )
-  return statements.length === 0 ? '' : hashStrings(statements.sort())
-}
+const hashDefinition = ({ kind, schema, name, owner, sql }: Definition): string =>
+  hashStrings([kind, schema, name, owner, normaliseDefinition(sql, kind === 'TABLE' && INHERITING_TABLE.test(sql))])
+
+/** Returns the schema hash of the entries. */
+export const hashEntries = (entries: readonly ListedEntry[]): string => hashStrings(entries.flatMap(({ digests }) => digests).sort())
 
 const CHECK_INSIDE = /,\n {4}(CONSTRAINT (?:"(?:[^"]|"")+"|\S+) CHECK [\s\S]*?)(?=,\n {4}CONSTRAINT |\n\))/g
 const CHECK_ADDED = /^ALTER TABLE (.+)\n {4}ADD (CONSTRAINT [\s\S]*) NOT VALID;\n$/

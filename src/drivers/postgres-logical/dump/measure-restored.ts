@@ -2,8 +2,8 @@
 import { Readable } from 'node:stream'
 import type { DatabaseContent } from '../../../core/records.ts'
 import { queryColumn } from '../../../postgres/client.ts'
-import type { TableSelection } from '../../../postgres/table-selection.ts'
 import { forEachConcurrently } from '../../../process/concurrency.ts'
+import type { RecordedSource } from '../database-info.ts'
 import { measureDump, measureRows } from '../dump-stats.ts'
 import { archiveCommand, copyRowsCommand, type PgDumpOptions } from './pg-dump.ts'
 import { DEFAULT_SPLIT_SIZES } from './split-and-reuse-tables.ts'
@@ -16,14 +16,14 @@ import { DEFAULT_SPLIT_SIZES } from './split-and-reuse-tables.ts'
  */
 export async function measureRestored(
   options: PgDumpOptions & { signal: AbortSignal },
-  selection: TableSelection,
+  { selection, unrestorable }: RecordedSource,
   expected: DatabaseContent,
 ): Promise<DatabaseContent> {
   const { config, connection, signal } = options
   const { object: minBytes } = config.splitSizes ?? DEFAULT_SPLIT_SIZES
   const large = (await queryColumn(connection, LARGE_TABLES_SQL, minBytes)).filter((name) => expected.tables[name] !== undefined)
-  const dump = archiveCommand('database', options, selection)
-  const dumped = measureDump({ ...dump, args: [...dump.args, ...large.map((name) => `--exclude-table-data=${name}`)] }, signal)
+  const excludeRows = [...(selection.excludeRows ?? []), ...large]
+  const dumped = measureDump(archiveCommand('database', options, { ...selection, excludeRows }), signal, unrestorable)
   const tables: DatabaseContent['tables'] = {}
   const measureTable = async (name: string) => {
     tables[name] = await measureRows(copyRowsCommand(name, expected.tables[name]?.columns, options), signal)

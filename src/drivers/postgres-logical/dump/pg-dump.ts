@@ -5,8 +5,9 @@ import { Readable } from 'node:stream'
 import type { Artifact } from '../../../core/records.ts'
 import { type Client, queryRows } from '../../../postgres/client.ts'
 import { databaseArgument } from '../../../postgres/conninfo.ts'
+import { FIRST_USER_OID } from '../../../postgres/dependencies.ts'
 import { patchArchiveFile } from '../../../postgres/dump-toc.ts'
-import { selectionArguments, type TableSelection } from '../../../postgres/table-selection.ts'
+import { type DumpSelection, selectionArguments } from '../../../postgres/table-selection.ts'
 import { programEnvironment, psqlEnvironment } from '../../../postgres/session-settings.ts'
 import { blankAttverOptions } from '../../../postgres/sql.ts'
 import type { Command } from '../../../process/command.ts'
@@ -25,6 +26,8 @@ import { DEFAULT_SPLIT_SIZES, type ReusablePieces, storePieces } from './split-a
 export interface PgDumpOptions extends Pick<Job<LogicalSourceConfig>, 'config' | 'connection'> {
   binDir: string
   info: DatabaseInfo
+  /** The objects to dump, unless a part has its own selection. Defaults to the whole database. */
+  selection?: DumpSelection
   /** ID of the exported snapshot to dump from. If omitted, pg_dump takes its own snapshot. */
   snapshot?: string
   /** The `application_name` by which the sessions of this backup attempt can be found and terminated. */
@@ -62,7 +65,7 @@ export interface DumpPart {
   role: string
   required: boolean
   contents: ArchivePart
-  selection?: TableSelection
+  selection?: DumpSelection
   /** If true, the dump is stored as a plain SQL script instead of a custom-format pg_dump archive. */
   script?: boolean
 }
@@ -125,8 +128,6 @@ export function startDirectoryDump(job: DumpJob): RunningDump {
   return { finished: store(), locked, release }
 }
 
-const FIRST_USER_OID = 16384
-
 /** Lists the relations that the named sessions have locked, or are waiting for. */
 export const listLockedTables = (on: Client | string, applicationName: string, { isGranted }: { isGranted: boolean }) =>
   queryRows<{ oid: number; name: string }>(
@@ -163,14 +164,14 @@ export function storeGlobals(job: DumpJob): Promise<Artifact> {
  * Builds the pg_dump command for one part of a backup. The output always has the custom format, because only that format lets Holdfast
  * compute row counts and digests while streaming.
  */
-export const archiveCommand = (part: ArchivePart, options: PgDumpOptions, selection?: TableSelection): Command =>
+export const archiveCommand = (part: ArchivePart, options: PgDumpOptions, selection?: DumpSelection): Command =>
   pgDumpCommand(options, ['--format=custom', ...ARGS_BY_PART[part]], selection)
 
 /**
  * Builds a pg_dump command for the given format and table selection. Compression is off, because zstd compresses the dump later with a
  * better ratio.
  */
-function pgDumpCommand(options: PgDumpOptions, formatArgs: string[], selection: TableSelection = options.config): Command {
+function pgDumpCommand(options: PgDumpOptions, formatArgs: string[], selection: DumpSelection = options.selection ?? {}): Command {
   const args = [...formatArgs, '--compress=0', ...selectionArguments(selection)]
   if (options.snapshot) args.push(`--snapshot=${options.snapshot}`)
   // A standby has no rows of unlogged tables.
@@ -189,6 +190,8 @@ function dumpProgramCommand({ config, connection, binDir, info, applicationName 
     ...(info.versionNumber >= 140_000 && { client_connection_check_interval: '2000' }),
     // The database owner may have set a default role that can read less.
     ...(info.superuser && { role: 'none' }),
+    // Errors are recognized by their English text. Only a superuser may choose the language.
+    ...(info.superuser && { lc_messages: 'C' }),
   }
   return {
     program: join(binDir, name),

@@ -2,10 +2,11 @@
 import { errors } from '../../../core/errors.ts'
 import { type Client, withClient } from '../../../postgres/client.ts'
 import { withDatabase } from '../../../postgres/conninfo.ts'
-import type { TocEntry } from '../../../postgres/dump-toc.ts'
+import { describeEntry, type TocEntry } from '../../../postgres/dump-toc.ts'
 import { parseMajorVersion } from '../../../postgres/programs.ts'
 import { NO_EVENT_TRIGGERS, programEnvironment } from '../../../postgres/session-settings.ts'
 import type { RestoreJob } from '../../job.ts'
+import { readRecordedSource } from '../database-info.ts'
 import type { DownloadEntries } from '../dump/split-and-reuse-tables.ts'
 
 export interface LoadJob extends Pick<RestoreJob<unknown>, 'manifest' | 'artifacts' | 'signal' | 'onProgress'> {
@@ -26,6 +27,12 @@ export interface LoadJob extends Pick<RestoreJob<unknown>, 'manifest' | 'artifac
   tables?: readonly string[]
   /** Filter that returns true for each archive entry that must not be restored. */
   shouldSkip?: (entry: TocEntry) => boolean
+}
+
+/** Returns a load that also skips the entries that depend on an object outside the backup's selection. */
+export function skipUnrestorable<Load extends LoadJob>(load: Load): Load {
+  const names = new Set(readRecordedSource(load.manifest).unrestorable)
+  return { ...load, shouldSkip: (entry) => names.has(describeEntry(entry)) || (load.shouldSkip?.(entry) ?? false) }
 }
 
 export type LoadTarget = Pick<LoadJob, 'connection' | 'database' | 'signal'>

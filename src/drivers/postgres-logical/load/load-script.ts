@@ -103,6 +103,7 @@ async function retryRejected(load: LoadJob, file: string, rejected: RejectedStat
     const asOwner = `reset session authorization; reset search_path; set role ${entry.owner === '' ? 'none' : quoteIdentifier(entry.owner)};`
     return (await runPsql(load, file, { ...bytes, settings: [...settings, asOwner] }))?.error
   }
+  rejected.definitions = rejected.definitions.filter(({ entry }) => !entry || !load.shouldSkip?.(entry))
   const notValid: string[] = []
   let missingRows: readonly MissingObject[] = []
   const keepRows = (remaining: readonly MissingObject[]) => {

@@ -4,7 +4,7 @@
  * A view's query may need a search path or another server, so a failed refresh is a warning and not an error.
  */
 import { messageOf } from '../../../core/errors.ts'
-import { type Client, queryColumn } from '../../../postgres/client.ts'
+import { type Client, queryColumn, queryValue } from '../../../postgres/client.ts'
 import { patchArchiveFile } from '../../../postgres/dump-toc.ts'
 import { withUserSearchPath } from '../../../postgres/session-settings.ts'
 import { blankAttverOptions } from '../../../postgres/sql.ts'
@@ -45,8 +45,10 @@ export async function refreshViews(load: LoadJob, views: readonly string[] | 'al
     for (;;) {
       const warnings = new Map<string, string>()
       for (const statement of waiting)
-        await client.query(withUserSearchPath(statement)).catch((error: unknown) => {
+        await client.query(withUserSearchPath(statement)).catch(async (error: unknown) => {
           const view = statement.replace(/^REFRESH MATERIALIZED VIEW (.*);$/, '$1')
+          // A view that does not exist was skipped, or has been reported as missing.
+          if (await queryValue<boolean>(client, 'select to_regclass($1) is null', view).catch(() => false)) return
           warnings.set(statement, `${view} is empty, because its query fails here: ${messageOf(error)}`)
         })
       if (warnings.size === 0 || warnings.size === waiting.length) return [...warnings.values()]

@@ -6,7 +6,7 @@
  */
 import { errors, messageOf } from '../../../core/errors.ts'
 import { type Client, queryColumn } from '../../../postgres/client.ts'
-import { hasInserts, loadTargetName, qualifiedEntryName, type TocEntry } from '../../../postgres/dump-toc.ts'
+import { describeEntry, hasInserts, loadTargetName, qualifiedEntryName, type TocEntry } from '../../../postgres/dump-toc.ts'
 import { quoteIdentifier } from '../../../postgres/sql.ts'
 import { NO_ROW_SECURITY, runAsOwner, withOwnerTransaction } from '../../../table-restore/run-as-owner.ts'
 import { type LoadTarget, withLoadSession } from './load-job.ts'
@@ -143,8 +143,7 @@ export function formatMissingWarnings(objects: readonly MissingObject[]): string
 
 function describeObject({ entry, statement, table }: MissingObject): string {
   if (!entry) return statement?.split('\n')[0]?.slice(0, 100) ?? (table === undefined ? 'a part of the dump' : `rows of ${table}`)
-  const { kind, schema, name } = entry
-  return `${kind === 'TABLE DATA' ? 'rows of' : kind.toLowerCase()} ${schema === '' ? '' : `${schema}.`}${name}`
+  return describeEntry(entry)
 }
 
 function suggestFix({ statement = '', error }: MissingObject): string {

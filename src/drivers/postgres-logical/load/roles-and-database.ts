@@ -15,7 +15,7 @@ import { createArchiveFile, findSplitArchive } from '../dump/split-and-reuse-tab
 import { restoreDefinitions } from './defer-definitions.ts'
 import { limitJobs, pinArchiveVersions, runExtensionSteps } from './extension-steps.ts'
 import { findDataEntryIds, restoreContents, runRestorePass } from './load-archive.ts'
-import type { LoadJob, LocalArchive } from './load-job.ts'
+import { type LoadJob, type LocalArchive, skipUnrestorable } from './load-job.ts'
 import { loadScript } from './load-script.ts'
 import { prepareArchive, refreshViews } from './materialized-views.ts'
 
@@ -40,7 +40,7 @@ export async function loadRoles(load: LoadJob): Promise<string[]> {
  * @param onCreated - Called while the database is still empty. Not called if pg_restore creates the database.
  */
 export async function loadDatabase(job: LoadJob, onCreated: () => Promise<void>): Promise<string[]> {
-  const load = limitJobs(job)
+  const load = skipUnrestorable(limitJobs(job))
   const creates = isCreatedByArchive(load)
   if (!creates) {
     await createDatabase(load)
@@ -121,8 +121,8 @@ async function createDatabase({ manifest, connection, database }: LoadJob): Prom
   await queryRows(connection, createDatabaseSql(database, source.database, versionNumber))
   // A dump of selected tables does not create their schemas.
   if (!source.selection.tables?.length) return
-  const schemas = Object.keys(manifest.content?.tables ?? {}).map((name) => /^("(?:[^"]|"")+"|[^.]+)\./.exec(name)?.[1] ?? 'public')
-  for (const schema of new Set(schemas)) await queryRows(withDatabase(connection, database), `create schema if not exists ${schema}`)
+  for (const schema of source.selection.schemas ?? [])
+    await queryRows(withDatabase(connection, database), `create schema if not exists ${schema}`)
 }
 
 /**

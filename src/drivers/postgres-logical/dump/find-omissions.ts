@@ -1,0 +1,145 @@
+/** Lists what the source has and its dump lacks, by comparing the system catalogs with the dump's table of contents. */
+import { globToRegExp } from '../../../core/format.ts'
+import { excludedBy, type OmissionCollector, type OmissionReason } from '../../../core/omissions.ts'
+import { type Client, queryColumn, queryRows, queryValue } from '../../../postgres/client.ts'
+import { CATALOGS, collectReachable, FIRST_USER_OID, isInCatalog, type ObjectKey, toObjectKey } from '../../../postgres/dependencies.ts'
+import { describeEntry } from '../../../postgres/dump-toc.ts'
+import { listUsedSettings } from '../../../postgres/table-selection.ts'
+import { listParts, type LogicalSourceConfig } from '../config.ts'
+import { findExtensionOmissions } from './extension-omissions.ts'
+import type { DumpStats, ListedEntry } from './measure-archive.ts'
+import { isSelected, type ResolvedSelection, type SourceRelation } from './resolve-selection.ts'
+
+/** The finished dumps of one snapshot. */
+export interface DumpedSnapshot {
+  /** A session that reads from the snapshot. */
+  reader: Client
+  config: LogicalSourceConfig
+  selection: ResolvedSelection
+  archives: readonly DumpStats[]
+  isReplica: boolean
+}
+
+/**
+ * Records the omissions of a dump. Runs no user-defined code, and never waits for a table lock.
+ *
+ * @returns The entries of the dump that cannot be restored because of the selection, as `describeEntry` names them.
+ */
+export async function recordDumpOmissions(omissions: OmissionCollector, snapshot: DumpedSnapshot): Promise<string[]> {
+  const { reader, config, selection, archives } = snapshot
+  const entries = archives.flatMap((archive) => archive.entries)
+  const dumped = new Set(entries.map(({ catalog = 0, oid }) => toObjectKey(catalog, oid)))
+  const withRows = new Set(entries.filter(({ kind }) => kind === 'TABLE DATA').map(({ oid }) => oid))
+  const settings = listUsedSettings(config).join(' or ')
+  const configured = excludedBy(settings)
+  const isPartial = Boolean(selection.dump.schemas)
+  const hasRows = listParts(config).some((part) => ['database', 'data', 'plain'].includes(part))
+  const add = withAcceptance(omissions, config.acceptOmissions)
+
+  const explain = (relation: SourceRelation): OmissionReason | undefined => {
+    const { oid, key, kind, extension, isExcluded, isUnlogged } = relation
+    if (extension !== null) return isExcluded ? configured : undefined
+    const lacksRows = hasRows && kind === 'r' && !withRows.has(oid)
+    if (!isSelected(relation)) return lacksRows || !dumped.has(key) ? configured : undefined
+    if (!dumped.has(key)) return NOT_DUMPED
+    if (lacksRows) return snapshot.isReplica && isUnlogged ? UNLOGGED_ON_STANDBY : NOT_DUMPED
+    return kind === 'f' ? FOREIGN_ROWS : undefined
+  }
+  for (const relation of selection.relations) {
+    const reason = explain(relation)
+    if (reason) add(reason, relation.name)
+  }
+
+  const missing = (await queryRows<{ key: ObjectKey; name: string }>(reader, DATABASE_OBJECTS_SQL)).filter(({ key }) => !dumped.has(key))
+  for (const { key, name } of missing)
+    add(isPartial ? configured : isInCatalog(key, CATALOGS.extension) ? NOT_DUMPED : SUPERUSER_ONLY, name)
+  if (hasRows && archives.every(({ largeObjects }) => largeObjects.count === 0))
+    if (await queryValue<boolean>(reader, 'select exists (select from pg_largeobject_metadata)'))
+      add(isPartial ? configured : NOT_DUMPED, 'large objects')
+  if (!isPartial) for (const name of await queryColumn(reader, HIDDEN_USER_MAPPINGS_SQL)) add(HIDDEN_OPTIONS, name)
+
+  const rowCounts = new Map(archives.flatMap(({ tables }) => Object.entries(tables).map(([name, { rows }]) => [name, rows] as const)))
+  const found = await findExtensionOmissions(reader, { relations: selection.relations, dumped, rowCounts: hasRows ? rowCounts : undefined })
+  for (const { reason, name } of found) add(reason, name)
+
+  const unrestorable = archives.flatMap((archive) => findUnrestorableEntries(archive.entries, selection, dumped))
+  const objects = unrestorable.filter(({ catalog }) => catalog).filter(({ kind }) => kind !== 'MATERIALIZED VIEW DATA')
+  const reason = `${NOT_RESTORED}: depends on an object that the setting ${settings} leaves out`
+  for (const name of new Set(objects.map(describeEntry))) add({ cause: 'configured', reason }, name)
+  return [...new Set(unrestorable.map(describeEntry))]
+}
+
+/** The beginning of the omission reason for the entries that a restore skips. */
+export const NOT_RESTORED = 'in the dump, but not restored'
+
+const NOT_DUMPED: OmissionReason = {
+  cause: 'unavailable',
+  reason: 'pg_dump skipped it, as it does in system schemas',
+  next: 'Move it to a schema of your own',
+}
+const UNLOGGED_ON_STANDBY: OmissionReason = {
+  cause: 'unavailable',
+  reason: 'a standby has no rows of unlogged tables',
+  next: 'Back up the primary',
+}
+const FOREIGN_ROWS: OmissionReason = { cause: 'unsupported', reason: 'rows of foreign tables are stored outside the database' }
+const SUPERUSER_ONLY: OmissionReason = {
+  cause: 'unavailable',
+  reason: 'only a superuser may dump subscriptions',
+  next: 'Back up as a superuser',
+}
+const HIDDEN_OPTIONS: OmissionReason = {
+  cause: 'unavailable',
+  reason: 'the backup role may not read the options of the user mapping, such as its password',
+  next: 'Back up as a superuser',
+}
+
+/** Returns a function that records one omission. An unexpected omission counts as configured if a pattern in `accepted` matches its name. */
+function withAcceptance(omissions: OmissionCollector, accepted: readonly string[] = []) {
+  const patterns = accepted.map(globToRegExp)
+  return (omission: OmissionReason, name: string): void => {
+    const { cause, reason, next } = omission
+    if (cause !== 'unavailable') omissions.add(omission, [name])
+    else if (patterns.some((pattern) => pattern.test(name)))
+      omissions.add({ cause: 'configured', reason: `${reason}; accepted by the setting acceptOmissions` }, [name])
+    else omissions.add({ cause, reason, next: `${next}, or add the name to acceptOmissions` }, [name])
+  }
+}
+
+const DATABASE_OBJECTS_SQL = `select tableoid || '/' || oid as key, format('extension %I', extname) as name from pg_extension where oid >= ${FIRST_USER_OID}
+  union all select 'pg_subscription'::regclass::oid || '/' || s.oid, format('subscription %I', subname)
+    from pg_subscription s join pg_database d on d.oid = subdbid where datname = current_database() order by 2`
+
+/**
+ * Lists the user mappings whose options the view hides from the current role. pg_dump dumps such a mapping without options or a warning.
+ *
+ * @see https://www.postgresql.org/docs/current/view-pg-user-mappings.html
+ */
+const HIDDEN_USER_MAPPINGS_SQL = `select format('user mapping for %s on server %I', usename, m.srvname)
+  from pg_user_mappings m join pg_foreign_server s on s.oid = srvid
+  where umoptions is null and current_setting('is_superuser') <> 'on' and not case umuser when 0 then pg_has_role(srvowner, 'usage')
+    else usename = current_user and (pg_has_role(srvowner, 'usage') or has_server_privilege(srvid, 'usage')) end order by 1`
+
+/**
+ * Returns the entries that depend on an object that the selection leaves out, or on its rows. Never returns a table, so that the loss of
+ * selected rows always fails a verification.
+ */
+function findUnrestorableEntries(
+  entries: readonly ListedEntry[],
+  selection: ResolvedSelection,
+  dumped: ReadonlySet<ObjectKey>,
+): ListedEntry[] {
+  const { graph } = selection
+  if (!graph) return []
+  const emptied = new Set(selection.emptied.map(({ key }) => key))
+  const candidates = entries.filter(({ kind }) => kind !== 'TABLE' && kind !== 'TABLE DATA' && kind !== 'EXTENSION')
+  const lacksDependency = ({ catalog = 0, oid, kind }: ListedEntry) =>
+    graph.needs.get(toObjectKey(catalog, oid))?.some(({ key, isAttached }) => {
+      // A restore creates the schemas of a dump of selected tables.
+      if (!dumped.has(key)) return !isInCatalog(key, CATALOGS.schema)
+      return kind === 'FK CONSTRAINT' && !isAttached && emptied.has(key)
+    })
+  const links = candidates.flatMap((entry) => entry.needs.map((id) => ({ id, entry })))
+  const dependents = Map.groupBy(links, ({ id }) => id)
+  return [...collectReachable(candidates.filter(lacksDependency), ({ id }) => dependents.get(id)?.map(({ entry }) => entry) ?? [])]
+}
