@@ -57,7 +57,7 @@ it.each([
   ['packs', {}],
   ['server-side-copy', { copyTo: { bucket: 'copies', prefix: 'server-side-copy/' } }],
   ['streamed-copy', { copyTo: { bucket: 'copies', prefix: 'streamed-copy/', ...OTHER_KEYS } }],
-])('keeps headers that are not dates or not ASCII: %s', async (name, settings) => {
+])('keeps headers that are invalid or not ASCII: %s', async (name, settings) => {
   const driver = bench.shop.driver({ prefix: 'h/', partSize: '5MB', copyPartSize: '5MB', ...settings })
   const manifest = await takePoint(driver, bench.repository, nextRequest())
   if ('copyTo' in settings) expect(await readHeaders(`copies/${name}`)).toMatchObject(HEADERS_BY_KEY)
