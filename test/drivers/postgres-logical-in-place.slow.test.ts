@@ -194,6 +194,8 @@ describe('restoring a database in place', () => {
       expect.stringMatching(/newer .* not in the backup/),
     ])
     expect(await cluster.query('select slot_name from pg_replication_slots')).toEqual([])
+    // Neither the restored subscription nor its twin in the old database may consume from their common slot.
+    expect(await cluster.query('select subname from pg_subscription where subenabled')).toEqual([])
     await cluster.query(`alter database "${keptAs}" allow_connections true`)
     await cluster.query('alter subscription newer set (slot_name = none); drop subscription newer', keptAs)
     for (const database of [keptAs, 'shop'])

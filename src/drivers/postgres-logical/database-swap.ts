@@ -60,6 +60,12 @@ async function trySwap({ server, live, staging, oid, oldName, onProgress }: Data
     const { rowCount } = await client.query('select from pg_database where datname = $1 and oid::text = $2', [live, oid])
     if (rowCount === 0) throw new Error(`${staging} is not the database that was restored`)
     await client.query(`alter database ${quoteIdentifier(oldName)} allow_connections false`)
+    // The old subscriptions share their slots with the restored ones, and would consume the changes once connections are allowed again.
+    await client.query(
+      `update pg_catalog.pg_subscription set subenabled = false
+       where subenabled and subdbid = (select oid from pg_catalog.pg_database where datname = $1)`,
+      [oldName],
+    )
     await client.query('commit')
   })
     .catch((error: unknown) => error)
@@ -219,7 +225,7 @@ export async function describeStoppedSubscriptions(server: string, oldName: stri
      left join pg_catalog.pg_subscription new
        on new.subname = old.subname and new.subdbid = (select oid from pg_catalog.pg_database where datname = $2)
      where old.subdbid = (select oid from pg_catalog.pg_database where datname = $1)
-       and (new.subname is null or old.subenabled and not new.subenabled) order by 1`,
+       and (new.subname is null or not new.subenabled) order by 1`,
     oldName,
     live,
   )
