@@ -1,10 +1,10 @@
 import { mkdtemp, readFile, rm } from 'node:fs/promises'
 import { tmpdir } from 'node:os'
 import { join } from 'node:path'
-import { afterAll, beforeAll, describe, expect, it } from 'vitest'
+import { afterAll, beforeAll, describe, expect, it, onTestFinished } from 'vitest'
 import { startFalkorDB } from '../../scripts/toolbox/falkordb.ts'
 import { lookUpProgram } from '../../scripts/toolbox/find.ts'
-import type { RedisServer } from '../../scripts/toolbox/redis.ts'
+import { type RedisServer, startRedisCompatible } from '../../scripts/toolbox/redis.ts'
 import type { Manifest } from '../../src/core/records.ts'
 import type { Source } from '../../src/drivers/source.ts'
 import type { DriverRestoreOptions, RestoredInstance } from '../../src/drivers/job.ts'
@@ -214,6 +214,25 @@ describe.skipIf(!isInstalled)('FalkorDB', () => {
       await expect(older.preflight(contextFor())).rejects.toMatchObject({ code: 'VERSION_UNFIT', object: 'redis-check-rdb' })
       await ask(server.url, 'SAVE')
       await expect(checkRdb(old, join(server.dir, 'dump.rdb'))).rejects.toMatchObject({ code: 'VERSION_UNFIT' })
+    })
+
+    it('are not sent to a live server that lacks a module of the temporary server, which would discard its keys first', async () => {
+      const program = { name: 'Redis', program: FALKOR_PROGRAMS().server, before: [], settings: [] }
+      const plain = await startRedisCompatible(program, { args: ['--repl-diskless-sync-delay', '0'] })
+      onTestFinished(() => plain.stop())
+      await ask(plain.url, 'SET', 'key', 'value')
+      const own = bindInPlace(redisDriver(falkorConfig(plain.url, scratchDir)), repository, place().dir)
+      // The check of the recorded versions knows only FalkorDB, so this stands for any other module.
+      const point = { ...manifest, versions: {} }
+      const confirm = await own.fingerprint()
+      await own.check(point, confirm)
+      const outcome = await own
+        .stage(point)
+        .then(({ staged }) => own.commit(point, confirm, staged))
+        .catch((error: unknown) => error)
+      await own.rollback(point)
+      expect(await ask(plain.url, 'GET', 'key')).toBe('value')
+      expect(outcome).toMatchObject({ code: 'VERSION_UNFIT', object: 'graph' })
     })
 
     it('fail preflight and verification if the module is not configured', async () => {

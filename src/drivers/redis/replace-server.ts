@@ -142,12 +142,27 @@ export async function stageServer(job: RedisRestoreJob): Promise<StageResult<str
   try {
     await downloadRdb(job)
     await startScratch(job, { databases: getDatabaseCount(manifest), listen })
+    await requireModules(job)
     requireChecksPassed(manifest, await verify({ ...job, depth: 'full', checks: [] }))
     return { database, bytes: manifest.sizeBytes, staged: await withScratch(dir, (client) => promoteScratch(client, dir)) }
   } catch (error) {
     // Do not rely on the rollback, which fails if the live server is unreachable.
     await removeServerDir(dir)
     throw error
+  }
+}
+
+/**
+ * Requires the live server to have each module of the temporary server, in that version or later. These modules write the RDB file that the
+ * live server receives, and a replica discards its own data before it finds out that it cannot load the file.
+ */
+async function requireModules(job: RedisRestoreJob): Promise<void> {
+  for (const [name, version] of Object.entries(await withScratch(job.dir, listModules))) {
+    const loaded = (await withLiveServer(job, listModules))[name]
+    if (loaded !== undefined && Number(loaded) >= Number(version)) continue
+    const message = `Cannot restore in place: the temporary server writes the data with version ${version} of the module ${name}, and the live server has ${loaded ?? 'no such module'}`
+    const next = 'load that module into the live server, or set "modules" to the same module files that the live server loads'
+    throw errors.versionUnfit(message, { object: name, next })
   }
 }
 
