@@ -91,6 +91,20 @@ describe('restoring a Raft cluster in place', () => {
     await expect(live.check(request(), await live.fingerprint(contextFor()))).rejects.toMatchObject(refusal)
     await expect(live.stage(request())).rejects.toMatchObject(refusal)
   })
+
+  it('is rejected if the Raft log of a node is a link to another place, which the restore would replace with a folder', async () => {
+    const dataDir = join(source.dir, 'linked')
+    await mkdir(dataDir)
+    await symlink(source.dir, join(dataDir, 'raft'))
+    const { nodes } = source.config()
+    const live = liveOf({ nodes: { ...nodes, 'node-2': { ...nodes['node-2'], dataDir } } })
+    const refusal = {
+      code: 'SOURCE_UNFIT',
+      object: 'node-2',
+      message: expect.stringContaining('raft on node-2 is a link or a mount point'),
+    }
+    await expect(live.check(request(), await live.fingerprint(contextFor()))).rejects.toMatchObject(refusal)
+  })
 })
 
 describe('an incomplete commit', { timeout: 240_000 }, () => {

@@ -13,6 +13,7 @@ import {
   listStateFiles,
   type RaftRestoreJob,
   relativeConfigDir,
+  STATE_DIRS,
   unpackState,
   untarScript,
 } from './artifacts.ts'
@@ -91,7 +92,8 @@ export const inPlace: InPlace<RaftClusterConfig, StagedData> = {
 const awaitsProvisioning = async (node: RaftNode) => node.config.provision !== undefined && (await getShellError(node)) !== undefined
 
 /**
- * Throws SOURCE_UNFIT unless the node's data directory and its parent are on the same mount.
+ * Throws SOURCE_UNFIT unless the node's data directory and its parent are on the same mount, and its state directories are plain
+ * directories of that mount.
  *
  * A restore in place moves data between the two with `mv`, which is atomic only within a mount. An interrupted move across mounts would
  * leave a partial copy, and the rollback would replace the live data with that copy.
@@ -101,7 +103,16 @@ async function requireSameFileSystem(node: RaftNode): Promise<void> {
   if (!(await existsOnNode(node, dataDir))) return
   const parent = dirname(dataDir)
   const identifyMount = (path: string) => runOnNode(node, sh`stat -L -c %d ${path}; df --output=target ${path}`)
-  if ((await identifyMount(dataDir)) === (await identifyMount(parent))) return
+  const mount = await identifyMount(dataDir)
+  for (const path of STATE_DIRS.map((dir) => join(dataDir, dir))) {
+    const isLink = (await runOnNode(node, sh`if [ -L ${path} ]; then echo link; fi`)) !== ''
+    if (isLink || ((await existsOnNode(node, path)) && (await identifyMount(path)) !== mount))
+      throw errors.sourceUnfit(`Cannot restore in place: ${path} on ${name} is a link or a mount point, which the restore cannot keep`, {
+        object: name,
+        next: `make it a plain folder of ${dataDir}, or restore to a new instance`,
+      })
+  }
+  if (mount === (await identifyMount(parent))) return
   throw errors.sourceUnfit(`Cannot restore in place: ${dataDir} on ${name} is not on the same file system as ${parent}`, {
     object: name,
     next: `move the data into a subdirectory of its file system, and set nodes.${name}.dataDir to the real path of that directory`,
