@@ -4,13 +4,12 @@
  */
 import { mkdir, readdir, readFile, rename, rm, stat, writeFile } from 'node:fs/promises'
 import { basename, dirname, join } from 'node:path'
-import { afterAll, afterEach, beforeAll, beforeEach, describe, expect, it, vi } from 'vitest'
+import { afterAll, afterEach, beforeAll, beforeEach, describe, expect, it } from 'vitest'
 import { freePort } from '../../scripts/toolbox/ports.ts'
 import { createCluster, createPostgresDir } from '../../scripts/toolbox/postgres.ts'
 import type { Manifest } from '../../src/core/records.ts'
 import { type BoundInPlace, bindInPlace } from '../support/bound-in-place.ts'
 import type { StagedDirectory } from '../../src/drivers/kit/directory-swap.ts'
-import type { DriverContext } from '../../src/core/progress.ts'
 import { withClient } from '../support/session.ts'
 import { getLiveCluster, startServer } from '../../src/drivers/postgres-physical/live-cluster.ts'
 import { run } from '../../src/process/run.ts'
@@ -40,13 +39,6 @@ const mismatchWith = (fingerprint: string) => ({
   object: fingerprint,
   next: expect.stringContaining(`holdfast restore orders ${ID} --in-place --confirm ${fingerprint}`),
 })
-
-/** Runs a commit whose server does not start. The driver waits 30 seconds for a server, so each poll advances the clock by 10 seconds. */
-async function withFastClock<T>(swap: (context: DriverContext) => Promise<T>): Promise<T> {
-  const onProgress = ({ phase }: { phase: string }) => void (phase === 'recovery' && vi.advanceTimersByTime(10_000))
-  vi.useFakeTimers({ toFake: ['Date'] })
-  return swap({ ...quiet(), onProgress }).finally(() => vi.useRealTimers())
-}
 
 beforeAll(async () => {
   source = await createPhysicalSource({ live: true })
@@ -130,24 +122,25 @@ describe('restoring a cluster in place', () => {
     expect(await notes()).toEqual(['after', 'before', 'last', 'later'])
   })
 
-  it('restores a tablespace created after the backup without touching the tablespace files of the old cluster', async () => {
+  it('restores a tablespace created after the backup to its location, and keeps the tablespace files of the old cluster', async () => {
     const space = await createPostgresDir(join(source.root, 'space'))
     await source.cluster.query(`create tablespace apart location '${space}'`)
     await source.cluster.query(`create table far tablespace apart as select generate_series(1, 1000) as n`)
     await source.driver.pointInTime.switchWal()
     const choice = { to: 'latest' }
     const confirm = await live.fingerprint()
-    const { staged } = await live.stage(manifest, choice)
     await callService(service().stop)
-    const files = async () => (await run({ program: 'find', args: [space, '-printf', '%p %i %T@ %C@\\n'] })).stdout
-    const before = await files()
-    const done = await live.commit(manifest, confirm, staged)
-    expect(done.warnings).toEqual([
-      expect.stringMatching(/the tablespace \d+, which was created after the backup, is now inside the data directory/),
-    ])
+    const files = async (dir: string) =>
+      (await run({ program: 'find', args: [`${dir}/`, '-type', 'f', '-printf', '%P %i %T@ %C@\\n'] })).stdout
+    const before = await files(space)
+    const { staged } = await live.stage(manifest, choice)
+    expect(await files(space)).toBe(before)
+    const { warnings, keptAs = '' } = await live.commit(manifest, confirm, staged)
+    expect(warnings).toBeUndefined()
     await source.cluster.query('update far set n = -n; checkpoint')
     expect(await source.cluster.query('select sum(n)::int as sum from far')).toEqual([{ sum: -500500 }])
-    expect(await files()).toBe(before)
+    const [oid = ''] = await readdir(join(keptAs, 'pg_tblspc'))
+    expect(await files(join(keptAs, 'pg_tblspc', oid))).toBe(before)
     await source.cluster.query('drop table far')
     await source.cluster.query('drop tablespace apart')
   })
@@ -270,8 +263,8 @@ describe('restoring a cluster in place', () => {
     const { staged } = await own.stage(manifest)
     await expect(own.commit(manifest, `db1:${dataDir}:absent`, staged)).rejects.toMatchObject(mismatchWith(confirm))
     expect(await notes()).toEqual(expect.arrayContaining(['after']))
-    const swapping = withFastClock((fast) => own.commit(manifest, confirm, staged, { context: fast }))
-    await expect(swapping).rejects.toMatchObject({ code: 'PROCESS_FAILED' })
+    const failure = { code: 'PROCESS_FAILED', retryable: false, message: expect.stringContaining('exited with 1') }
+    await expect(own.commit(manifest, confirm, staged)).rejects.toMatchObject(failure)
     await own.rollback(manifest)
     expect(await listSiblingDirs()).toEqual([])
     await source.cluster.query('select 1')
@@ -350,8 +343,8 @@ describe('restoring in place on a host that lost its cluster', () => {
     const { staged } = await live.stage(manifest, choice)
     const away = `${source.configFile}.away`
     await rename(source.configFile, away)
-    const swapping = withFastClock((fast) => live.commit(manifest, confirm, staged, { context: fast }))
-    await expect(swapping).rejects.toMatchObject({ code: 'PROCESS_FAILED' })
+    const failure = { code: 'PROCESS_FAILED', retryable: true, message: expect.stringContaining('could not restore file') }
+    await expect(live.commit(manifest, confirm, staged)).rejects.toMatchObject(failure)
     await rename(away, source.configFile)
     const done = await live.commit(manifest, confirm, staged)
     expect(done.warnings).toBeUndefined()

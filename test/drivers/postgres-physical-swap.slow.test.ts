@@ -2,13 +2,15 @@
  * Tests the two renames that commit a physical restore in place, and their rollback, with interference from another attempt or a process
  * supervisor. Uses plain directories and no server.
  */
-import { mkdir, readdir, readFile, rm, stat, writeFile } from 'node:fs/promises'
+import fs, { mkdir, readdir, readFile, readlink, rm, stat, symlink, writeFile } from 'node:fs/promises'
+import { syncBuiltinESMExports } from 'node:module'
 import { basename, dirname, join } from 'node:path'
 import { afterEach, beforeEach, describe, expect, it } from 'vitest'
 import { createAccessibleTempDir } from '../../scripts/toolbox/postgres.ts'
 import { HoldfastError } from '../../src/core/errors.ts'
 import { openSwapJournal, rollBackSwap, type StagedDirectory, swapDirectory } from '../../src/drivers/kit/directory-swap.ts'
 import { type LiveCluster, readClusterFingerprint, toSwapTarget } from '../../src/drivers/postgres-physical/live-cluster.ts'
+import { stageLinks } from '../../src/drivers/postgres-physical/site-layout.ts'
 import { createMarkedDir } from '../../src/drivers/kit/scratch-dir.ts'
 import { startDaemon } from '../../src/process/run.ts'
 import { processesIn } from '../../src/process/find-processes.ts'
@@ -137,5 +139,72 @@ describe('rollback', () => {
     expect(await nameIn(dataDir)).toBe('new')
     expect(await called()).toEqual(['stop', 'start'])
     expect((await readdir(root)).filter((name) => name.startsWith('data')).sort()).toEqual(['data', basename(kept)])
+  })
+})
+
+describe('a linked pg_wal', () => {
+  const SEGMENTS = ['000000010000000000000001', '000000010000000000000002']
+  const wal = () => join(root, 'wal')
+  const readWal = async (dir: string) => {
+    const names = (await readdir(join(dir, 'pg_wal'))).sort()
+    return Promise.all(names.map((name) => readFile(join(dir, 'pg_wal', name), 'utf8')))
+  }
+
+  async function prepare(): Promise<void> {
+    for (const name of await readdir(root)) if (name !== 'pg_controldata') await rm(join(root, name), { recursive: true })
+    await createMarkedDir(dirname(copy))
+    await Promise.all([cluster(dataDir, 'old'), cluster(copy, 'new', ['recovery.signal']), mkdir(wal())])
+    await mkdir(join(copy, 'pg_wal'))
+    await symlink('wal', join(root, 'disk'))
+    await symlink('../disk', join(dataDir, 'pg_wal'))
+    for (const name of SEGMENTS) await Promise.all([writeFile(join(wal(), name), 'old'), writeFile(join(copy, 'pg_wal', name), 'new')])
+    await writeFile(join(wal(), 'README'), 'site')
+    const { links } = await stageLinks(dataDir, copy, undefined, quiet().signal)
+    staged = { path: copy, inode: String((await stat(copy)).ino), links }
+  }
+
+  /** Makes the rename with the given number throw after it took effect, as a kill would. Returns false if `step` has fewer renames. */
+  async function interrupt(number: number, step: () => Promise<unknown>): Promise<boolean> {
+    const { rename } = fs
+    let count = 0
+    fs.rename = async (from, to) => {
+      await rename(from, to)
+      if (++count === number) throw new Error('interrupted')
+    }
+    syncBuiltinESMExports()
+    try {
+      await step()
+    } catch (error) {
+      if (count !== number) throw error
+    } finally {
+      fs.rename = rename
+      syncBuiltinESMExports()
+    }
+    return count >= number
+  }
+
+  it('has the restored WAL after a retry, wherever the swap was interrupted, and the old cluster keeps its own', async () => {
+    for (let number = 1, wasInterrupted = true; wasInterrupted; number++) {
+      await prepare()
+      wasInterrupted = await interrupt(number, () => swap(place))
+      await swap(place)
+      expect([await readWal(dataDir), await readWal(kept)], `rename ${number}`).toEqual([
+        ['new', 'new', 'site'],
+        ['old', 'old'],
+      ])
+      expect(await readlink(join(dataDir, 'pg_wal'))).toBe('../disk')
+    }
+  })
+
+  it('has the old WAL after a rollback, wherever the swap and the rollback were interrupted', async () => {
+    const rollBack = () => rollBackSwap(toSwapTarget(place, 'p'))
+    for (let number = 1, wasInterrupted = true; wasInterrupted; number++) {
+      await prepare()
+      wasInterrupted = await interrupt(number, () => swap(place))
+      while (await interrupt(1, rollBack));
+      expect([await nameIn(dataDir), ...(await readWal(dataDir))], `rename ${number}`).toEqual(['old', 'old', 'old', 'site'])
+      expect(await readlink(join(dataDir, 'pg_wal'))).toBe('../disk')
+      expect((await readdir(root)).sort()).toEqual(['data', 'disk', 'pg_controldata', 'wal'])
+    }
   })
 })

@@ -4,7 +4,7 @@
  * A crash between the renames leaves no directory at the live path. A journal file therefore records the swap, so that a retry can finish
  * it or a rollback can undo it. An empty live directory is overwritten and not kept.
  */
-import { lstat, mkdir, readdir } from 'node:fs/promises'
+import { lstat, mkdir, readdir, readFile, realpath } from 'node:fs/promises'
 import { basename, dirname, join } from 'node:path'
 import { errors, messageOf } from '../../core/errors.ts'
 import type { DriverContext } from '../../core/progress.ts'
@@ -13,6 +13,7 @@ import { until } from '../../process/wait.ts'
 import { openJournal, renameDurably } from '../../repository/stores/durable-files.ts'
 import { ifMissing, pathExists } from '../../repository/stores/missing-files.ts'
 import type { ConfirmedJob } from '../driver.ts'
+import { type LinkedDirectory, swapLinkedDirectory, undoLinkedDirectory } from './linked-directory.ts'
 import { syncFileSystem } from './scratch-dir.ts'
 
 /** Describes the live directory that a restore in place replaces, and how to stop and start the service that uses the directory. */
@@ -42,6 +43,8 @@ export interface SwapTarget {
    * the writes are not lost. If this method is absent, a rollback assumes that there were writes.
    */
   mayHaveWrites?(): Promise<boolean>
+  /** Copies the site's own files into the staged directory. Runs once the service has stopped, so that the latest changes are included. */
+  keepSiteFiles?(stagedPath: string): Promise<void>
   /**
    * If true, `swapDirectory` undoes a failed swap before it throws. Otherwise a failure leaves the service stopped until the caller retries
    * the swap or rolls it back.
@@ -55,6 +58,8 @@ export interface StagedDirectory {
   inode: string
   /** The inode of the old live directory. A retry uses the inode to find that directory after an earlier attempt has renamed it. */
   replacedInode?: string
+  /** The directories that the live directory links to, whose contents are replaced together with it. */
+  links?: LinkedDirectory[]
 }
 
 /**
@@ -158,18 +163,31 @@ async function beginSwap(target: SwapTarget, staged: StagedDirectory, job: Pick<
  * @throws SOURCE_LOCKED if a process still uses the old directory, because that process would keep serving old data. The first rename is
  *   undone.
  */
-async function renameIntoPlace({ path, findUsers }: SwapTarget, staged: StagedDirectory, kept: string): Promise<void> {
-  if (await hasContents(path)) await renameDurably(path, kept)
+async function renameIntoPlace({ path, findUsers, keepSiteFiles }: SwapTarget, staged: StagedDirectory, kept: string): Promise<void> {
+  if (await hasContents(path)) {
+    await keepSiteFiles?.(staged.path)
+    await syncFileSystem(staged.path)
+    // Another attempt may have done the swap while this attempt was suspended.
+    if (await isSwapped({ path }, staged)) return
+    await renameDurably(path, kept)
+  }
   const [user] = await findUsers(kept)
   if (user) {
-    await renameDurably(kept, path)
+    await moveOldDirectoryBack(path, staged, kept)
     throw errors.sourceLocked(`Cannot replace ${path}: ${user.name} (pid ${user.pid}) opened it after the server was stopped`, {
       object: path,
       retryable: false,
       next: 'disable automatic restarts, such as a supervisor or Restart= in a systemd unit, then start the restore again',
     })
   }
+  // No directory is at the live path now, so no server can start on a mix of old and restored files.
+  for (const link of staged.links ?? []) await swapLinkedDirectory(link, kept)
   await renameDurably(staged.path, path)
+}
+
+async function moveOldDirectoryBack(path: string, { links = [] }: StagedDirectory, kept: string): Promise<void> {
+  for (const link of links) await undoLinkedDirectory(link, kept)
+  await renameDurably(kept, path)
 }
 
 async function findOldDirectory(target: SwapTarget, { replacedInode }: StagedDirectory): Promise<string | undefined> {
@@ -211,7 +229,7 @@ async function undoSwap(target: SwapTarget, signal?: AbortSignal): Promise<strin
     // The server may have begun to accept writes just before the stop. In that case the new directory stays and is started again.
     if (!(await mayHaveWrites())) await renameDurably(path, swap.staged.path)
   }
-  if ((await hasContents(swap.kept)) && !(await hasContents(path))) await renameDurably(swap.kept, path)
+  if ((await hasContents(swap.kept)) && !(await hasContents(path))) await moveOldDirectoryBack(path, swap.staged, swap.kept)
   const problem = (await hasContents(path)) ? await tryStartService(target, signal) : undefined
   if (problem === undefined) await journal.remove()
   return problem
@@ -219,6 +237,29 @@ async function undoSwap(target: SwapTarget, signal?: AbortSignal): Promise<strin
 
 async function removeStagingDirs(target: SwapTarget): Promise<void> {
   for (const dir of await listPathsWithPrefix(target.stagingPrefix)) await target.removeStagingDir(dir)
+}
+
+/** Lists the mount points that are `path` itself or lie below it, including bind mounts. Returns none if `path` is missing. */
+export async function listMountPoints(path: string): Promise<string[]> {
+  const root = await realpath(path).catch(ifMissing(undefined))
+  if (root === undefined) return []
+  const lines = (await readFile('/proc/self/mountinfo', 'utf8').catch(ifMissing(''))).split('\n')
+  // The fifth field is the mount point, with octal escapes for white space.
+  const decode = (field = '') => field.replace(/\\([0-7]{3})/g, (_, code: string) => String.fromCharCode(Number.parseInt(code, 8)))
+  return lines.map((line) => decode(line.split(' ')[4])).filter((mount) => mount === root || mount.startsWith(`${root}/`))
+}
+
+/** Throws SOURCE_UNFIT if the live directory is or contains a mount point. A rename would fail, or take the mount to the old directory. */
+export async function requireNoMountPoint(path: string): Promise<void> {
+  const [mount] = await listMountPoints(path)
+  if (mount === undefined) return
+  const isRoot = mount === (await realpath(path))
+  throw errors.sourceUnfit(`Cannot replace ${path}: ${isRoot ? 'it' : mount} is a mount point, which a rename cannot keep in place`, {
+    object: mount,
+    next: isRoot
+      ? 'move the data into a folder below the mount point, or restore to a new instance'
+      : `mount it outside ${path} and put a symbolic link in its place, or restore to a new instance`,
+  })
 }
 
 /** Throws SOURCE_LOCKED, with the names of the processes, if the live directory is in use. */
@@ -268,7 +309,8 @@ async function runServiceCommand([program = '', ...args]: readonly string[], cwd
 
 const readInode = (path: string): Promise<string | undefined> => lstat(path).then(({ ino }) => String(ino), ifMissing(undefined))
 
-const isSwapped = async ({ path }: SwapTarget, { inode }: StagedDirectory): Promise<boolean> => (await readInode(path)) === inode
+const isSwapped = async ({ path }: Pick<SwapTarget, 'path'>, { inode }: StagedDirectory): Promise<boolean> =>
+  (await readInode(path)) === inode
 
 /** Returns true if the path exists and is not an empty directory. */
 async function hasContents(path: string): Promise<boolean> {

@@ -19,6 +19,10 @@ const clusterFields = {
     })
     .optional()
     .describe('commands that stop and start the server during a restore in place. If omitted, you must do so manually'),
+  trialStart: z
+    .boolean()
+    .default(true)
+    .describe("start the restored cluster with the site's configuration before a restore in place stops the server"),
   barrier: z
     .boolean()
     .default(false)

@@ -8,14 +8,13 @@ import { listBranchTimelines, newestSegment, type WalArchiveListing } from '../.
 import { giveToPostgres } from '../../postgres/isolated-instance.ts'
 import { SCRATCH_SETTINGS_FILE } from '../../postgres/scratch-settings.ts'
 import { formatSettings } from '../../postgres/server-settings.ts'
-import { run } from '../../process/run.ts'
 import { renameDurably, writeSynced } from '../../repository/stores/durable-files.ts'
-import { pathExists } from '../../repository/stores/missing-files.ts'
+import { ifMissing } from '../../repository/stores/missing-files.ts'
 import type { ReplayStopTarget, RestoreJob } from '../job.ts'
 import { preferBundledWal } from './bundled-wal.ts'
 import type { WalArchive } from './engine.ts'
 import { pitrBaseFromManifest } from './pitr-bases.ts'
-import { type RecoveryStop, recoverySettings, type TargetTimeline } from './recovery-settings.ts'
+import { getTablespaceSettings, type RecoveryStop, recoverySettings, type TargetTimeline } from './recovery-settings.ts'
 import { planReplay, RESTORED_SETTINGS, toRestoreTarget, toTargetTimeline } from './restore.ts'
 
 /** The position and timeline at which a server stops WAL replay. */
@@ -91,26 +90,28 @@ function findNewestTimeline(listing: WalArchiveListing, manifest: Manifest): num
   return Math.max(base.timeline, ...later)
 }
 
-const AUTO_CONF = 'postgresql.auto.conf'
-/** Configuration files that a restore in place copies from the replaced data directory, to preserve ports, addresses and access rules. */
-const PRESERVED_CONFIG_FILES = ['postgresql.conf', 'pg_hba.conf', 'pg_ident.conf']
+export const AUTO_CONF = 'postgresql.auto.conf'
 export const STAGING_CONFIG_FILES = ['holdfast.conf', 'holdfast_hba.conf', 'holdfast_ident.conf', SCRATCH_SETTINGS_FILE]
 const RECOVERY_BLOCK_BEGIN = '# recovery by Holdfast; these lines are removed when the server accepts writes'
 const RECOVERY_BLOCK_END = '# end of recovery by Holdfast'
+/** The lines that keep subscriptions from starting. They outlast the recovery block, until the subscriptions are disabled. */
+const SUBSCRIPTION_HOLD =
+  '# Holdfast holds the restored subscriptions; remove the next line once they are disabled\nmax_logical_replication_workers = 0\n'
 
-/** Copies the configuration of the live data directory into the staged cluster in `<stagingDir>/data`, and adds the recovery settings. */
+/**
+ * Removes the configuration of the temporary server from the staged cluster in `<stagingDir>/data`. Its postgresql.auto.conf becomes the
+ * backup's, followed by the recovery settings.
+ *
+ * @param version - The PostgreSQL version of the backup, such as `15.18`.
+ */
 export async function configureStagedCluster(
   stagingDir: string,
-  { dataDir, osUser }: { dataDir: string; osUser?: string },
+  { osUser, version }: { osUser?: string; version?: string },
   { stop, timeline }: Recovery,
   restoreCommand: string,
 ): Promise<void> {
   const staged = join(stagingDir, 'data')
-  for (const name of STAGING_CONFIG_FILES) await rm(join(staged, name), { force: true })
-  for (const name of PRESERVED_CONFIG_FILES)
-    if (await pathExists(join(dataDir, name)))
-      await run({ program: 'cp', args: ['--archive', '--dereference', '--', join(dataDir, name), join(staged, name)] })
-  const original = (await pathExists(join(dataDir, AUTO_CONF))) ? join(dataDir, AUTO_CONF) : join(stagingDir, RESTORED_SETTINGS)
+  for (const name of [...STAGING_CONFIG_FILES, 'postmaster.opts']) await rm(join(staged, name), { force: true })
   const recovery = formatSettings({
     ...recoverySettings(stop, timeline),
     recovery_target_action: 'promote',
@@ -118,18 +119,42 @@ export async function configureStagedCluster(
     // Clients must not read intermediate states. It also keeps recovery from stopping if the source had higher limits, such as
     // `max_connections`.
     hot_standby: 'off',
+    recovery_min_apply_delay: '0',
     recovery_end_command: '',
     archive_cleanup_command: '',
+    ...getTablespaceSettings(version),
   })
-  const preserved = stripRecoverySettings(await readFile(original, 'utf8'))
-  await replaceAutoConf(staged, `${preserved}${RECOVERY_BLOCK_BEGIN}\n${recovery}${RECOVERY_BLOCK_END}\n`, osUser)
+  const preserved = stripRecoverySettings(await readFile(join(stagingDir, RESTORED_SETTINGS), 'utf8'))
+  await replaceAutoConf(staged, `${endLine(preserved)}${RECOVERY_BLOCK_BEGIN}\n${recovery}${RECOVERY_BLOCK_END}\n`, osUser)
 }
 
-/** Removes the recovery settings from postgresql.auto.conf after recovery has finished. */
-export async function removeRecoverySettings(dataDir: string, osUser: string | undefined): Promise<void> {
+const endLine = (text: string): string => text.replace(/[^\n]$/, '$&\n')
+
+async function editAutoConf(dataDir: string, osUser: string | undefined, edit: (text: string) => string): Promise<void> {
   const text = await readFile(join(dataDir, AUTO_CONF), 'utf8')
-  if (text.includes(RECOVERY_BLOCK_BEGIN)) await replaceAutoConf(dataDir, stripRecoverySettings(text), osUser)
+  if (edit(text) !== text) await replaceAutoConf(dataDir, edit(text), osUser)
 }
+
+/** Puts the settings of the live postgresql.auto.conf, if it exists, before the recovery settings of a staged cluster. Idempotent. */
+export async function refreshAutoConf(dataDir: string, staged: string, osUser: string | undefined): Promise<void> {
+  const live = await readFile(join(dataDir, AUTO_CONF), 'utf8').catch(ifMissing(undefined))
+  if (live === undefined) return
+  await editAutoConf(staged, osUser, (text) => endLine(stripRecoverySettings(live)) + text.slice(text.indexOf(RECOVERY_BLOCK_BEGIN)))
+}
+
+/** Makes a staged cluster start without logical replication workers. */
+export const addSubscriptionHold = (staged: string, osUser: string | undefined): Promise<void> =>
+  editAutoConf(staged, osUser, (text) => text + SUBSCRIPTION_HOLD)
+
+/** Undoes `addSubscriptionHold`, with effect from the next start. */
+export const removeSubscriptionHold = (dataDir: string, osUser: string | undefined): Promise<void> =>
+  editAutoConf(dataDir, osUser, (text) => text.replace(SUBSCRIPTION_HOLD, ''))
+
+const RECOVERY_BLOCK = new RegExp(`${RECOVERY_BLOCK_BEGIN}\n[\\s\\S]*?${RECOVERY_BLOCK_END}\n`, 'g')
+
+/** Removes the recovery settings from postgresql.auto.conf after recovery has finished. */
+export const removeRecoverySettings = (dataDir: string, osUser: string | undefined): Promise<void> =>
+  editAutoConf(dataDir, osUser, (text) => text.replace(RECOVERY_BLOCK, ''))
 
 async function replaceAutoConf(dataDir: string, text: string, osUser: string | undefined): Promise<void> {
   const file = join(dataDir, AUTO_CONF)
@@ -141,11 +166,11 @@ async function replaceAutoConf(dataDir: string, text: string, osUser: string | u
   await renameDurably(staged, file)
 }
 
-/** Strips Holdfast's recovery block, the recovery settings added by pgBackRest, and any leftover `recovery_target*` lines. */
+/** Strips the lines of an earlier restore, the recovery settings added by pgBackRest, and any leftover `recovery_target*` lines. */
 export function stripRecoverySettings(text: string): string {
-  const block = new RegExp(`${RECOVERY_BLOCK_BEGIN}\n[\\s\\S]*?${RECOVERY_BLOCK_END}\n`, 'g')
   const lines = text
-    .replace(block, '')
+    .replace(RECOVERY_BLOCK, '')
+    .replace(SUBSCRIPTION_HOLD, '')
     .replace(/^# Recovery settings generated by pgBackRest[\s\S]*/m, '')
     .split('\n')
   return lines.filter((line) => !/^\s*recovery_target/.test(line)).join('\n')

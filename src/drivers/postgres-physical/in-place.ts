@@ -1,8 +1,8 @@
 /**
  * Restores a cluster in place, or onto a host that has no cluster yet.
  *
- * The backup is staged and verified next to the data directory, and then swapped in. The final WAL replay and promotion happen on the live
- * server, which has archiving enabled, so all WAL of the new timeline is archived.
+ * The backup is staged next to the data directory, verified, and started once with the site's configuration. Then it is swapped in. The
+ * final WAL replay and promotion happen on the live server, which has archiving enabled, so all WAL of the new timeline is archived.
  */
 import { readdir, readFile, rm } from 'node:fs/promises'
 import { basename, dirname, join } from 'node:path'
@@ -21,13 +21,29 @@ import { pathExists } from '../../repository/stores/missing-files.ts'
 import type { ConfirmedJob, InPlace, InPlaceCommitResult, LiveTarget } from '../driver.ts'
 import type { Job, RestoredInstance, RestoreJob } from '../job.ts'
 import { requireChecksPassed } from '../kit/checks.ts'
-import { openSwapJournal, requireUnused, rollBackSwap, type StagedDirectory, stageDirectory, swapDirectory } from '../kit/directory-swap.ts'
+import {
+  openSwapJournal,
+  requireNoMountPoint,
+  requireUnused,
+  rollBackSwap,
+  type StagedDirectory,
+  stageDirectory,
+  swapDirectory,
+} from '../kit/directory-swap.ts'
 import { unlinkShortPath } from '../kit/scratch-dir.ts'
 import { switchWalAndAwaitArchive } from './archiver-health.ts'
 import type { PhysicalSourceConfig } from './config.ts'
 import { type PhysicalEngine, type WalArchive, withWalDelivery } from './engine.ts'
-import { getLiveCluster, readClusterFingerprint, type ServerStartResult, startServer, toSwapTarget } from './live-cluster.ts'
 import {
+  getLiveCluster,
+  isInOtherContainer,
+  readClusterFingerprint,
+  type ServerStartResult,
+  startServer,
+  toSwapTarget,
+} from './live-cluster.ts'
+import {
+  addSubscriptionHold,
   buildStrictRestoreCommand,
   configureStagedCluster,
   type InPlaceRecoveryTarget,
@@ -35,6 +51,9 @@ import {
   removeRecoverySettings,
 } from './in-place-recovery.ts'
 import { describeEmptyTables, listRestoreWarnings, requireSpace, restoreAndReplay } from './restore.ts'
+import { describeSiteFiles, hasCluster, keepSiteFiles, removeHoldingDirs, requireReplaceableLinks, stageLinks } from './site-layout.ts'
+import { describeHeldSubscriptions, disableSubscriptions, inspectSubscriptions, listSubscriptions } from './subscriptions.ts'
+import { diagnoseStart, requireStartable } from './trial-start.ts'
 import { verify } from './verify.ts'
 
 type InPlaceJob = RestoreJob<PhysicalSourceConfig>
@@ -43,7 +62,13 @@ type InPlaceJob = RestoreJob<PhysicalSourceConfig>
  * A restored data directory that is ready to replace the live data directory. `target` is the point at which WAL replay stops. The files
  * needed to finish the replay are in the parent of the restored directory.
  */
-export type StagedCluster = StagedDirectory & { target: InPlaceRecoveryTarget }
+export interface StagedCluster extends StagedDirectory {
+  target: InPlaceRecoveryTarget
+  /** True if the cluster starts without logical replication workers, because it may have enabled subscriptions. */
+  holdsSubscriptions: boolean
+  /** Notes on the site's files and links, for the result of the commit. */
+  notes: string[]
+}
 
 /** Creates the steps of a restore in place for the given backup engine (pgBackRest or pg_basebackup). */
 export const createInPlace = (engine: PhysicalEngine): InPlace<PhysicalSourceConfig, StagedCluster> => ({
@@ -76,6 +101,8 @@ async function check(engine: PhysicalEngine, job: Omit<InPlaceJob, 'dir'>): Prom
       object: dataDir,
       next: 'restore the primary in place, then rebuild this standby',
     })
+  await requireNoMountPoint(dataDir)
+  await requireReplaceableLinks(dataDir)
   await requireSameMajorVersion(dataDir, manifest)
   await requireSpace(dirname(dataDir), manifest.sizeBytes, 'move the data directory to a larger disk')
   if (!cluster.service) await requireUnused(toSwapTarget(cluster, manifest.id))
@@ -103,18 +130,34 @@ async function requireSameMajorVersion(dataDir: string, { source, id, versions }
 
 async function stage(engine: PhysicalEngine, job: InPlaceJob) {
   const cluster = getLiveCluster(job)
-  const staged = await stageDirectory(toSwapTarget(cluster, job.manifest.id), job, async (dir) => {
+  const { osUser } = cluster
+  const { warnings, ...staged } = await stageDirectory(toSwapTarget(cluster, job.manifest.id), job, async (dir) => {
     const target = await planInPlaceRecovery(engine.openArchive(job), job)
     const backup = await engine.openBackup(job, true)
     const restored = await restoreAndReplay({ ...job, dir, stopAt: target.stagingTarget }, backup)
-    const { dataDir, workDir } = restored.dirs
+    const { dataDir: path, workDir } = restored.dirs
     await requireVerified(job, restored.target)
-    await stopInstance({ dataDir })
-    const fromArchive = buildStrictRestoreCommand(backup.restoreCommand({ dataDir: cluster.dataDir, workDir }), restored.bundledWalDir)
-    await configureStagedCluster(dir, cluster, target.liveRecovery ?? restored.recovery, restored.guard(fromArchive, { mayLackNode: true }))
-    return { path: dataDir, target }
+    const needsHold = await inspectSubscriptions({ ...restored.target, dataDir: path }, target.liveRecovery && job.connection)
+    await stopInstance({ dataDir: path })
+
+    const restoreCommand = (dataDir: string) =>
+      restored.guard(buildStrictRestoreCommand(backup.restoreCommand({ dataDir, workDir }), restored.bundledWalDir), { mayLackNode: true })
+    const version = job.manifest.versions['postgresql']
+    await configureStagedCluster(dir, { osUser, version }, target.liveRecovery ?? restored.recovery, restoreCommand(cluster.dataDir))
+    const fileNotes = await describeSiteFiles(cluster.dataDir, path)
+    if (await hasCluster(cluster.dataDir)) await keepSiteFiles(cluster.dataDir, path, osUser, { skipLarge: true })
+
+    const runTrial = async (signal: AbortSignal) => {
+      job.onProgress({ phase: 'trial start' })
+      return requireStartable({ cluster, target, signal }, dir, { restoreCommand, isSiteVisible: !(await isInOtherContainer(cluster)) })
+    }
+    const warnings = job.config.trialStart ? await withWalDelivery(backup.archive, workDir, job.signal, runTrial) : []
+    const holdsSubscriptions = await needsHold()
+    if (holdsSubscriptions) await addSubscriptionHold(path, osUser)
+    const { links, notes } = await stageLinks(cluster.dataDir, path, osUser, job.signal)
+    return { path, target, links, holdsSubscriptions, notes: [...fileNotes, ...notes], warnings }
   })
-  return { database: cluster.dataDir, bytes: job.manifest.sizeBytes, staged }
+  return { database: cluster.dataDir, bytes: job.manifest.sizeBytes, staged, warnings: warnings.length > 0 ? warnings : undefined }
 }
 
 async function requireVerified(job: InPlaceJob, instance: RestoredInstance): Promise<void> {
@@ -133,22 +176,39 @@ async function commit(
   const { dataDir } = cluster
   const stagingDir = dirname(staged.path)
   const archive = engine.openArchive(job)
-  const { keptAs, started } = await withWalDelivery(archive, join(stagingDir, 'engine'), job.signal, async (signal) => ({
-    keptAs: await swapDirectory(toSwapTarget(cluster, job.manifest.id), staged, { ...job, signal }),
-    started: cluster.service && (await startServer(cluster, job.manifest.consistency.systemId, { ...job, signal })),
-  }))
+  const { keptAs, started } = await withWalDelivery(archive, join(stagingDir, 'engine'), job.signal, async (signal) => {
+    const swap = {
+      ...toSwapTarget(cluster, job.manifest.id),
+      keepSiteFiles: (path: string) => keepSiteFiles(dataDir, path, cluster.osUser),
+    }
+    const keptAs = await swapDirectory(swap, staged, { ...job, signal })
+    const diagnose = () => diagnoseStart({ cluster, target: staged.target, signal }, keptAs)
+    return {
+      keptAs,
+      started: cluster.service && (await startServer(cluster, job.manifest.consistency.systemId, { ...job, signal }, diagnose)),
+    }
+  })
   const warnings = started
     ? await finishRecovery(job, archive, staged.target, started)
     : [`start the server on ${dataDir}: it finishes its recovery, and then accepts writes`]
+  const subscriptionNote =
+    staged.holdsSubscriptions &&
+    (started && 'lsn' in started
+      ? await disableSubscriptions(cluster)
+      : describeHeldSubscriptions('Holdfast has not connected to the server'))
   await openSwapJournal(dataDir).remove()
+  await removeHoldingDirs(dataDir, stagingDir)
   await unlinkShortPath(stagingDir)
   // If the server was not started, its recovery still needs the staging directory. Delete without checking for Holdfast's marker file,
   // which a killed attempt may already have removed.
   if (started) await rm(stagingDir, { recursive: true, force: true, maxRetries: 5 })
+  const keptDirs = [keptAs ?? '', ...(staged.links ?? []).map(({ kept }) => kept)]
   const notes = [
     `the server continues from ${staged.target.description}`,
     started && 'lsn' in started && `the server accepts writes on timeline ${started.timeline}, since ${started.lsn}`,
-    keptAs && `the old cluster is kept at ${keptAs}. To delete it: rm -r ${quoteShellArg(keptAs)}`,
+    keptAs && `the old cluster is kept at ${keptAs}. To delete it: rm -r ${keptDirs.map(quoteShellArg).join(' ')}`,
+    ...staged.notes,
+    ...(staged.links ?? []).map(({ name, text, kept }) => `${name} still links to ${text}. The files of the old cluster are in ${kept}`),
     !started &&
       `once the server accepts writes: rm -r ${quoteShellArg(stagingDir)}, and remove the recovery settings from ${dataDir}/postgresql.auto.conf`,
     started && 'unconfirmed' in started && "when the source's connection works again, run: holdfast doctor",
@@ -156,6 +216,7 @@ async function commit(
     ...describeEmptyTables(job.manifest.omissions),
     ...(engine.describeRestore?.(job.manifest) ?? []),
     ...(await describeReplicationEffects(keptAs, job.connection)),
+    subscriptionNote,
   ].filter((note) => typeof note === 'string')
   const dataTime = started && 'lsn' in started && job.options.to === 'latest' && (await readLastReplayedCommit(job.connection))
   return { database: dataDir, ...(dataTime && { dataTime }), keptAs, notes, warnings: warnings.length > 0 ? warnings : undefined }
@@ -166,11 +227,13 @@ async function finishRecovery(job: InPlaceJob, archive: WalArchive, target: InPl
   const { dataDir, osUser } = getLiveCluster(job)
   await removeRecoverySettings(dataDir, osUser)
   await reloadConfigFiles(dataDir)
-  // Replay created new tablespaces inside the data directory, because their original paths still hold the files of the replaced cluster.
-  const tablespaces = (await readdir(join(dataDir, 'pg_tblspc'))).map(
-    (oid) =>
-      `the tablespace ${oid}, which was created after the backup, is now inside the data directory, which pgBackRest does not support: create a new tablespace, move the tables there, and drop the old tablespace`,
-  )
+  // Replay creates new tablespaces inside the data directory. They stay there unless the replaced cluster had a location for them.
+  const tablespaces = (await readdir(join(dataDir, 'pg_tblspc'), { withFileTypes: true }))
+    .filter((entry) => entry.isDirectory())
+    .map(
+      ({ name: oid }) =>
+        `the tablespace ${oid}, which was created after the backup, is now inside the data directory, which pgBackRest does not support: create a new tablespace, move the tables there, and drop the old tablespace`,
+    )
   if ('unconfirmed' in started) {
     const warning = `the server on ${dataDir} has finished its recovery, but Holdfast cannot tell whether it accepts writes and archives`
     return [`${warning}: ${started.unconfirmed}`, ...tablespaces]
@@ -221,14 +284,12 @@ async function checkReplayReachedEnd(dataDir: string, newTimeline: number, { las
  */
 async function describeReplicationEffects(replaced: string | undefined, connection: string): Promise<string[]> {
   const slots = replaced === undefined ? [] : await readdir(join(replaced, 'pg_replslot')).catch(() => [])
-  const subscriptions = await withClient(connection, { timeoutMs: 5_000 }, async (client) => {
-    const { rows } = await client.query<{ name: string }>(
-      `select format('%I in %I', subname, datname) as name from pg_subscription join pg_database d on d.oid = subdbid order by 1`,
-    )
-    return rows.length > 0 && `the subscriptions ${rows.map(({ name }) => name).join(', ')}`
-  }).catch(() => 'subscriptions, if the cluster has any,')
+  const subscriptions = await listSubscriptions(connection).then(
+    (names) => names.length > 0 && `the subscriptions ${names.join(', ')}`,
+    () => 'subscriptions, if the cluster has any,',
+  )
   return [
     slots.length > 0 && `the replication slots ${slots.sort().join(', ')} are lost, so create them again and resynchronize their consumers`,
-    subscriptions && `${subscriptions} lose the changes after the recovery target, so drop them, empty their tables and create them again`,
+    subscriptions && `${subscriptions} stop, and lose the changes after the recovery target, so they must copy their tables again`,
   ].filter((effect) => effect !== false)
 }

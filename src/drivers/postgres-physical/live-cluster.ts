@@ -2,12 +2,12 @@
  * Operations on the live cluster during a restore in place: identifying its data directory, preparing the directory swap, and starting its
  * server.
  */
-import { lstat, readdir, stat } from 'node:fs/promises'
+import { lstat, readdir, rm, stat } from 'node:fs/promises'
 import { dirname, join } from 'node:path'
 import { errors, HoldfastError, messageOf } from '../../core/errors.ts'
 import type { DriverContext } from '../../core/progress.ts'
 import { queryRow, queryValue, withClient } from '../../postgres/client.ts'
-import { destroyInstance } from '../../postgres/isolated-instance.ts'
+import { destroyInstance, stopInstance } from '../../postgres/isolated-instance.ts'
 import { findBinDir, readDataDirVersion } from '../../postgres/programs.ts'
 import { processesIn } from '../../process/find-processes.ts'
 import { until } from '../../process/wait.ts'
@@ -17,6 +17,8 @@ import { openSwapJournal, type SwapTarget, tryStartService } from '../kit/direct
 import type { PhysicalSourceConfig } from './config.ts'
 import { type ControlFileFields, readControlData } from './recovery-settings.ts'
 import { REPLAY_TIMEOUT_MS } from './replay.ts'
+import { removeHoldingDirs } from './site-layout.ts'
+import { type StartFailure, TRIAL_SUFFIX } from './trial-start.ts'
 
 export interface LiveCluster extends Pick<PhysicalSourceConfig, 'binDir' | 'osUser'>, Pick<SwapTarget, 'service'> {
   host: string
@@ -40,18 +42,29 @@ export function toSwapTarget(cluster: LiveCluster, id: string): SwapTarget {
     path: dataDir,
     service: cluster.service,
     stagingPrefix: `${dataDir}.${id}-`,
-    removeStagingDir: destroyInstance,
+    removeStagingDir: (dir) => removeStagingDir(dataDir, dir),
     keptPrefix: `${dataDir}.before-`,
     keptSuffix: id,
     findUsers: processesIn,
     stopHint: 'stop the server, then start the restore with --no-safety-backup; or set service.stop and service.start of the source',
     stopTimeoutMs: 120_000,
-    // A server that answers although none of its processes is visible runs in another container.
-    findHiddenPidFile: async () =>
-      !(await isRunning(dataDir)) && (await isAnswering(cluster)) ? join(dataDir, 'postmaster.pid') : undefined,
+    findHiddenPidFile: async () => ((await isInOtherContainer(cluster)) ? join(dataDir, 'postmaster.pid') : undefined),
     mayHaveWrites: () => hasFinishedRecovery(dataDir),
   }
 }
+
+async function removeStagingDir(dataDir: string, dir: string): Promise<void> {
+  if (dir.endsWith(TRIAL_SUFFIX)) {
+    await stopInstance({ dataDir: dir })
+    return rm(dir, { recursive: true, force: true })
+  }
+  await removeHoldingDirs(dataDir, dir)
+  await destroyInstance(dir)
+}
+
+/** Returns true if the server answers although none of its processes is visible. */
+export const isInOtherContainer = async (cluster: LiveCluster): Promise<boolean> =>
+  !(await isRunning(cluster.dataDir)) && (await isAnswering(cluster))
 
 const isRunning = async (dataDir: string): Promise<boolean> => (await processesIn(dataDir)).length > 0
 
@@ -123,28 +136,47 @@ export type ServerStartResult = WritablePosition | { unconfirmed: string }
 
 /**
  * Starts the server and waits until it has finished recovery and accepts writes.
- * @throws PROCESS_FAILED if the server does not stay up.
+ *
+ * @param diagnose - Finds out why a server that is still in recovery has exited.
+ * @throws PROCESS_FAILED if the server does not stay up. The error is retryable only if the next start may have another outcome.
  */
-export async function startServer(cluster: LiveCluster, systemId: string | undefined, context: DriverContext): Promise<ServerStartResult> {
+export async function startServer(
+  cluster: LiveCluster,
+  systemId: string | undefined,
+  { signal, onProgress }: DriverContext,
+  diagnose?: () => Promise<StartFailure | undefined>,
+): Promise<ServerStartResult> {
   const { dataDir } = cluster
-  const { signal, onProgress } = context
+  // Each start writes this file, so it reveals a server that has come and gone between two probes.
+  const readStartTime = async () => (await stat(join(dataDir, 'postmaster.opts')).catch(ifMissing(undefined)))?.mtimeMs
+  const previousStart = await readStartTime()
   // A supervisor may report a long recovery as a failed start, so the command's failure counts only if the server does not stay up.
   const startError = await tryStartService(cluster, signal)
+  let wasRunning = false
   let lastSeenRunningAt = Date.now()
   let lastRecoveringAt = Date.now()
   const probe = async () => {
     onProgress({ phase: 'recovery' })
     const result = await probeWrites(cluster, systemId).catch(toProbeFailure)
+    const hasStarted = (await readStartTime()) !== previousStart
+    const hasPidFile = await pathExists(join(dataDir, 'postmaster.pid'))
     const [isRecovered, isUp] = await Promise.all([hasFinishedRecovery(dataDir), isRunning(dataDir)])
     if (isRecovered && 'lsn' in result) return result
     const { reason, isPermanent, isStartingUp } = 'lsn' in result ? OTHER_SERVER_ANSWERS : result
-    if (isUp) lastSeenRunningAt = Date.now()
+    wasRunning ||= isUp && hasPidFile
+    // The processes of a server in another container are not visible.
+    if (isUp || (hasPidFile && isStartingUp)) lastSeenRunningAt = Date.now()
     if (!isRecovered || !isUp || isStartingUp) lastRecoveringAt = Date.now()
     else if (isPermanent || Date.now() - lastRecoveringAt > CONNECT_RETRY_MS) return { unconfirmed: reason }
-    if (Date.now() - lastSeenRunningAt < PROCESS_START_TIMEOUT_MS) return false
-    throw errors.processFailed(`Cannot start PostgreSQL on ${dataDir}: ${startError ?? reason}`, {
+    const hasExited = !isUp && (wasRunning || (!hasPidFile && (hasStarted || startError !== undefined)))
+    if (!hasExited && Date.now() - lastSeenRunningAt < PROCESS_START_TIMEOUT_MS) return false
+    const failure = isRecovered ? undefined : await diagnose?.()
+    const cause = failure?.log ?? startError ?? (hasExited ? 'the server exited' : reason)
+    throw errors.processFailed(`Cannot start PostgreSQL on ${dataDir}: ${cause}`, {
       object: dataDir,
-      next: 'read the PostgreSQL log. The restore retries and then rolls back to the old cluster, unless the new cluster has finished recovery',
+      // A recovered cluster is never rolled back, so only a retry can start it again.
+      retryable: failure ? failure.isTransient : isRecovered || wasRunning || hasStarted,
+      next: `${failure ? 'fix the logged problem' : 'read the log of the service'}. ${isRecovered ? 'The restored cluster has finished its recovery, and stays in place' : 'A failed restore rolls back to the old cluster'}`,
     })
   }
   return until(probe, { timeoutMs: REPLAY_TIMEOUT_MS, everyMs: 250, label: `the server on ${dataDir} to accept writes`, signal })

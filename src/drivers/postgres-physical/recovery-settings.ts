@@ -61,7 +61,6 @@ export const RESTORED_INSTANCE_SETTINGS = {
   // The instance is only read, so background workers must not change or freeze rows, and durability is not needed.
   autovacuum: 'off',
   fsync: 'off',
-  max_replication_slots: '0',
   wal_keep_size: '0',
   max_logical_replication_workers: '0',
 } as const
@@ -90,8 +89,18 @@ export function getRequiredSettings(control: ControlFileFields): Record<string, 
   const inherited = Object.entries(PRIMARY_SETTING_LABELS).flatMap(([setting, line]) =>
     control[line] === undefined ? [] : [[setting, control[line]]],
   )
-  return { ...Object.fromEntries(inherited), ...getWalSizeSettings(Number(control['Bytes per WAL segment'])) }
+  // Replay on a subscriber tracks each replication origin. The control file does not record the source's limit.
+  const originLimit = Number(control['pg_control version number']) >= 1800 ? 'max_active_replication_origins' : 'max_replication_slots'
+  return { ...Object.fromEntries(inherited), [originLimit]: '1000', ...getWalSizeSettings(Number(control['Bytes per WAL segment'])) }
 }
+
+/**
+ * Returns the setting that lets recovery restart after it has created a tablespace inside the data directory (see wal-guard.mjs).
+ *
+ * @param version - The PostgreSQL version of the backup, such as `15.18`. Versions before 14.5 have neither the setting nor the check.
+ */
+export const getTablespaceSettings = (version = ''): Record<string, string> =>
+  /^14\.[0-4]\b/.test(version) ? {} : { allow_in_place_tablespaces: 'on' }
 
 /**
  * Returns higher values for `min_wal_size` and `max_wal_size` if the WAL segments are too large for the defaults. PostgreSQL does not start

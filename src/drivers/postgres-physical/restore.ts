@@ -23,6 +23,7 @@ import { listInvalidDatabaseWarnings } from './invalid-databases.ts'
 import { pitrBaseFromManifest } from './pitr-bases.ts'
 import {
   getRequiredSettings,
+  getTablespaceSettings,
   RESTORED_INSTANCE_SETTINGS,
   type RecoveryStop,
   readControlData,
@@ -147,6 +148,7 @@ export async function restoreAndReplay(job: PhysicalRestoreJob, backup: Restorab
   const settings = {
     restore_command: guard(preferBundledWal(backup.restoreCommand(dirs), bundledWalDir)),
     ...recoverySettings(recovery.stop, recovery.timeline),
+    ...getTablespaceSettings(manifest.versions['postgresql']),
   }
   const stoppedAt = await withWalDelivery(backup.archive, dirs.workDir, job.signal, async (signal) => {
     const stopped = await replay({ ...job, signal }, { dataDir: dirs.dataDir, binDir, connection }, settings)
