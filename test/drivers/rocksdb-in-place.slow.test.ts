@@ -1,4 +1,4 @@
-import { chown, mkdir, readdir, readFile, rename, rm, stat, writeFile } from 'node:fs/promises'
+import { chmod, chown, mkdir, readdir, readFile, readlink, rename, rm, stat, symlink, writeFile } from 'node:fs/promises'
 import { basename, join } from 'node:path'
 import { afterAll, afterEach, beforeAll, beforeEach, describe, expect, it } from 'vitest'
 import type { Manifest } from '../../src/core/records.ts'
@@ -75,7 +75,8 @@ describe('a RocksDB restore in place', () => {
     await close()
   })
 
-  it('stages the restore, commits it idempotently with mode 0700, and keeps the old store', async () => {
+  it('stages the restore, commits it idempotently with the mode of the old store, and keeps the old store', async () => {
+    await chmod(store.path, 0o750)
     const confirm = await live.fingerprint()
     const changed = await store.contents()
     const { staged, bytes } = await live.stage(manifest)
@@ -86,13 +87,39 @@ describe('a RocksDB restore in place', () => {
     expect(notes?.join()).toContain(`rm -r ${keptAs}`)
     expect(await store.contents()).toBe(before)
     expect(await store.contents(keptAs)).toBe(changed)
-    expect((await stat(store.path)).mode & 0o777).toBe(0o700)
+    expect((await stat(store.path)).mode & 0o777).toBe(0o750)
     await store.put('after', 'the restore')
 
     expect(await live.commit(manifest, confirm, staged)).toMatchObject({ keptAs })
     await live.rollback(manifest)
     expect(await ldb(store.path, 'get', 'after')).toContain('the restore')
     expect(await listSiblings()).toEqual([basename(keptAs)])
+  })
+
+  it("keeps the site's own files in the store's directory, and names them", async () => {
+    const confirm = await live.fingerprint()
+    const { staged } = await live.stage(manifest)
+    await mkdir(join(store.path, 'tls'))
+    await writeFile(join(store.path, 'tls/node.key'), 'key')
+    const { notes } = await live.commit(manifest, confirm, staged)
+    expect(await readFile(join(store.path, 'tls/node.key'), 'utf8')).toBe('key')
+    expect(notes).toContainEqual(expect.stringMatching(/^the site's own files were kept: LOG, .*tls$/))
+    expect(await store.contents()).toBe(before)
+  })
+
+  it('replaces the target if the path is a link, and keeps the link', async () => {
+    const link = join(store.dir, 'link')
+    await symlink('store', link)
+    const linked = await liveOf({ path: link })
+    const confirm = await linked.fingerprint()
+    await linked.commit(manifest, confirm, (await linked.stage(manifest)).staged)
+    expect(await readlink(link)).toBe('store')
+    expect(await store.contents()).toBe(before)
+  })
+
+  it('is refused beforehand if the store is a mount point', async () => {
+    const mounted = await liveOf({ path: '/proc' })
+    await expect(mounted.check(manifest, await mounted.fingerprint())).rejects.toMatchObject({ code: 'SOURCE_UNFIT', object: '/proc' })
   })
 
   it.runIf(process.getuid?.() === 0)('preserves the owner of the old store', async () => {

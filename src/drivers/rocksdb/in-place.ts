@@ -1,14 +1,16 @@
 /** Restores a RocksDB store in place: stages and verifies it next to the live store, then swaps the directories and keeps the old one. */
-import { chown, readdir, rm } from 'node:fs/promises'
+import { chown, lstat, readdir, rm } from 'node:fs/promises'
 import { dirname, join } from 'node:path'
 import { errors } from '../../core/errors.ts'
 import { formatKeyTimestamp } from '../../core/ids.ts'
 import { quoteShellArg } from '../../core/shell.ts'
-import { pathExists } from '../../repository/stores/missing-files.ts'
+import { run } from '../../process/run.ts'
+import { ifMissing, pathExists } from '../../repository/stores/missing-files.ts'
 import type { InPlace } from '../driver.ts'
 import type { RestoreJob } from '../job.ts'
 import {
   openSwapJournal,
+  requireNoMountPoint,
   requireUnused,
   rollBackSwap,
   type StagedDirectory,
@@ -18,6 +20,7 @@ import {
   tryStartService,
 } from '../kit/directory-swap.ts'
 import { requireFreeSpace } from '../kit/free-space.ts'
+import { copySiteFiles, describeFiles, listSiteFiles } from '../kit/site-files.ts'
 import type { RocksdbSourceConfig } from './config.ts'
 import { downloadStore } from './restore.ts'
 import { findLockHolders, statIfExists } from './store-directory.ts'
@@ -33,21 +36,23 @@ export const inPlace: InPlace<RocksdbSourceConfig, StagedDirectory> = {
    * renamed directory is used, so that the operator's confirmation stays valid.
    */
   async identify({ config: { path } }) {
-    const swap = await openSwapJournal(path).read()
+    const swap = await openSwapJournal(await resolveLink(path)).read()
     const store = (await statIfExists(path)) ?? (swap && (await statIfExists(swap.kept)))
     return { fingerprint: `${path}:${store?.ino ?? 'absent'}`, name: `the live store ${path}`, condition: 'this is the store to replace' }
   },
 
   async check(job) {
     const { path, service, applications } = job.config
+    const target = await toSwapTarget(job)
     await refuseSeparateWal(job)
-    await requireFreeSpace(dirname(path), job.manifest.sizeBytes, `restore ${path}`)
+    await requireNoMountPoint(target.path)
+    await requireFreeSpace(dirname(target.path), job.manifest.sizeBytes, `restore ${path}`)
     // A configured service or dependent application is stopped later, just before the swap.
-    if (!service && applications.length === 0) await requireUnused(toSwapTarget(job))
+    if (!service && applications.length === 0) await requireUnused(target)
   },
 
   async stage(job) {
-    const staged = await stageDirectory(toSwapTarget(job), job, async (dir) => {
+    const staged = await stageDirectory(await toSwapTarget(job), job, async (dir) => {
       await downloadStore(job, dir)
       await requireVerified(job, dir)
       await copyOwnership(job.config.path, dir)
@@ -58,34 +63,56 @@ export const inPlace: InPlace<RocksdbSourceConfig, StagedDirectory> = {
 
   async commit(job, staged) {
     const { path, service } = job.config
-    const keptAs = await swapDirectory(toSwapTarget(job), staged, job)
-    const journal = openSwapJournal(path)
+    const target = await toSwapTarget(job)
+    const keptAs = await swapDirectory(target, staged, job)
+    const journal = openSwapJournal(target.path)
     // Without a journal, an earlier attempt has already run the start command.
     const problem = (await journal.read()) && (await tryStartService({ service }))
     await journal.remove()
     const notes = [
       ...(keptAs ? [`the old store is kept at ${keptAs}. To delete it: rm -r ${quoteShellArg(keptAs)}`] : []),
+      ...describeFiles("the site's own files were kept", keptAs ? await listOwnFiles(job, keptAs) : []),
       ...(service ? [] : [`you can now start the program that uses ${path}`]),
     ]
     const warnings = problem === undefined ? undefined : [`${path} was restored, but its application failed to start: ${problem}`]
     return { database: path, keptAs, notes, warnings }
   },
 
-  rollback: (job) => rollBackSwap(toSwapTarget(job)),
+  rollback: async (job) => rollBackSwap(await toSwapTarget(job)),
 }
 
-const toSwapTarget = ({ config: { path, service }, manifest }: InPlaceJob): SwapTarget => ({
-  path,
-  service,
-  stagingPrefix: `${path}.restore-${manifest.id}-`,
-  removeStagingDir: (dir) => rm(dir, { recursive: true, force: true }),
-  keptPrefix: `${path}_pre_restore_`,
-  keptSuffix: formatKeyTimestamp(new Date()).slice(0, 15).replace('T', '_'),
-  findUsers: findLockHolders,
-  stopHint: 'stop that program and start the restore again, or set service.stop and service.start of the source',
-  stopTimeoutMs: 10_000,
-  undoesFailedSwap: true,
-})
+/** Returns the target of `path` if it is a symbolic link, even if that target is missing. The swap then leaves the link as it is. */
+async function resolveLink(path: string): Promise<string> {
+  if (!(await lstat(path).catch(ifMissing(undefined)))?.isSymbolicLink()) return path
+  return (await run({ program: 'realpath', args: ['--canonicalize-missing', '--', path] })).stdout.slice(0, -1)
+}
+
+/** Matches the entries of a store that hold RocksDB's data and state. Its info logs, `LOG*`, belong to the site. */
+const STORE_ENTRY =
+  /^(\d+\.(sst|ldb|log|blob|dbtmp)(\.trash)?|(MANIFEST|OPTIONS|METADB)-\d+(\.dbtmp)?|CURRENT|IDENTITY|LOCK|archive|lost|blob_dir)$/
+
+/** Lists the entries of a store's directory that are neither RocksDB's nor part of the recovery point. */
+function listOwnFiles({ manifest }: InPlaceJob, folder: string): Promise<string[]> {
+  const backedUp = new Set(manifest.artifacts.map(({ part }) => part.split('/')[0]))
+  return listSiteFiles(folder, (name) => STORE_ENTRY.test(name) || backedUp.has(name))
+}
+
+async function toSwapTarget(job: InPlaceJob): Promise<SwapTarget> {
+  const path = await resolveLink(job.config.path)
+  return {
+    path,
+    service: job.config.service,
+    keepSiteFiles: async (staged) => copySiteFiles(path, staged, await listOwnFiles(job, path)),
+    stagingPrefix: `${path}.restore-${job.manifest.id}-`,
+    removeStagingDir: (dir) => rm(dir, { recursive: true, force: true }),
+    keptPrefix: `${path}_pre_restore_`,
+    keptSuffix: formatKeyTimestamp(new Date()).slice(0, 15).replace('T', '_'),
+    findUsers: findLockHolders,
+    stopHint: 'stop that program and start the restore again, or set service.stop and service.start of the source',
+    stopTimeoutMs: 10_000,
+    undoesFailedSwap: true,
+  }
+}
 
 /**
  * Rejects a restore in place if the store keeps its WAL in a separate `wal_dir`. The application would ignore the restored WAL files, and
