@@ -216,7 +216,7 @@ describe.skipIf(!isInstalled)('FalkorDB', () => {
       await expect(checkRdb(old, join(server.dir, 'dump.rdb'))).rejects.toMatchObject({ code: 'VERSION_UNFIT' })
     })
 
-    it('are not sent to a live server that lacks a module of the temporary server, which would discard its keys first', async () => {
+    it('are not sent to a live server that lacks a module of the temporary server, and so could not load them', async () => {
       const program = { name: 'Redis', program: FALKOR_PROGRAMS().server, before: [], settings: [] }
       const plain = await startRedisCompatible(program, { args: ['--repl-diskless-sync-delay', '0'] })
       onTestFinished(() => plain.stop())

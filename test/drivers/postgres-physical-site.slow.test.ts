@@ -189,15 +189,21 @@ it.skipIf(OS_USER === undefined)('refuses a mount point in the data directory, a
   await expect(checking.finally(() => run({ program: 'umount', args: [inside] }))).rejects.toMatchObject({ object: inside })
 
   await mount(outside)
-  onTestFinished(async () => {
-    await rm(join(dataDir, 'base/pgsql_tmp'), { recursive: true })
-    await run({ program: 'umount', args: [outside] })
-  })
+  const linkWal = async (from: string, to: string) => {
+    await callService(service().stop)
+    await run({ program: 'cp', args: ['--archive', `${from}/.`, to] })
+    await rm(join(dataDir, 'pg_wal'))
+    await symlink(to, join(dataDir, 'pg_wal'))
+    await callService(service().start)
+  }
+  onTestFinished(() => linkWal(outside, walDir).finally(() => run({ program: 'umount', args: [outside] })))
+  await linkWal(walDir, outside)
   await rm(join(dataDir, 'base/pgsql_tmp'), { recursive: true, force: true })
-  await symlink(outside, join(dataDir, 'base/pgsql_tmp'))
+  await symlink(await createPostgresDir(join(source.root, 'temporary')), join(dataDir, 'base/pgsql_tmp'))
   await restore()
-  expect(await readlink(join(dataDir, 'base/pgsql_tmp'))).toBe(outside)
-  expect(await readdir(outside)).toEqual([expect.stringMatching(/^\.holdfast\.before-/)])
+  expect(await readlink(join(dataDir, 'pg_wal'))).toBe(outside)
+  expect(await readlink(join(dataDir, 'base/pgsql_tmp'))).toBe(join(source.root, 'temporary'))
+  expect((await readdir(outside)).filter((name) => name.startsWith('.'))).toEqual([expect.stringMatching(/^\.holdfast\.before-/)])
 })
 
 it('restores to a time after CREATE TABLESPACE, for a tablespace that still exists and for a dropped one', async () => {

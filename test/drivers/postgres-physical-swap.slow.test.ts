@@ -159,7 +159,7 @@ describe('a linked pg_wal', () => {
     await symlink('../disk', join(dataDir, 'pg_wal'))
     for (const name of SEGMENTS) await Promise.all([writeFile(join(wal(), name), 'old'), writeFile(join(copy, 'pg_wal', name), 'new')])
     await writeFile(join(wal(), 'README'), 'site')
-    const { links } = await stageLinks(dataDir, copy, undefined, quiet().signal)
+    const { links } = await stageLinks(dataDir, copy, quiet().signal)
     staged = { path: copy, inode: String((await stat(copy)).ino), links }
   }
 

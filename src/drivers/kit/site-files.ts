@@ -97,9 +97,10 @@ export async function copyAttributes(stats: Stats, dir: string): Promise<void> {
 }
 
 async function setAttributes(handle: FileHandle, { uid, gid, mode, atime, mtime }: Stats): Promise<void> {
+  // A restricted worker may not change a file that has another owner.
+  await handle.chmod(mode).catch(ignoreErrno('EPERM'))
+  await handle.utimes(atime, mtime).catch(ignoreErrno('EPERM'))
   await handle.chown(uid, gid).catch(ignoreErrno('EPERM'))
-  await handle.chmod(mode)
-  await handle.utimes(atime, mtime)
 }
 
 /** Returns true if two files or directory trees have the same contents. Follows links, and compares large files only by size. */

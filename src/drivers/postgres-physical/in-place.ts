@@ -10,7 +10,7 @@ import { errors, messageOf } from '../../core/errors.ts'
 import type { Manifest } from '../../core/records.ts'
 import { quoteShellArg } from '../../core/shell.ts'
 import { parseLsn, segmentName, segmentNumberAt } from '../../core/wal-lsns.ts'
-import { queryValue, withClient } from '../../postgres/client.ts'
+import { queryValue } from '../../postgres/client.ts'
 import { editConfigFile, reloadConfigFiles } from '../../postgres/config-files.ts'
 import { estimateLoss } from '../../postgres/estimate-loss.ts'
 import { stopInstance } from '../../postgres/isolated-instance.ts'
@@ -154,7 +154,7 @@ async function stage(engine: PhysicalEngine, job: InPlaceJob) {
     const warnings = job.config.trialStart ? await withWalDelivery(backup.archive, workDir, job.signal, runTrial) : []
     const holdsSubscriptions = await needsHold()
     if (holdsSubscriptions) await addSubscriptionHold(path, osUser)
-    const { links, notes } = await stageLinks(cluster.dataDir, path, osUser, job.signal)
+    const { links, notes } = await stageLinks(cluster.dataDir, path, job.signal)
     return { path, target, links, holdsSubscriptions, notes: [...fileNotes, ...notes], warnings }
   })
   return { database: cluster.dataDir, bytes: job.manifest.sizeBytes, staged, warnings: warnings.length > 0 ? warnings : undefined }

@@ -6,7 +6,6 @@
 import { lstat, mkdir, readdir, readFile, readlink, realpath, rm, stat } from 'node:fs/promises'
 import { basename, dirname, join } from 'node:path'
 import { errors } from '../../core/errors.ts'
-import { makePostgresFolder } from '../../postgres/isolated-instance.ts'
 import { readDataDirVersion } from '../../postgres/programs.ts'
 import { run } from '../../process/run.ts'
 import { ifMissing, pathExists } from '../../repository/stores/missing-files.ts'
@@ -98,15 +97,22 @@ export async function listDataLinks(dataDir: string): Promise<DataLink[]> {
   return Promise.all(names.sort().map(inspect))
 }
 
-/** Throws SOURCE_UNFIT if PostgreSQL's data is linked to a file, or to another place in the data directory. */
+/** Returns true for a directory of temporary files. It has no contents to restore, and its target may be shared, like /tmp. */
+const isTemporary = (name: string): boolean => ['pgsql_tmp', 'pg_stat_tmp'].includes(basename(name))
+
+/** Throws SOURCE_UNFIT unless each link to PostgreSQL's data leads to a directory of the cluster's owner outside the data directory. */
 export async function requireReplaceableLinks(dataDir: string): Promise<void> {
   for (const { name, target } of await listDataLinks(dataDir)) {
-    if (target === undefined) continue
-    const isInside = target.startsWith(`${await realpath(dataDir)}/`)
-    if (!isInside && (await stat(target)).isDirectory()) continue
-    throw errors.sourceUnfit(`Cannot replace ${dataDir}: ${name} links to ${target}, which is not a folder outside the data directory`, {
+    if (target === undefined || isTemporary(name)) continue
+    const stats = await stat(target)
+    const problem =
+      (target.startsWith(`${await realpath(dataDir)}/`) && 'is inside the data directory') ||
+      (!stats.isDirectory() && 'is not a folder') ||
+      (stats.uid !== (await stat(dataDir)).uid && 'has another owner than the data directory')
+    if (!problem) continue
+    throw errors.sourceUnfit(`Cannot replace ${dataDir}: ${name} links to ${target}, which ${problem}`, {
       object: join(dataDir, name),
-      next: 'stop the server and move the target out of the data directory or to the place of the link, or restore to a new instance',
+      next: "link it to a folder outside the data directory that PostgreSQL's user owns, or restore to a new instance",
     })
   }
 }
@@ -126,15 +132,17 @@ const getAttemptName = (dataDir: string, stagingDir: string): string => basename
  * @returns The links for the swap, and notes on the links that could not be kept.
  * @throws SPACE_SHORT if the file system of a target is too small.
  */
-export async function stageLinks(dataDir: string, staged: string, osUser: string | undefined, signal: AbortSignal) {
+export async function stageLinks(dataDir: string, staged: string, signal: AbortSignal) {
+  await requireReplaceableLinks(dataDir)
   const attempt = getAttemptName(dataDir, dirname(staged))
   const links: LinkedDirectory[] = []
   const notes: string[] = []
   for (const { name, text, target } of await listDataLinks(dataDir)) {
     const path = join(staged, name)
-    // Backups omit the directory for temporary files.
-    if (target !== undefined && basename(name) === 'pgsql_tmp') await makePostgresFolder(path, osUser)
-    if (!(await pathExists(path))) notes.push(`the restored cluster has no ${name}; the files in ${text} belong to the old cluster`)
+    if (isTemporary(name)) {
+      await rm(path, { recursive: true, force: true })
+      await copyLink(text, path, await lstat(join(dataDir, name)))
+    } else if (!(await pathExists(path))) notes.push(`the restored cluster has no ${name}; the files in ${text} belong to the old cluster`)
     else if (target === undefined) notes.push(`${name} is now a plain folder, because the target of its link, ${text}, is missing`)
     else {
       const place = (await createSibling(target, attempt)) ? 0 : 1

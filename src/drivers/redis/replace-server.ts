@@ -154,7 +154,7 @@ export async function stageServer(job: RedisRestoreJob): Promise<StageResult<str
 
 /**
  * Requires the live server to have each module of the temporary server, in that version or later. These modules write the RDB file that the
- * live server receives, and a replica discards its own data before it finds out that it cannot load the file.
+ * live server receives, and a replica that cannot load the file exits or loses its data.
  */
 async function requireModules(job: RedisRestoreJob): Promise<void> {
   for (const [name, version] of Object.entries(await withScratch(job.dir, listModules))) {
