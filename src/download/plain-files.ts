@@ -4,6 +4,7 @@ import { dirname, join, relative, resolve } from 'node:path'
 import { errors } from '../core/errors.ts'
 import type { Artifact, Manifest } from '../core/records.ts'
 import { quoteShellArg } from '../core/shell.ts'
+import { listRecordedExtensions } from '../postgres/extensions.ts'
 import type { ArtifactSource } from '../repository/stream/artifact-source.ts'
 import type { Progress } from '../core/progress.ts'
 import { createArchiveFile, findSplitArchive } from '../drivers/postgres-logical/dump/split-and-reuse-tables.ts'
@@ -56,7 +57,10 @@ const DUMP_INSTRUCTIONS =
   '# Set PGHOST, PGPORT and PGUSER to a superuser of the new server, then run these commands as the owner of the files. Errors about existing roles are harmless'
 
 /** Returns the commands that load a PostgreSQL dump, in order. They expect PGHOST, PGPORT and PGUSER to point to the new server. */
-export function listDumpLoadCommands(manifest: Pick<Manifest, 'artifacts' | 'consistency'>, into: string): string[] {
+export function listDumpLoadCommands(
+  manifest: Pick<Manifest, 'artifacts' | 'consistency'> & Partial<Pick<Manifest, 'versions'>>,
+  into: string,
+): string[] {
   const { artifacts, consistency } = manifest
   const { database, selection } = consistency as DumpConsistency
   const name = quoteShellArg(database?.name ?? 'restored')
@@ -68,15 +72,42 @@ export function listDumpLoadCommands(manifest: Pick<Manifest, 'artifacts' | 'con
   const directory = artifacts.some(({ role }) => role === 'directory-entry') ? quoteShellArg(join(into, 'directory')) : undefined
   const archive = whole ?? (findSplitArchive(manifest) ? quoteShellArg(join(into, 'database')) : directory)
   const loadRoles = globals ? [`psql -X -d postgres -f ${globals}`] : []
-  if (archive && !selection?.tables?.length) return [...loadRoles, `pg_restore --create --dbname=postgres ${archive}`]
-  const prepare = [...loadRoles, `createdb ${name}`]
-  if (archive) return [...prepare, `pg_restore --dbname=${name} ${archive}`]
-  if (schema) {
-    const sections = Object.entries({ 'pre-data': schema, data, 'post-data': schema }).filter(([, path]) => path)
-    return [...prepare, ...sections.map(([section, path]) => `pg_restore --section=${section} --dbname=${name} ${path}`)]
+  const { before, after } = listExtensionCommands({ versions: manifest.versions ?? {} }, name)
+  const restore = (path: string, ...options: string[]) => ['pg_restore', ...options, `--dbname=${name}`, path].join(' ')
+  const createdb = `createdb ${name}`
+  if (archive) {
+    const section = before.length > 0 ? ['--section=pre-data'] : []
+    const first = selection?.tables?.length
+      ? [createdb, restore(archive, ...section)]
+      : [['pg_restore --create', ...section, '--dbname=postgres', archive].join(' ')]
+    const rest = before.length > 0 ? [...before, restore(archive, '--section=data --section=post-data')] : []
+    return [...loadRoles, ...first, ...rest, ...after]
   }
-  return plain ? [...prepare, `psql -X -q -o /dev/null -d ${name} -f ${plain}`] : loadRoles
+  if (schema) {
+    const rows = data ? [...before, restore(data, '--section=data')] : before
+    return [...loadRoles, createdb, restore(schema, '--section=pre-data'), ...rows, restore(schema, '--section=post-data'), ...after]
+  }
+  return plain ? [...loadRoles, createdb, ...before, `psql -X -q -o /dev/null -d ${name} -f ${plain}`, ...after] : loadRoles
 }
+
+/** Returns the commands that a dump's extensions need before and after its rows are loaded. `database` is quoted for the shell. */
+function listExtensionCommands(manifest: Pick<Manifest, 'versions'>, database: string) {
+  const extensions = listRecordedExtensions(manifest)
+  // The manifest does not record the schema of an extension, so these commands rely on the database's search path.
+  const psql = (sql: string | undefined) =>
+    sql ? [`psql -X -q -d ${database} -c ${quoteShellArg(sql.replaceAll('@extschema@.', '').replace(/\s+/g, ' '))}`] : []
+  return {
+    before: extensions.flatMap(({ name, beforeLoad }) => psql(beforeLoad && `create extension if not exists ${name}; ${beforeLoad}`)),
+    after: extensions.flatMap(({ afterLoad, startJobs }) => [afterLoad, startJobs].flatMap(psql)),
+  }
+}
+
+/** Returns a comment for each extension that needs a preloaded library or the source's version on the new server. */
+const listExtensionRequirements = (manifest: Manifest): string[] =>
+  listRecordedExtensions(manifest).flatMap(({ name, version, preload, needsSameVersion }) => [
+    ...(preload ? [`# The new server needs ${preload} in shared_preload_libraries`] : []),
+    ...(needsSameVersion ? [`# The new server's default version of ${name} must be that of the source: ${version}`] : []),
+  ])
 
 /** The heading of the manual restore section in every driver's README. */
 export const MANUAL_RESTORE_HEADING = 'Manual restore without Holdfast'
@@ -103,7 +134,11 @@ const listCommandDriverSteps = (_: Manifest, into: string): string[] => [
 const STEPS_BY_DRIVER: Readonly<Record<string, (manifest: Manifest, into: string) => string[]>> = {
   files: listExtractCommands,
   command: listCommandDriverSteps,
-  'postgres-logical': (manifest, into) => [DUMP_INSTRUCTIONS, ...listDumpLoadCommands(manifest, into)],
+  'postgres-logical': (manifest, into) => [
+    DUMP_INSTRUCTIONS,
+    ...listExtensionRequirements(manifest),
+    ...listDumpLoadCommands(manifest, into),
+  ],
   // A recovery point with a pgBackRest `reference` is restored by pgbackrest-cluster.ts instead.
   'postgres-physical': listBaseBackupSteps,
 }

@@ -9,6 +9,8 @@ import { describeCheckError } from './verification-checks.ts'
 export interface ProbeOptions extends Pick<ConnectOptions, 'database' | 'signal'> {
   /** True if the backup's configuration excludes tables. An object whose table is missing is then reported as not checked. */
   excludesTables?: boolean
+  /** The extensions that must exist. */
+  required?: readonly string[]
 }
 
 const EXPECTED = 'usable'
@@ -24,8 +26,10 @@ const UNDEFINED_TABLE = '42P01'
  */
 export function probeExtensions(connection: string, options: ProbeOptions): Promise<VerificationCheck[]> {
   return withClient(connection, options, async (client) => {
-    const checks: VerificationCheck[] = []
-    for (const extension of await listInstalledExtensions(client)) {
+    const installed = await listInstalledExtensions(client)
+    const missing = (options.required ?? []).filter((name) => !installed.some((extension) => extension.name === name))
+    const checks = missing.map((name) => ({ name: `extension ${name}`, ok: false, expected: EXPECTED, actual: 'missing' }))
+    for (const extension of installed) {
       const { probe, state } = extension
       const name = `extension ${extension.name}${options.database === undefined ? '' : ` in ${options.database}`}`
       const notChecked = (actual: string) => checks.push({ name: `${name} (not checked)`, ok: true, expected: EXPECTED, actual })

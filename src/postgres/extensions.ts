@@ -13,6 +13,8 @@ export interface ExtensionSupport {
   preload?: string
   /** Returns the server settings that a scratch instance needs in order to load `database`. They must not start background jobs. */
   scratchSettings?: (database: string) => Record<string, string>
+  /** Session settings for pg_dump that make the extension print its values exactly. */
+  dumpSettings?: Record<string, string>
   /** If true, a dump is loaded into the version of the extension that the source had, instead of the server's default version. */
   needsSameVersion?: boolean
   /** If true, a dump is loaded with one job. */
@@ -91,9 +93,10 @@ export const EXTENSIONS: Readonly<Record<string, ExtensionSupport>> = {
     managedRelationsSql: 'select relation::oid as oid, null as parent from ag_catalog.ag_label',
     repairedTables: ['ag_catalog.ag_graph', 'ag_catalog.ag_label'],
     probe: {
+      // A stale OID shows only when a vertex is built, which `count(*)` would skip.
       setup: `load 'age'; set local search_path = pg_catalog, ag_catalog, pg_temp`,
       queries: `select format('graph %s', name), format(
-          'select (select count(*) from cypher(%L, $$ match (n) return n limit 1 $$) as (n agtype)) = exists (select from %s._ag_label_vertex)::int',
+          'select (select count(n) from cypher(%L, $$ match (n) return n limit 1 $$) as (n agtype)) = exists (select from %s._ag_label_vertex)::int',
           name, namespace) from ag_graph`,
     },
   },
@@ -154,6 +157,8 @@ export const EXTENSIONS: Readonly<Record<string, ExtensionSupport>> = {
         where ${IS_READABLE}`,
     },
   },
+  // By default, a value is scaled to a prefix such as `mm`, which changes its last digits.
+  unit: { dumpSettings: { 'unit.output_base_units': 'on' } },
   vector: {
     // Runs a nearest-neighbour search through each index. The search is approximate, so an empty result is not a failure.
     probe: {
@@ -169,6 +174,10 @@ export const EXTENSIONS: Readonly<Record<string, ExtensionSupport>> = {
     },
   },
 }
+
+/** Returns the `dumpSettings` of the named extensions. */
+export const mergeDumpSettings = (names: readonly string[]): Record<string, string> =>
+  Object.assign({}, ...names.map((name) => EXTENSIONS[name]?.dumpSettings))
 
 /** An extension, with its entry in `EXTENSIONS`. The entry of an unknown extension is empty. */
 export interface UsedExtension extends ExtensionSupport {

@@ -117,6 +117,11 @@ export const SAMPLES = {
     use: `insert into notes values (to_tsvector('simple', 'restores')); set enable_seqscan = off;
       select words::text from notes where words @@ 'restores' order by words <=> 'restores'::tsquery, 1`,
   },
+  unit: {
+    versions: [18],
+    create: `create extension unit; insert into unit_units values ('brick', '9.6 mm'); create table walls as select '3 brick'::unit as height`,
+    use: `insert into walls values ('4 brick'); select height @ 'brick' as bricks from walls where height in ('3 brick', '4 brick') order by height`,
+  },
 } satisfies Record<string, ExtensionSample>
 
 /** The settings of a server that can create every extension of the samples. */

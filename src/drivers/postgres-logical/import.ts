@@ -244,7 +244,9 @@ function requireImportable(script: ScriptSummary): void {
   if (createDatabase !== undefined || command !== undefined)
     throw new NotImportableError(`it has a command that may affect other databases: ${createDatabase ?? command}`)
   if (drops !== undefined) throw new NotImportableError(`it drops objects first (--clean): ${drops}`)
-  if (missingSchemas.length > 0) throw new NotImportableError(`it has tables without their schemas: ${missingSchemas.join(', ')}`)
+  // An extension may create schemas. A dump of selected tables has no extensions.
+  if (missingSchemas.length > 0 && script.extensions.length === 0)
+    throw new NotImportableError(`it has tables without their schemas: ${missingSchemas.join(', ')}`)
   if (tables > 0 && dataStatements === 0) throw new NotImportableError('it has only definitions, and no rows')
   if (tables === 0 && dataStatements > 0) throw new NotImportableError('it has only rows, and no definitions')
 }

@@ -7,6 +7,7 @@ import { compareContent, runAmcheck, runUserChecks } from '../../postgres/verifi
 import { queryValue } from '../../postgres/client.ts'
 import { measureContent } from '../../postgres/content-digests.ts'
 import { probeExtensions } from '../../postgres/extension-checks.ts'
+import { listRecordedExtensions } from '../../postgres/extensions.ts'
 import { findRunningInstance } from '../../postgres/isolated-instance.ts'
 import { parseMajorVersion, readProgramVersion } from '../../postgres/programs.ts'
 import { withReaders } from '../../postgres/snapshot-readers.ts'
@@ -80,7 +81,12 @@ async function checkServerStarts(job: VerifyJob<LogicalSourceConfig>, binDir: st
 
 /** Uses each extension of the restored database. */
 export const checkExtensionsWork = ({ connection, manifest, signal }: Pick<ContentCheck, 'connection' | 'manifest' | 'signal'>) =>
-  probeExtensions(connection, { signal, excludesTables: listUsedSettings(readRecordedSource(manifest).selection).length > 0 })
+  probeExtensions(connection, {
+    signal,
+    excludesTables: listUsedSettings(readRecordedSource(manifest).selection).length > 0,
+    // An imported dump has no hash of its definitions that would show a missing extension.
+    required: manifest.imported ? listRecordedExtensions(manifest).map(({ name }) => name) : [],
+  })
 
 /** Compares row counts with the manifest, and at depth `full` also digests and definitions. */
 export async function checkContent(check: ContentCheck): Promise<VerificationCheck[]> {

@@ -7,6 +7,7 @@ import { type Client, queryRows } from '../../../postgres/client.ts'
 import { databaseArgument } from '../../../postgres/conninfo.ts'
 import { FIRST_USER_OID } from '../../../postgres/dependencies.ts'
 import { patchArchiveFile } from '../../../postgres/dump-toc.ts'
+import { mergeDumpSettings } from '../../../postgres/extensions.ts'
 import { type DumpSelection, selectionArguments } from '../../../postgres/table-selection.ts'
 import { programEnvironment, psqlEnvironment } from '../../../postgres/session-settings.ts'
 import { blankAttverOptions } from '../../../postgres/sql.ts'
@@ -187,6 +188,7 @@ function dumpProgramCommand({ config, connection, binDir, info, applicationName 
   const settings = {
     timezone: 'UTC',
     bytea_output: 'hex',
+    ...mergeDumpSettings(Object.keys(info.extensions)),
     ...(info.versionNumber >= 140_000 && { client_connection_check_interval: '2000' }),
     // The database owner may have set a default role that can read less.
     ...(info.superuser && { role: 'none' }),
@@ -207,7 +209,8 @@ export function copyRowsCommand(table: string, columns: string | undefined, { bi
   const settings = { timezone: 'UTC', bytea_output: 'hex', extra_float_digits: '3', IntervalStyle: 'postgres', role: 'none' }
   const copy = `copy ${table} ${columns ? `(${columns})` : ''} to stdout (encoding '${info.encoding}')`
   const args = ['-X', '-q', '-w', '-v', 'ON_ERROR_STOP=1', '-c', copy]
-  return { program: join(binDir, 'psql'), args, env: psqlEnvironment(connection, settings) }
+  const env = psqlEnvironment(connection, { ...settings, ...mergeDumpSettings(Object.keys(info.extensions)) })
+  return { program: join(binDir, 'psql'), args, env }
 }
 
 const MAX_WARNINGS = 20
