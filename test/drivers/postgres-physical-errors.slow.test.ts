@@ -74,8 +74,10 @@ it('quotes pgBackRest, and does not suggest another target, if a WAL segment can
   const file = join(archive, String((await readdir(archive, { recursive: true })).find((path) => path.includes(`${wal}-`))))
   await chmod(file, 0)
   onTestFinished(() => chmod(file, 0o640))
-  await expect(withRestoredInstance(source, base, {}, async () => {})).rejects.toMatchObject({
-    message: expect.stringContaining('Permission denied'),
-    next: expect.not.stringContaining('earlier target'),
-  })
+  for (const to of [undefined, { latest: true }])
+    await expect(withRestoredInstance(source, base, { to }, async () => {})).rejects.toMatchObject({
+      message: expect.stringContaining('Permission denied'),
+      next: expect.not.stringContaining('earlier target'),
+      retryable: false,
+    })
 })

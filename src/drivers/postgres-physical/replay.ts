@@ -126,6 +126,8 @@ export function awaitReplayStop(
     onProgress({ phase: `replay ${log.lastRestored ?? ''}`.trim(), parts: log.restored })
     if (!(await findRunningInstance(dataDir))) throw replayFailure(await readLog(), dataDir)
     if (Object.keys(log.raised).length > 0) return { raised: log.raised }
+    // Without a target, PostgreSQL promotes itself after a failed fetch.
+    if (isUnbounded && log.promoted && log.fetchError) throw replayFailure({ ...log, endedEarly: true }, dataDir)
     if (isUnbounded) return log.promoted && readPromotedPosition(connection, log)
     // Replay also pauses if settings are too low, so a pause counts only after the log reports that the target was reached.
     return log.stopping !== undefined && readPausedPosition(connection, log.stopping)
