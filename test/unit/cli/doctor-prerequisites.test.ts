@@ -42,7 +42,7 @@ const PROGRAMS = [
     'halt-store',
     'start-store',
   ],
-  ...['postgres', 'pg_ctl', 'pg_amcheck', 'pg_controldata', 'pg_checksums'],
+  ...['postgres', 'pg_ctl', 'pg_amcheck', 'pg_controldata', 'pg_checksums', 'pg_waldump'],
   ...['pg_dump', 'pg_dumpall', 'pg_restore', 'psql', 'initdb', 'vacuumdb'],
 ]
 async function install(...programs: string[]): Promise<void> {
