@@ -12,6 +12,8 @@ import { requireCurrentAttempt } from './stale-attempt.ts'
 /** The context of one activity attempt. */
 export interface AttemptContext extends DriverContext {
   readonly attempt: number
+  /** True if Temporal does not retry the activity after this attempt. */
+  readonly isLastAttempt?: boolean
   readonly workflowId: string
   readonly runId: string
   /** The host whose task queue runs this activity. Files that the activity creates are on this host. Undefined on a shared queue. */
@@ -36,6 +38,7 @@ export async function withProgress<T>(body: (context: AttemptContext) => Promise
     // Bound, because a callback of a shared socket runs in the async context of the code that opened the socket.
     onProgress: AsyncLocalStorage.bind((progress: Progress) => reportProgress(activity, progress)),
     attempt: activity.info.attempt,
+    isLastAttempt: activity.info.attempt >= (activity.info.retryPolicy?.maximumAttempts || Number.POSITIVE_INFINITY),
     workflowId: activity.info.workflowExecution?.workflowId ?? '',
     runId: activity.info.workflowExecution?.runId ?? '',
     host: getActivityHost(),

@@ -3,7 +3,7 @@ import { mkdir, rm } from 'node:fs/promises'
 import { hostname } from 'node:os'
 import { basename, join } from 'node:path'
 import type { VerificationResult } from '../../src/contract/results.ts'
-import { hasErrorCode, HoldfastError } from '../../src/core/errors.ts'
+import { ERRORS, hasErrorCode, HoldfastError } from '../../src/core/errors.ts'
 import type { VerificationCheck, VerificationDepth } from '../../src/core/records.ts'
 import { readAndDiscardArtifact } from '../../src/repository/stream/artifact-source.ts'
 import { instanceDir } from '../restore/instance-dirs.ts'
@@ -130,10 +130,12 @@ async function restoreAndCompare(job: VerificationJob, depth: 'restore' | 'full'
   let isKept = false
   try {
     const onCreated = () => recordUnfinishedInstance(context, job.source, job.id, dir)
-    const restored = await driver.restore(context, manifest, artifacts, { dir, onCreated }).catch(toFailedRestoreCheck)
-    if ('checks' in restored) return restored
+    const restored = await driver.restore(context, manifest, artifacts, { dir, onCreated }).catch(toFailedCheck(context, 'restore'))
+    if (Array.isArray(restored)) return { checks: restored }
     const { target, warnings = [] } = restored
-    const checks = await driver.verify(context, manifest, target, { depth, artifacts, checks: source.verify.checks.map(withDefaultName) })
+    const checks = await driver
+      .verify(context, manifest, target, { depth, artifacts, checks: source.verify.checks.map(withDefaultName) })
+      .catch(toFailedCheck(context, 'comparison'))
     const unchecked = checks.filter(({ name }) => name.endsWith('(not checked)')).map(({ name, actual }) => `${name}: ${actual}`)
     const notes = warnings.length + unchecked.length > 0 ? [...warnings, ...unchecked] : undefined
     if (job.keep)
@@ -148,15 +150,22 @@ async function restoreAndCompare(job: VerificationJob, depth: 'restore' | 'full'
   }
 }
 
+/** Matches the failures of a program that ran out of disk space or memory on the worker. */
+const WORKER_EXHAUSTED = /No space left on device|Disk quota exceeded|Cannot allocate memory|out of memory|signal 9\b|SIGKILL/
+
 /**
- * Converts a restore error to a failed verification check if the backup's content is at fault, for example a dump that does not load.
- * Rethrows all other errors. Damaged or missing objects are rethrown too, so that the workflow can try a replica.
+ * Returns a `catch` handler that converts an error to a failed check if the backup cannot be restored: its content is at fault, or a
+ * program failed permanently or on every attempt. Rethrows problems of the worker, the network and the keys. Damaged or missing objects are
+ * rethrown too, so that the workflow can try a replica.
  */
-function toFailedRestoreCheck(error: unknown): { checks: VerificationCheck[] } {
-  if (!(error instanceof HoldfastError) || error.retryable) throw error
-  if (!(error.details['isDataAtFault'] ?? error.code === 'PROCESS_FAILED')) throw error
-  return { checks: [failedCheck('restore', 'a complete restore', error.message)] }
-}
+const toFailedCheck =
+  ({ isLastAttempt }: AttemptContext, step: 'restore' | 'comparison') =>
+  (error: unknown): VerificationCheck[] => {
+    if (!(error instanceof HoldfastError) || (error.retryable && !isLastAttempt)) throw error
+    if (!(error.details['isDataAtFault'] ?? (error.code === 'PROCESS_FAILED' && !WORKER_EXHAUSTED.test(error.message)))) throw error
+    const advice = error.next === ERRORS[error.code].next ? '' : ` (${error.next})`
+    return [failedCheck(step, `a complete ${step}`, `${error.message}${advice}`)]
+  }
 
 /** Returns a verification check with a name. If the configuration has no name, builds a name from the check's values. */
 function withDefaultName<T extends { name?: string }>(check: T): T & { name: string } {

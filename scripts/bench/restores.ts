@@ -211,7 +211,11 @@ function logicalBaseline(bench: Bench, source: BenchSource): Variant {
       const file = join(folder, 'dump')
       await pipe?.run('age -d -i "$IDENTITY" | zstd -q -d -c > "$FILE"', { IDENTITY: identityFile, FILE: file })
       lap('download')
-      instance = await createCluster({ dir: folder, settings: LOAD_SETTINGS, dbname: DATABASE })
+      instance = await createCluster({
+        dir: folder,
+        settings: { ...LOAD_SETTINGS, shared_buffers: '128MB', maintenance_work_mem: '128MB' },
+        dbname: DATABASE,
+      })
       const target = ['-h', instance.address, '-p', String(instance.port), '-U', instance.user, '-d', DATABASE]
       await run(postgresCommand('pg_restore', ['-j2', '--exit-on-error', ...target, file]), { signal })
     },

@@ -5,6 +5,7 @@ import type { SourcePreflightCheck } from '../drivers/job.ts'
 import { warningCheck } from '../drivers/kit/checks.ts'
 import { type Client, queryColumn, withClient } from './client.ts'
 import { findBinDir, parseMajorVersion, readProgramProperty } from './programs.ts'
+import { checkServerSettings } from './scratch-settings.ts'
 
 /**
  * Compares the recorded collation versions with the versions installed on the server. After a version change, indexes on text may be in the
@@ -67,8 +68,8 @@ export async function checkExtensions(
 }
 
 /**
- * Checks that the worker has every PostgreSQL extension that any database of the cluster uses. Skips the check and returns an empty list if
- * the cluster's PostgreSQL version is not installed on the worker.
+ * Checks that the worker has every PostgreSQL extension and preloaded library that the cluster uses. Checks only the access to the settings
+ * if the cluster's PostgreSQL version is not installed on the worker.
  */
 export async function checkClusterExtensions(
   client: Client,
@@ -76,7 +77,8 @@ export async function checkClusterExtensions(
   signal: AbortSignal,
 ): Promise<SourcePreflightCheck[]> {
   const programs = binDir ?? (await findBinDir({ version, server: true }).catch(() => undefined))
-  if (programs === undefined) return []
+  const settings = await checkServerSettings(client, programs)
+  if (programs === undefined) return settings
   const extensions: string[] = []
   const unreachable: string[] = []
   for (const database of await queryColumn(client, 'select datname from pg_database where datallowconn and not datistemplate'))
@@ -86,5 +88,5 @@ export async function checkClusterExtensions(
     )
   const check = await checkExtensions(programs, [...new Set(extensions)], version, signal)
   const unchecked = unreachable.length > 0 ? ` (cannot connect to check ${unreachable.join(', ')})` : ''
-  return check ? [{ ...check, detail: `${check.detail}${unchecked}` }] : []
+  return [...(check ? [{ ...check, detail: `${check.detail}${unchecked}` }] : []), ...settings]
 }

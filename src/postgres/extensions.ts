@@ -15,6 +15,10 @@ export interface ExtensionSupport {
   scratchSettings?: (database: string) => Record<string, string>
   /** Session settings for pg_dump that make the extension print its values exactly. */
   dumpSettings?: Record<string, string>
+  /** The settings that disable the library's background jobs. Without them, a physical restore leaves out a library that has jobs. */
+  jobsOff?: Record<string, string>
+  /** If true, the library makes DROP or TRUNCATE fail in a database without the extension, so it must not be loaded for such a dump. */
+  breaksOtherDatabases?: boolean
   /** If true, a dump is loaded into the version of the extension that the source had, instead of the server's default version. */
   needsSameVersion?: boolean
   /** If true, a dump is loaded with one job. */
@@ -84,6 +88,7 @@ const TIMESCALE_RELATIONS_SQL = `with named as (
 /** The supported extensions, by their name in `pg_extension`. */
 export const EXTENSIONS: Readonly<Record<string, ExtensionSupport>> = {
   age: {
+    breaksOtherDatabases: true,
     // The catalog identifies a graph by the OID of its schema, which a restore changes (https://github.com/apache/age/issues/2503). The
     // detour through negated values avoids duplicate keys if one graph gets the former OID of another.
     afterLoad: `set local session_replication_role = replica;
@@ -102,6 +107,7 @@ export const EXTENSIONS: Readonly<Record<string, ExtensionSupport>> = {
   },
   pg_cron: {
     preload: 'pg_cron',
+    jobsOff: { 'cron.launch_active_jobs': 'off', 'cron.max_running_jobs': '0' },
     scratchSettings: (database) => ({ 'cron.database_name': database }),
     // pg_cron can be created only in the database that `cron.database_name` names.
     omittedInPlace: { schema: 'cron', objects: /^(?:job|job_run_details|jobid_seq|runid_seq)(?: |$)/, table: 'cron.job' },
@@ -139,6 +145,7 @@ export const EXTENSIONS: Readonly<Record<string, ExtensionSupport>> = {
   // See https://docs.timescale.com/self-hosted/latest/backup-and-restore/logical-backup/
   timescaledb: {
     preload: 'timescaledb',
+    jobsOff: { 'timescaledb.max_background_workers': '0', 'timescaledb.telemetry_level': 'off' },
     needsSameVersion: true,
     needsSerialLoad: true,
     managedRelationsSql: TIMESCALE_RELATIONS_SQL,

@@ -17,7 +17,6 @@ import { until } from '../process/wait.ts'
 import { currentWatchdog } from '../process/watchdog.ts'
 import { ifMissing, pathExists } from '../repository/stores/missing-files.ts'
 import { parseMajorVersion, readDataDirVersion } from './programs.ts'
-import { readScratchSettings, selectPreloadSettings } from './scratch-settings.ts'
 import { formatSettings, type ServerSettings } from './server-settings.ts'
 
 export interface InstanceOptions {
@@ -68,6 +67,8 @@ export const ISOLATION_SETTINGS = {
   event_source: 'holdfast',
   // Keeps the memory for parallel queries in the data directory, so that SIGKILL leaves nothing in /dev/shm.
   dynamic_shared_memory_type: 'mmap',
+  // A live server on the same machine may need the reserved huge pages.
+  huge_pages: 'off',
   cluster_name: 'holdfast_scratch',
 } as const
 
@@ -210,11 +211,32 @@ async function removeSharedMemory(pidFile: string[] | undefined): Promise<void> 
   }
 }
 
+/** The file in the data directory that holds the settings from `saveScratchSettings`. */
+export const SCRATCH_SETTINGS_FILE = 'holdfast_settings.json'
+
+/** Saves settings for every start of the instance. They may contain secrets, because they are passed in a private file. */
+export const saveScratchSettings = (dataDir: string, settings: ServerSettings): Promise<void> =>
+  writeFile(join(dataDir, SCRATCH_SETTINGS_FILE), JSON.stringify(settings), { mode: 0o600 })
+
+/** Returns the settings from `saveScratchSettings`, or none. */
+export const readScratchSettings = async (dataDir: string): Promise<ServerSettings> =>
+  JSON.parse(await readFile(join(dataDir, SCRATCH_SETTINGS_FILE), 'utf8').catch(ifMissing('{}')))
+
+/** Returns the lists of preloaded libraries. A missing list is returned as empty, so that it overrides a restored configuration file. */
+export const selectPreloadSettings = (settings: ServerSettings): ServerSettings => ({
+  shared_preload_libraries: settings['shared_preload_libraries'] ?? '',
+  session_preload_libraries: settings['session_preload_libraries'] ?? '',
+})
+
 /**
  * Writes minimal configuration files, because the source's files refer to paths, certificates and access rules that must not apply to a
  * scratch instance. Returns their paths by setting name.
  */
-async function writeConfigFiles(dataDir: string, settings: ServerSettings, osUser: string | undefined): Promise<Record<string, string>> {
+export async function writeConfigFiles(
+  dataDir: string,
+  settings: ServerSettings,
+  osUser: string | undefined,
+): Promise<Record<string, string>> {
   const files = {
     config_file: ['holdfast.conf', formatSettings(settings)],
     hba_file: ['holdfast_hba.conf', '# the socket folder is private to the user\nlocal all all trust\n'],

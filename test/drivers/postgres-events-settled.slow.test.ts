@@ -159,6 +159,7 @@ describe('backup of lenses', () => {
     const { artifacts, inventory, omissions } = await take({})
     expect(artifacts.map(({ part, role, required }) => `${part} ${role} ${required}`)).toEqual([
       'globals globals true',
+      'settings settings true',
       'eventlog eventlog true',
       'watermarks watermarks true',
       'lens_rel lens false',
@@ -176,6 +177,6 @@ describe('backup of lenses', () => {
 
   it('dumps only the configured lenses', async () => {
     const { artifacts } = await take({ parts: ['database', 'watermarks', 'lenses'], lenses: { lens_sem: { projector: 'sem' } } })
-    expect(artifacts.map(({ part }) => part)).toEqual(['watermarks', 'lens_sem', 'database'])
+    expect(artifacts.map(({ part }) => part)).toEqual(['settings', 'watermarks', 'lens_sem', 'database'])
   })
 })

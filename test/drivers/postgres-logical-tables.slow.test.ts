@@ -125,7 +125,7 @@ describe('a dump stored in pieces', () => {
   it('reads only the data file of the selected table from a dump in directory format', async () => {
     const manifest = await takePoint(driverOf({ format: 'directory' }), repository, nextRequest())
     const { read, rows } = await restoreTables(manifest, ['notes'], 'select count(*)::int from notes')
-    expect([rows, [...read]]).toEqual([[{ count: 8000 }], ['globals', 'directory/toc.dat', expect.stringMatching(/\d\.dat$/)]])
+    expect([rows, [...read]]).toEqual([[{ count: 8000 }], ['settings', 'globals', 'directory/toc.dat', expect.stringMatching(/\d\.dat$/)]])
   })
 
   it('reuses the stored pieces of unchanged tables for up to a week', async () => {

@@ -59,6 +59,7 @@ test('stores the passphrase encrypted with age, and puts no secret in the manife
   expect(point.artifacts.map(({ role, encryption }) => [role, encryption])).toEqual([
     ['passphrase', 'age'],
     ['wal', 'age'],
+    ['settings', 'age'],
   ])
   expect(seen).toMatch(/pgbackrest .* backup$/m)
   for (const secret of [cipherPass, s3.secretAccessKey]) {

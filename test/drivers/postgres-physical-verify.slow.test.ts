@@ -97,6 +97,7 @@ describe('verification of a physical recovery point', () => {
     expect((await newest(INCREMENTAL)).checks.map(({ name }) => name)).toEqual([
       'object passphrase',
       expect.stringMatching(/^object wal\/[0-9A-F]{24}$/),
+      'object settings',
       `backup ${label}`,
       `backup ${dependsOn[0]}`,
       `engine manifest ${label}`,
@@ -247,7 +248,12 @@ describe('a recovery point whose restore failed', () => {
 
   test('is not marked as failed if the worker cannot read a WAL file', async () => {
     const id = await publish()
-    const file = await archived(points.get(FULL)?.artifacts.at(-1)?.part.slice('wal/'.length))
+    const file = await archived(
+      points
+        .get(FULL)
+        ?.artifacts.findLast(({ role }) => role === 'wal')
+        ?.part.slice('wal/'.length),
+    )
     await chmod(file, 0)
     onTestFinished(() => chmod(file, 0o640))
     expect(await runVerification(id, 'restore')).toMatchObject({ code: 'TARGET_NOT_REACHED' })

@@ -180,7 +180,7 @@ describe('backup and verify', { timeout: 300_000 }, () => {
       LOGICAL,
       taken[0] ?? '',
     )
-    expect([manifest.description, manifest.artifacts.length, verifications.length]).toEqual(['by hand', 2, 0])
+    expect([manifest.description, manifest.artifacts.length, verifications.length]).toEqual(['by hand', 3, 0])
   })
 
   it('status exits with 3 while no recovery point is verified', async () => {

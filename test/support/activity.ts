@@ -25,6 +25,7 @@ export function inActivity<T>(
     cancellationSignal: signal,
     info: {
       attempt,
+      retryPolicy: { maximumAttempts: 4 },
       heartbeatDetails,
       taskQueue: 'holdfast',
       activityId: 'activity',

@@ -13,6 +13,7 @@ import { buildRunName, terminateNamedSessions } from '../../postgres/backup-sess
 import { type Client, describeConnection, queryColumn, queryRows, withClient } from '../../postgres/client.ts'
 import { EXTENSIONS } from '../../postgres/extensions.ts'
 import { resolveDumpPrograms } from '../../postgres/programs.ts'
+import { type RecordedSettings, readServerSettings, storeSettings } from '../../postgres/server-settings.ts'
 import { translateLockTimeout, withReaders } from '../../postgres/snapshot-readers.ts'
 import { runAllOrStop } from '../../process/concurrency.ts'
 import { asPolling } from '../../process/watchdog.ts'
@@ -108,10 +109,10 @@ async function backUpSnapshot(
   const failed = new AbortController()
   const signal = AbortSignal.any([backup.signal, failed.signal])
   const omissions = createOmissions()
-  const { info, binDir } = await withClient(connection, { applicationName }, async (client) => {
+  const { info, binDir, settings } = await withClient(connection, { applicationName }, async (client) => {
     const { binDir } = await resolveDumpPrograms(config, client)
     const found = await readDatabaseInfo(client)
-    return { info: found, binDir }
+    return { info: found, binDir, settings: await readServerSettings(client, config.verify.checks, { withDatabase: true }) }
   })
 
   return withReaders(connection, { signal, applicationName }, async ({ clients: [reader], snapshot, time, lsn }) => {
@@ -129,7 +130,7 @@ async function backUpSnapshot(
       const locked = dumps.map((dump) => requireTablesUnchanged(reader, connection, dump))
       await Promise.all([...locked, requireNoLockQueue(reader, applicationName, locked)])
       await Promise.all(dumps.map((dump) => dump.release(true)))
-      return storeExtraParts(job, reader, omissions, extend).catch((error: unknown) => {
+      return storeExtraParts(job, reader, omissions, settings, extend).catch((error: unknown) => {
         // Do not retry with a new snapshot here. Artifacts are already stored, and only a new attempt gets new object names.
         const rewritten = asTableRewrite(error)
         throw rewritten ? repeatedRewriteError(rewritten, connection) : error
@@ -154,7 +155,15 @@ async function backUpSnapshot(
       omissions: omissions.list(),
       content: mergeDumpStats(stats, unrestorable),
       inventory: extras.inventory,
-      consistency: { time, lsn, snapshot, ...source, systemId: info.systemId ?? undefined, timeline: info.timeline ?? undefined },
+      consistency: {
+        time,
+        lsn,
+        snapshot,
+        ...source,
+        preloads: settings.preloads,
+        systemId: info.systemId ?? undefined,
+        timeline: info.timeline ?? undefined,
+      },
     }
   })
 }
@@ -192,10 +201,17 @@ function startDumps(job: DumpJob): RunningDump[] {
     )
 }
 
-/** Stores the roles and tablespaces, which cannot be read from the snapshot. Also runs the `extend` callback to store additional parts. */
-async function storeExtraParts(job: DumpJob, reader: Client, omissions: OmissionCollector, extend?: BackupExtension) {
+/** Stores the roles, tablespaces and settings, which are not in the snapshot. Also runs the `extend` callback to store additional parts. */
+async function storeExtraParts(
+  job: DumpJob,
+  reader: Client,
+  omissions: OmissionCollector,
+  settings: RecordedSettings,
+  extend?: BackupExtension,
+) {
   const { connection, config, applicationName, snapshot, signal, onWarning } = job
-  const globals = listParts(config).includes('globals') ? [await storeGlobals(job)] : []
+  const tasks = [...(listParts(config).includes('globals') ? [() => storeGlobals(job)] : []), () => storeSettings(job, settings)]
+  const globals = await runAllOrStop(tasks, async () => {})
   const read: BackupSnapshot['read'] = (use) =>
     withReaders(connection, { applicationName, lockWaitMs: config.lockWaitMs, signal, snapshot }, ({ clients: [client] }) => use(client))
   let count = 0

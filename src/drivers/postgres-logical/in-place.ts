@@ -29,6 +29,7 @@ import {
   swapDatabaseNames,
 } from './database-swap.ts'
 import { findSplitArchive } from './dump/split-and-reuse-tables.ts'
+import { requirePreloadedLibraries, selectSessionSettings } from './live-settings.ts'
 import { listOmittedExtensions, runExtensionSteps } from './load/extension-steps.ts'
 import type { LoadJob } from './load/load-job.ts'
 import { loadDatabase, loadRoles } from './load/roles-and-database.ts'
@@ -50,6 +51,7 @@ export const databaseInPlace = {
     requireFullBackup(manifest)
     await withClient(connection, {}, async (client) => {
       await requirePrimarySuperuser(client, job)
+      await requirePreloadedLibraries(client, job)
       await requireServerSpace(client, readRecordedSource(manifest).database.bytes)
     })
     await requireFreeSpace(config.scratchDir ?? tmpdir(), manifest.sizeBytes, 'download the dump to the worker')
@@ -148,10 +150,11 @@ export async function stageDatabase(job: InPlaceJob, finish?: (connection: strin
   const { config, manifest } = job
   const { server, live, staging } = await readDatabaseNames(job)
   const omitted = listOmittedExtensions(manifest)
+  const settings = await selectSessionSettings(job)
   const load: LoadJob = {
     ...job,
     binDir: await findLoadBinDir(job),
-    connection: server,
+    connection: settings.applyTo(server),
     database: staging,
     dir: join(job.dir, 'dump'),
     jobs: config.jobs,
@@ -168,10 +171,10 @@ export async function stageDatabase(job: InPlaceJob, finish?: (connection: strin
   await mkdir(load.dir, { mode: 0o700 })
   try {
     await dropDatabase(server, staging)
-    const warnings = await loadRoles(load)
+    const warnings = [...settings.warnings, ...(await loadRoles(load))]
     const loadWarnings = [...warnings, ...(await loadDatabase(load, onCreated))]
     await copyDatabaseProperties(server, live, staging)
-    const connection = withDatabase(job.connection, staging)
+    const connection = withDatabase(load.connection, staging)
     const compared = await checkContent({ ...job, binDir: load.binDir, connection, depth: 'full' })
     requireCompleteLoad(manifest, loadWarnings, [...compared, ...(await checkExtensionsWork({ ...job, connection }))])
     await finish?.(connection)
@@ -180,6 +183,7 @@ export async function stageDatabase(job: InPlaceJob, finish?: (connection: strin
     warnings.push(...omitted.map(({ warning }) => warning))
     const losses = [...describeOmittedData(manifest), ...(await describeLostExtensionTables(job, connection))]
     warnings.push(...losses.map((loss) => `${loss}. Copy what you need from the old database, which is kept`))
+    warnings.push(...(await settings.describeDifferences(withDatabase(server, staging))))
     const bytes = await queryValue<number>(server, 'select pg_database_size($1)::float8', staging)
     return { database: staging, staged: oid, bytes, warnings: warnings.length > 0 ? warnings : undefined }
   } catch (error) {

@@ -4,6 +4,7 @@ import { errors } from '../../core/errors.ts'
 import { type Client, queryRow, queryValue, withClient } from '../../postgres/client.ts'
 import { checkCollations, checkExtensions } from '../../postgres/collations-and-extensions.ts'
 import { parseMajorVersion, parseMinorVersion, readProgramVersion, resolveDumpPrograms } from '../../postgres/programs.ts'
+import { checkServerSettings } from '../../postgres/scratch-settings.ts'
 import { listRelations, type Relation, schemaCondition, selectionCondition } from '../../postgres/table-selection.ts'
 import { quoteIdentifier } from '../../postgres/sql.ts'
 import type { Job, PreflightResult, SourcePreflightCheck } from '../job.ts'
@@ -40,6 +41,7 @@ export async function preflightDatabase({ config, connection, signal, onProgress
       await checkGrants(client, relations),
       await checkLargeObjects(client, info),
       await checkExtensions(binDir, Object.keys(info.extensions), info.version, signal),
+      ...(await checkServerSettings(client, binDir)),
       await checkCollations(client),
       checkRolePasswords(config, info),
       checkStandby(info, relations),

@@ -1,5 +1,7 @@
 /** Restores a logical recovery point to a new, isolated PostgreSQL instance. */
+import { readFile } from 'node:fs/promises'
 import { join } from 'node:path'
+import { errors, hasErrorCode, messageOf } from '../../core/errors.ts'
 import { omissionLines } from '../../core/omissions.ts'
 import { formatConnection, queryRows, queryValue, withClient } from '../../postgres/client.ts'
 import { databaseArgument } from '../../postgres/conninfo.ts'
@@ -10,7 +12,8 @@ import {
   scratchSocketDir,
   startInstance,
 } from '../../postgres/isolated-instance.ts'
-import { configureScratchInstance } from '../../postgres/scratch-settings.ts'
+import { configureScratchInstance, type ScratchSetup } from '../../postgres/scratch-settings.ts'
+import type { ServerSettings } from '../../postgres/server-settings.ts'
 import { longRunningEnvironment } from '../../postgres/session-settings.ts'
 import { quoteIdentifier } from '../../postgres/sql.ts'
 import { run } from '../../process/run.ts'
@@ -37,20 +40,12 @@ export const LOAD_SETTINGS = {
   wal_level: 'minimal',
   max_wal_senders: '0',
   autovacuum: 'off',
-  shared_buffers: '128MB',
-  maintenance_work_mem: '128MB',
   max_wal_size: `${WAL_MB}MB`,
   wal_init_zero: 'off',
   checkpoint_warning: '0',
 }
-const SCRATCH_SETTINGS = {
-  ...LOAD_SETTINGS,
-  checkpoint_timeout: '30min',
-  max_connections: '30',
-  // pg_dump locks every table at once, and there may be tens of thousands.
-  max_locks_per_transaction: '2048',
-  lc_messages: 'C',
-}
+const CONNECTIONS = 30
+const SCRATCH_SETTINGS = { ...LOAD_SETTINGS, checkpoint_timeout: '30min', max_connections: String(CONNECTIONS), lc_messages: 'C' }
 
 /**
  * Creates an isolated instance in `job.dir` and loads the recovery point into it. With the option `tables`, loads all definitions but only
@@ -65,7 +60,7 @@ export async function restoreDatabase(job: RestoreJob<LogicalSourceConfig>): Pro
   const binDir = await findRestoreBinDir(job)
   await makeScratchFolder(dir, config.osUser)
   await requireSpace(job, tables ? await estimateDumpFraction(job, tables) : 1)
-  await initScratchInstance(job, binDir)
+  const setup = await initScratchInstance(job, binDir)
 
   const server = { host: scratchSocketDir(dir), port: '5432', user: bootstrapRole }
   // The restored database settings may include a `temp_file_limit` that is too low to build an index. It is lifted only here, because on a
@@ -73,9 +68,14 @@ export async function restoreDatabase(job: RestoreJob<LogicalSourceConfig>): Pro
   const connection = formatConnection({ ...server, dbname: 'template1', options: '-c temp_file_limit=-1' })
   if (database === 'postgres') await queryRows(connection, 'drop database postgres')
   const load: LoadJob = { ...job, binDir, connection, database, dir: join(dir, 'dump'), jobs: config.jobs, isIsolated: true, tables }
+  load.indexMemory = setup.settings['maintenance_work_mem']
+  await setCustomParameters(connection, setup.remaining)
   await makePostgresFolder(load.dir, config.osUser)
   job.onProgress({ phase: 'roles' })
-  const warnings = [...(await loadRoles(load)), ...(await loadDatabase(load, () => restoreSearchPath(load)))]
+  const loadAll = async () => [...setup.warnings, ...(await loadRoles(load)), ...(await loadDatabase(load, () => restoreSearchPath(load)))]
+  const warnings = await loadAll().catch((error: unknown) => throwLoadFailure(job, error, setup.notes))
+  // A verification reports only warnings, and a setting that was not recorded may be their cause.
+  if (warnings.some((warning) => MISSING_SETTING.test(warning))) warnings.push(...setup.notes.splice(0))
   await run({ program: 'rm', args: ['-rf', '--', load.dir] })
 
   const target: RestoredInstance = { kind: 'scratch', dir, connection: formatConnection({ ...server, dbname: database }), database }
@@ -83,7 +83,46 @@ export async function restoreDatabase(job: RestoreJob<LogicalSourceConfig>): Pro
   if (!tables) warnings.push(...(await analyze(load, target)))
   const bytes = await queryValue<number>(target.connection, 'select pg_database_size(current_database())::float8')
   const notes = omissionLines(manifest.omissions?.filter(({ cause, reason }) => cause === 'unavailable' || reason.startsWith(NOT_RESTORED)))
+  notes.push(...setup.notes)
   return { target, bytes, notes: notes.length > 0 ? notes : undefined, warnings: warnings.length > 0 ? warnings : undefined }
+}
+
+const MISSING_SETTING = /unrecognized configuration parameter|preload/
+/** Matches a line of the server log that reports the end of a session or of the server, and captures the message. */
+const FATAL_LINE =
+  /^\S+ \S+ \S+ \[\d+\] (?:(?:FATAL|PANIC): +(?!database ".*" does not exist|connection to client lost|.*protocol synchronization)|LOG: +(?=.* was terminated by signal))(.*)/m
+/** Matches the failures that do not depend on the dump: the worker lacks disk space or memory, or another process stopped the server. */
+const EXTERNAL_FAILURE =
+  /No space left|quota exceeded|out of memory|by signal (?:9|15)\b|administrator command|shutting down|postmaster exit|too many clients/
+
+/**
+ * Throws the error for a failed load. Nothing else uses the instance, so a fatal error in its log is the cause, and would occur again. The
+ * same holds for a statement that the server rejected.
+ */
+async function throwLoadFailure({ dir, manifest, signal }: RestoreJob<unknown>, error: unknown, notes: readonly string[]): Promise<never> {
+  const isRejected = error instanceof Error && 'severity' in error
+  if (signal.aborted || !(isRejected || hasErrorCode(error, 'PROCESS_FAILED', 'SOURCE_UNREACHABLE'))) throw error
+  const log = await readFile(join(dir, 'data.log'), 'utf8').catch(() => '')
+  const reason = FATAL_LINE.exec(log)?.[1] ?? (isRejected ? messageOf(error) : undefined)
+  if (reason === undefined) throw error
+  const object = `${manifest.source}/${manifest.id}`
+  const causes = MISSING_SETTING.test(reason) ? notes : []
+  const isExternal = EXTERNAL_FAILURE.test(reason)
+  throw errors.processFailed([`Cannot load ${object} into a new instance: PostgreSQL reports: ${reason}`, ...causes].join('; '), {
+    object,
+    cause: error,
+    retryable: isExternal,
+    details: isExternal ? { isDataAtFault: false } : {},
+  })
+}
+
+/** Sets custom parameters for all sessions of the instance. The values are not part of any SQL text, which the server could log. */
+async function setCustomParameters(connection: string, settings: ServerSettings): Promise<void> {
+  for (const [name, value] of Object.entries(settings))
+    await withClient(connection, {}, async (client) => {
+      await client.query('select set_config($1, $2, false)', [name, value])
+      await client.query(`alter role all set ${name.split('.').map(quoteIdentifier).join('.')} from current`)
+    })
 }
 
 /**
@@ -115,7 +154,7 @@ async function analyze({ binDir, jobs, signal }: LoadJob, { connection, database
 export const startScratchInstance = ({ config, dir, signal }: ScratchJob<LogicalSourceConfig>, binDir: string) =>
   startInstance({ dataDir: join(dir, 'data'), binDir, osUser: config.osUser, settings: SCRATCH_SETTINGS, signal })
 
-async function initScratchInstance(job: RestoreJob<LogicalSourceConfig>, binDir: string): Promise<void> {
+async function initScratchInstance(job: RestoreJob<LogicalSourceConfig>, binDir: string): Promise<ScratchSetup> {
   const { config, manifest, dir, signal } = job
   const { bootstrapRole, name } = readRecordedSource(manifest).database
   const dataDir = join(dir, 'data')
@@ -123,8 +162,9 @@ async function initScratchInstance(job: RestoreJob<LogicalSourceConfig>, binDir:
   // Use the source's bootstrap superuser, so that system objects have the same owner.
   const args = ['-D', dataDir, '-U', bootstrapRole, '-A', 'trust', '-N', '-E', 'UTF8', '--locale=C', '--no-instructions']
   await run({ program: join(binDir, 'initdb'), args, user: resolvePostgresUser(config.osUser), cwd: dir }, { signal })
-  await configureScratchInstance(job, { dataDir, binDir, database: name })
+  const setup = await configureScratchInstance(job, { dataDir, binDir, database: name, connections: CONNECTIONS })
   await startScratchInstance(job, binDir)
+  return setup
 }
 
 /** Throws SPACE_SHORT unless the scratch folder has room for the database plus 10 %, its WAL, and the downloaded dump. */

@@ -2,6 +2,8 @@
 import { join } from 'node:path'
 import { createSilentContext } from '../../core/progress.ts'
 import { markWalPosition } from '../../postgres/backup-sessions.ts'
+import { withClient } from '../../postgres/client.ts'
+import { readServerSettings, storeSettings } from '../../postgres/server-settings.ts'
 import { destroyInstance } from '../../postgres/isolated-instance.ts'
 import { listPhysicalOmissions } from '../../postgres/table-selection.ts'
 import type { Driver } from '../driver.ts'
@@ -40,7 +42,15 @@ export function driver(config: PhysicalSourceConfig): Driver<PhysicalSourceConfi
       const withPrograms = await resolveDumpPrograms(config, job.connection)
       await checkpointAfterPromotion(job.connection)
       const output = await engine.backup({ ...job, config: withPrograms })
-      return { ...output, omissions: await listPhysicalOmissions(job.connection, job.signal) }
+      const settings = await withClient(job.connection, {}, (client) => readServerSettings(client, config.verify.checks))
+      const stored = await storeSettings(job, settings)
+      return {
+        ...output,
+        artifacts: [...output.artifacts, stored],
+        storedBytes: output.storedBytes && output.storedBytes + stored.storedBytes,
+        consistency: { ...output.consistency, preloads: settings.preloads },
+        omissions: await listPhysicalOmissions(job.connection, job.signal),
+      }
     },
     restore: (job) => restore(engine, job),
     verify,

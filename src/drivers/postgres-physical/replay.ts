@@ -183,7 +183,7 @@ export function replayFailure(log: ReplayLog, object: string, cause?: unknown): 
     lastCommit: log.lastCommit,
     lastWal: log.lastRestored,
     complaints: log.complaints,
-    isDataAtFault: fetchError === undefined && Boolean(log.endedEarly || log.isInconsistent),
+    isDataAtFault: fetchError === undefined && Boolean(log.endedEarly || log.isInconsistent || DAMAGE.test(fatal)),
   }
   const options = { object, details, cause }
   const exited = `the restored instance exited during replay (${progress}): ${fatal}`
@@ -212,5 +212,12 @@ export function replayFailure(log: ReplayLog, object: string, cause?: unknown): 
     return errors.integrity(`${exited}${badRecord ? `; before that: ${badRecord}` : ''}`, options)
   // A server that was killed, for example for lack of memory, may succeed next time.
   const retryable = log.fatal === undefined || /by signal 9/.test(fatal)
-  return errors.processFailed(exited, { ...options, retryable, next: 'fix the error that the server reports, then start the run again' })
+  // Unless the archive failed, the cause is unknown. A verification then records the failure, but a restore does not mark the backup.
+  const unknown = { ...details, isDataAtFault: fetchError === undefined ? undefined : false }
+  return errors.processFailed(exited, {
+    ...options,
+    details: unknown,
+    retryable,
+    next: 'fix the error that the server reports, then start the run again',
+  })
 }

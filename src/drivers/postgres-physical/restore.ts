@@ -64,11 +64,11 @@ export const STOP_FILE = 'holdfast-stop.json'
 export async function restore(engine: PhysicalEngine, job: PhysicalRestoreJob): Promise<RestoreOutput> {
   const stopAt = job.stopAt ?? toRestoreTarget(job.options)
   if (stopAt) parseRecoveryTarget(stopAt)
-  const { target, stoppedAt } = await restoreAndReplay({ ...job, stopAt }, await engine.openBackup(job, stopAt !== undefined))
-  const warnings = await listRestoreWarnings(target.connection)
+  const { target, stoppedAt, setup } = await restoreAndReplay({ ...job, stopAt }, await engine.openBackup(job, stopAt !== undefined))
+  const warnings = [...setup.warnings, ...(await listRestoreWarnings(target.connection))]
   // Asks the instance and not the manifest, because the replay may have created further tables.
   const omissions = await listPhysicalOmissions(target.connection, job.signal)
-  const notes = [...describeEmptyTables(omissions), ...(engine.describeRestore?.(job.manifest) ?? [])]
+  const notes = [...describeEmptyTables(omissions), ...(engine.describeRestore?.(job.manifest) ?? []), ...setup.notes]
   return {
     target,
     stoppedAt,
@@ -140,7 +140,7 @@ export async function restoreAndReplay(job: PhysicalRestoreJob, backup: Restorab
   await provideForkSegments(wal, dirs.dataDir)
   await copyFile(join(dirs.dataDir, 'postgresql.auto.conf'), join(dir, RESTORED_SETTINGS))
   const guard = await installGuard(dirs, osUser)
-  await configureScratchInstance(job, { dataDir: dirs.dataDir, binDir, database: backup.database })
+  const setup = await configureScratchInstance(job, { dataDir: dirs.dataDir, binDir, database: backup.database })
 
   const { role, database } = backup
   const connection = formatConnection({ host: scratchSocketDir(dir), port: '5432', user: role, dbname: database, sslmode: 'disable' })
@@ -159,7 +159,7 @@ export async function restoreAndReplay(job: PhysicalRestoreJob, backup: Restorab
     return position
   })
   const target: RestoredInstance = { kind: stopAt ? 'new-instance' : 'scratch', dir, connection, database }
-  return { target, stoppedAt, dirs, recovery, bundledWalDir, guard }
+  return { target, stoppedAt, dirs, recovery, bundledWalDir, guard, setup }
 }
 
 /**

@@ -13,8 +13,14 @@ import { findFreePorts } from '../../drivers/kit/scratch-server.ts'
 import { STAGING_CONFIG_FILES } from '../../drivers/postgres-physical/in-place-recovery.ts'
 import { getRequiredSettings, readControlData } from '../../drivers/postgres-physical/recovery-settings.ts'
 import { queryColumn, withClient } from '../../postgres/client.ts'
-import { giveToPostgres, ISOLATION_SETTINGS, resolvePostgresUser, stopInstance } from '../../postgres/isolated-instance.ts'
-import { readScratchSettings, selectPreloadSettings } from '../../postgres/scratch-settings.ts'
+import {
+  giveToPostgres,
+  ISOLATION_SETTINGS,
+  resolvePostgresUser,
+  stopInstance,
+  readScratchSettings,
+  selectPreloadSettings,
+} from '../../postgres/isolated-instance.ts'
 import { formatSettings } from '../../postgres/server-settings.ts'
 import { quoteIdentifier, quoteLiteral } from '../../postgres/sql.ts'
 import { resolveRunAsUser } from '../../process/launch.ts'

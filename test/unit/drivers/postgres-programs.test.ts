@@ -3,6 +3,7 @@ import { tmpdir } from 'node:os'
 import { join } from 'node:path'
 import { afterAll, beforeAll, describe, expect, it } from 'vitest'
 import { selectInstallation, type PostgresInstallation, listInstallations } from '../../../src/postgres/programs.ts'
+import { chooseSizes } from '../../../src/postgres/scratch-settings.ts'
 
 let root: string
 beforeAll(async () => {
@@ -48,5 +49,22 @@ describe('PostgreSQL programs', () => {
     ['the newest is taken where no version is known', {}, '17'],
   ])('%s', (_, need, folder) => {
     expect(selectInstallation(all, need)?.folder).toBe(folder)
+  })
+})
+
+it("limits the memory of a scratch instance to a share of the worker's, and sizes its lock table like the source's", () => {
+  const GB = 1024 ** 2
+  const source = {
+    shared_buffers: 64 * GB,
+    maintenance_work_mem: 8 * GB,
+    work_mem: GB,
+    max_locks_per_transaction: 300,
+    max_connections: 400,
+  }
+  expect(chooseSizes(source, { dataBytes: 1e12, connections: 30 }, 4 * 1024 ** 3)).toMatchObject({
+    shared_buffers: `${GB / 2}kB`,
+    maintenance_work_mem: `${GB / 4}kB`,
+    work_mem: `${GB / 16}kB`,
+    max_locks_per_transaction: '4000',
   })
 })

@@ -23,6 +23,8 @@ export interface LoadJob extends Pick<RestoreJob<unknown>, 'manifest' | 'artifac
    * connect to other servers.
    */
   isIsolated?: boolean
+  /** The `maintenance_work_mem` of each job. Defaults to 128 MB. */
+  indexMemory?: string | undefined
   /** If set, only the rows of these tables (`schema.table`) are loaded. All definitions are still restored. */
   tables?: readonly string[]
   /** Filter that returns true for each archive entry that must not be restored. */
@@ -64,7 +66,9 @@ export function loadEnvironment(load: LoadJob, { withoutTriggers = false }) {
     lock_timeout: '0',
     role: 'none',
     synchronous_commit: 'off',
-    maintenance_work_mem: '128MB',
+    maintenance_work_mem: load.indexMemory ?? '128MB',
+    // The dump names the method of each of its tables. The source's default may not exist yet when an extension creates tables.
+    default_table_access_method: 'heap',
     ...(withoutTriggers && { session_replication_role: 'replica' }),
   })
   return { ...environment, LC_ALL: 'C' }

@@ -8,6 +8,7 @@ import { type Client, queryColumn, queryValue } from '../../../postgres/client.t
 import { patchArchiveFile } from '../../../postgres/dump-toc.ts'
 import { withUserSearchPath } from '../../../postgres/session-settings.ts'
 import { blankAttverOptions } from '../../../postgres/sql.ts'
+import { withRequiredMemory } from './index-memory.ts'
 import { type LoadJob, type LocalArchive, withLoadSession } from './load-job.ts'
 
 /**
@@ -45,7 +46,7 @@ export async function refreshViews(load: LoadJob, views: readonly string[] | 'al
     for (;;) {
       const warnings = new Map<string, string>()
       for (const statement of waiting)
-        await client.query(withUserSearchPath(statement)).catch(async (error: unknown) => {
+        await withRequiredMemory(client, () => client.query(withUserSearchPath(statement))).catch(async (error: unknown) => {
           const view = statement.replace(/^REFRESH MATERIALIZED VIEW (.*);$/, '$1')
           // A view that does not exist was skipped, or has been reported as missing.
           if (await queryValue<boolean>(client, 'select to_regclass($1) is null', view).catch(() => false)) return

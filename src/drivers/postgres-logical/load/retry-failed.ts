@@ -9,6 +9,7 @@ import { type Client, queryColumn } from '../../../postgres/client.ts'
 import { describeEntry, hasInserts, loadTargetName, qualifiedEntryName, type TocEntry } from '../../../postgres/dump-toc.ts'
 import { quoteIdentifier } from '../../../postgres/sql.ts'
 import { NO_ROW_SECURITY, runAsOwner, withOwnerTransaction } from '../../../table-restore/run-as-owner.ts'
+import { withRequiredMemory } from './index-memory.ts'
 import { type LoadTarget, withLoadSession } from './load-job.ts'
 
 export interface RejectedDefinition extends MissingObject {
@@ -107,7 +108,7 @@ const TRANSIENT_SQLSTATES = new Set(['53100', '53200', '55P03', '57014'])
  */
 async function trySql(client: Client, sql: string | (() => Promise<unknown>)): Promise<string | undefined> {
   try {
-    await (typeof sql === 'string' ? client.query(sql) : sql())
+    await withRequiredMemory(client, typeof sql === 'string' ? () => client.query(sql) : sql)
     return undefined
   } catch (cause) {
     if (!TRANSIENT_SQLSTATES.has((cause as { code?: string }).code ?? '')) return messageOf(cause)

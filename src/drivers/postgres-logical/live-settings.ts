@@ -1,0 +1,108 @@
+/** Compares a live server with the source of a recovery point, and gives the sessions of a restore in place the source's settings. */
+import { errors, hasErrorCode, messageOf } from '../../core/errors.ts'
+import type { Manifest } from '../../core/records.ts'
+import { type Client, queryColumn, queryRows, queryValue } from '../../postgres/client.ts'
+import { describeConnection, formatConnection, parseConnection } from '../../postgres/conninfo.ts'
+import { EXTENSIONS } from '../../postgres/extensions.ts'
+import { listRequiredLibraries, readRecordedSettings, splitLibraryList, toLibraryName } from '../../postgres/server-settings.ts'
+import { quoteLiteral } from '../../postgres/sql.ts'
+import type { RestoreJob } from '../job.ts'
+
+type LiveJob = Pick<RestoreJob<unknown>, 'connection' | 'manifest' | 'artifacts'>
+
+/** Throws SOURCE_UNFIT unless the server preloads every library that the extensions of the backup need. */
+export async function requirePreloadedLibraries(client: Client, { connection, manifest }: LiveJob): Promise<void> {
+  const omitted = Object.values(EXTENSIONS).flatMap(({ preload, omittedInPlace }) => (omittedInPlace ? [preload] : []))
+  const loaded = splitLibraryList(await queryValue(client, 'show shared_preload_libraries'))
+  const missing = listRequiredLibraries(manifest).filter((name) => ![...loaded.map(toLibraryName), ...omitted].includes(name))
+  if (missing.length === 0) return
+  const object = describeConnection(connection)
+  const list = [...loaded, ...missing].map(quoteLiteral).join(', ')
+  throw errors.sourceUnfit(
+    `Cannot restore ${object} in place: the backup's database needs ${missing.join(', ')} in shared_preload_libraries, which is "${loaded.join(', ')}" on this server`,
+    {
+      object,
+      next: `install the library if it is missing, run "alter system set shared_preload_libraries = ${list}", and restart the server`,
+    },
+  )
+}
+
+/** PostgreSQL accepts a startup packet of 10,000 bytes. The rest is reserved for the connection's and Holdfast's own options. */
+const MAX_OPTIONS_BYTES = 8000
+
+const formatOption = ([name, value]: [string, string]): string => `-c ${name}=${value.replace(/[\\\s]/g, '\\$&')}`
+
+/** The settings of the source, for the sessions of one restore in place. */
+interface SessionSettings {
+  /** Returns a connection string whose sessions have the settings. It can contain secrets. */
+  applyTo(connection: string): string
+  /** The settings that the server rejects. */
+  warnings: string[]
+  /** Returns a warning if the application's sessions on `connection` would lack a custom parameter or a library of the source. */
+  describeDifferences(connection: string): Promise<string[]>
+}
+
+/**
+ * Selects the recorded settings that change whether a dump loads. They are sent as connection options, so the server neither keeps nor
+ * logs them. The server's memory settings and the parameters of its libraries, such as audit rules, stay in effect.
+ */
+export async function selectSessionSettings(job: LiveJob): Promise<SessionSettings> {
+  const recorded = await readRecordedSettings(job)
+  const own = await queryColumn(job.connection, `select lower(name) from pg_settings where name like '%.%'`)
+  const settings = Object.entries(recorded.session).filter(([name]) => !own.includes(name))
+  const custom = settings.flatMap(([name]) => (name.includes('.') ? [name] : []))
+  const libraries = listSessionLibraries(job.manifest, recorded.libraries['session_preload_libraries'])
+  if (libraries.length > 0) {
+    const loaded = splitLibraryList(await queryValue(job.connection, 'show session_preload_libraries'))
+    settings.push(['session_preload_libraries', [...new Set([...loaded, ...libraries])].map((entry) => `"${entry}"`).join()])
+  }
+  const withOptions = (connection: string, chosen: [string, string][]) => {
+    const params = parseConnection(connection)
+    return formatConnection(params, { options: [params['options'] ?? '', ...chosen.map(formatOption)].join(' ').trim() || undefined })
+  }
+  const findProblem = async (chosen: [string, string][]): Promise<string | undefined> => {
+    if (Buffer.byteLength(chosen.map(formatOption).join(' ')) > MAX_OPTIONS_BYTES) return 'the value is too long for a connection option'
+    return queryRows(withOptions(job.connection, chosen), 'select').then(
+      () => undefined,
+      (error: unknown) => {
+        if (!hasErrorCode(error, 'SOURCE_UNREACHABLE') || !REJECTED_OPTION.test(String(error.details['sqlstate']))) throw error
+        // The message ends with the value, which may be a secret.
+        return messageOf(error.cause).replace(/: .*/s, '')
+      },
+    )
+  }
+  const warnings: string[] = []
+  let accepted = settings
+  if ((await findProblem(settings)) !== undefined) {
+    accepted = []
+    for (const setting of settings.toSorted(([, a], [, b]) => a.length - b.length)) {
+      const problem = await findProblem([...accepted, setting])
+      if (problem === undefined) accepted.push(setting)
+      else warnings.push(`the restore ran without the source's value of ${setting[0]}: ${problem}`)
+    }
+  }
+  return {
+    applyTo: (connection) => withOptions(connection, accepted),
+    warnings,
+    describeDifferences: (connection) => describeDifferences(connection, job.manifest, custom, libraries),
+  }
+}
+
+/** Matches the SQLSTATEs for an invalid value, an invalid name, a setting that needs a restart, and a library that cannot be loaded. */
+const REJECTED_OPTION = /^(?:22|42|55P02|58|XX)/
+
+/** Returns the entries of the source's `session_preload_libraries` that belong to an extension of the backup. */
+const listSessionLibraries = ({ versions }: Manifest, list: string | undefined): string[] =>
+  splitLibraryList(list).filter((entry) => `extension ${toLibraryName(entry)}` in versions)
+
+async function describeDifferences(connection: string, { source, id }: Manifest, custom: string[], libraries: string[]): Promise<string[]> {
+  const unset = await queryColumn(connection, 'select name from unnest($1::text[]) name where current_setting(name, true) is null', custom)
+  const lists = await queryValue(connection, `select string_agg(setting, ',') from pg_settings where name ~ '_preload_libraries$'`)
+  const loaded = splitLibraryList(lists).map(toLibraryName)
+  const unloaded = libraries.map(toLibraryName).filter((name) => !loaded.includes(name))
+  const missing = [...unset, ...unloaded.map((name) => `${name} in session_preload_libraries`)]
+  if (missing.length === 0) return []
+  return [
+    `this server lacks settings of the source that the application may need: ${missing.join(', ')}. The restore set them only for its own sessions. To get their values, read the file "settings" after: holdfast restore ${source} ${id} --offline`,
+  ]
+}
