@@ -34,7 +34,7 @@ describe('the README of the event store', () => {
   it('has a valid configuration example that matches the defaults', () => {
     const { sources, applications, projections } = parse(block('yaml')) as Record<string, Record<string, object>>
     const source = sourceSchema.parse(sources?.['nexus'])
-    const { lenses: _, ...names } = eventsConfig().events ?? {}
+    const { lenses: _, otherTables: __, ...names } = eventsConfig().events ?? {}
     expect(source).toMatchObject({ driver: 'postgres-logical', events: { ...names, baseline: { run: ['make', 'baseline'] } } })
     expect(applicationSchema.parse(applications?.['services'])).toMatchObject({ type: 'command' })
     expect(projectionSchema.parse(projections?.['rel'])).toMatchObject({ watermark: { source: 'nexus' } })
