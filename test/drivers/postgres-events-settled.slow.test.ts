@@ -9,6 +9,7 @@ import { afterAll, beforeAll, beforeEach, describe, expect, it } from 'vitest'
 import { appendEvents, fillEventStore, WORLDS } from '../../scripts/sources/event-store.ts'
 import { type Cluster, createCluster } from '../../scripts/toolbox/postgres.ts'
 import { until } from '../../src/process/wait.ts'
+import type { Artifact } from '../../src/core/records.ts'
 import { createArtifactSource } from '../../src/repository/stream/artifact-source.ts'
 import { contextFor, failures, nextRequest, openRepository, type Repository, takePoint } from '../conformance/driver.ts'
 import { askSql, eventsConfig } from '../support/events.ts'
@@ -173,6 +174,18 @@ describe('backup of lenses', () => {
     expect(omissions).toMatchObject([
       { cause: 'unavailable', reason: expect.stringContaining('no matching tables'), names: ['the separate dump of lens_emo'] },
     ])
+  })
+
+  it('stores the rows of a partitioned outbox in the part eventlog', async () => {
+    await cluster.query(
+      `drop table event_core.outbox; create table event_core.outbox (global_seq bigint) partition by range (global_seq);
+       create table public.recent partition of event_core.outbox default; insert into event_core.outbox values (7)`,
+      'nexus',
+    )
+    const { artifacts } = await take({ parts: ['database', 'eventlog'] })
+    const source = createArtifactSource({ store: repository.store, identityFile: repository.identity.file })
+    const part = await source.read(artifacts.find(({ role }) => role === 'eventlog') as Artifact)
+    expect((await part.toArray()).join('')).toContain('COPY public.recent (global_seq) FROM stdin;\n7\n')
   })
 
   it('dumps only the configured lenses', async () => {

@@ -12,7 +12,15 @@ import { type EventStoreConfig, listParts } from '../config.ts'
 import type { DumpPart } from '../dump/pg-dump.ts'
 import { readGraphs } from './age-graphs.ts'
 import { describeLog, readEventLog, readWatermarks, waitForSettledSequence } from './event-log.ts'
-import { describeMissedPartitions, type Lens, listCatalogTables, listLenses, toDumpPattern } from './lenses.ts'
+import {
+  type CatalogTable,
+  coversTable,
+  describeMissedPartitions,
+  type Lens,
+  listCatalogTables,
+  listLenses,
+  toDumpPattern,
+} from './lenses.ts'
 
 export async function backUpEventStore(job: BackupJob<EventStoreConfig>): Promise<BackupOutput> {
   const { events } = job.config
@@ -31,7 +39,7 @@ export async function backUpEventStore(job: BackupJob<EventStoreConfig>): Promis
 
     const inventory: Inventory = { ...describeLog(log), ...recorded }
     const artifacts: Artifact[] = []
-    for (const { lens, ...part } of listScriptParts(job.config)) {
+    for (const { lens, ...part } of listScriptParts(job.config, tables)) {
       job.onProgress({ phase: part.part })
       try {
         const missed = lens && describeMissedPartitions(lens, tables)
@@ -48,12 +56,16 @@ export async function backUpEventStore(job: BackupJob<EventStoreConfig>): Promis
   })
 }
 
-function listScriptParts(config: EventStoreConfig) {
+function listScriptParts(config: EventStoreConfig, tables: readonly CatalogTable[]) {
   const { table, outbox, watermarks } = config.events
+  // pg_dump does not include the partitions of a named table.
+  const select = (...names: string[]) => ({
+    tables: [...new Set([...names, ...tables.filter((candidate) => coversTable(names, candidate)).map(({ name }) => name)])],
+  })
   const rows = { contents: 'data', script: true } as const
   const all: (DumpPart & { lens?: Lens })[] = [
-    { part: 'eventlog', role: 'eventlog', required: true, selection: { tables: [table, outbox.table] }, ...rows },
-    { part: 'watermarks', role: 'watermarks', required: true, selection: { tables: [watermarks.table] }, ...rows },
+    { part: 'eventlog', role: 'eventlog', required: true, selection: select(table, outbox.table), ...rows },
+    { part: 'watermarks', role: 'watermarks', required: true, selection: select(watermarks.table), ...rows },
     ...listLenses(config.events).map((lens) => {
       return { part: lens.name, role: 'lens', required: false, selection: { tables: lens.patterns.map(toDumpPattern) }, lens, ...rows }
     }),
