@@ -73,16 +73,17 @@ function restoreRowsOf(load: LoadJob, data: LocalArchive, entries: readonly TocE
  */
 async function loadRowsEarly(load: LoadJob, data: LocalArchive, entries: readonly TocEntry[]) {
   const warnings = await restoreRowsOf(load, data, entries)
-  const otherWarnings = warnings.filter((warning) => !MISSING_WARNING.test(warning))
-  if (otherWarnings.length === warnings.length) return { loaded: entries, warnings }
   // Only a COPY into the table itself loads all rows or none, and so can be repeated.
-  if (entries.some((entry) => hasInserts(entry) || !isLoadedDirectly(entry))) return { loaded: entries, warnings }
-  const loaded: TocEntry[] = []
+  const { once: loaded = [], repeatable = [] } = Object.groupBy(entries, (entry) =>
+    hasInserts(entry) || !isLoadedDirectly(entry) ? 'once' : 'repeatable',
+  )
+  // The tables are inspected even without a warning, because errors that name a missing table of the dump are not reported.
   await withLoadSession(load, async (client) => {
-    for (const entry of entries) {
+    for (const entry of repeatable) {
       const exists = (await queryByName(client, 'select where to_regclass($1) is not null', [qualifiedEntryName(entry)])).length > 0
       if (exists && !(await hasNoLoadedRows(client, entry))) loaded.push(entry)
     }
   })
-  return { loaded, warnings: otherWarnings }
+  const isFinal = repeatable.length < entries.length
+  return { loaded, warnings: isFinal ? warnings : warnings.filter((warning) => !MISSING_WARNING.test(warning)) }
 }
