@@ -47,8 +47,7 @@ jobs:
       - uses: actions/checkout@v5
         with: { persist-credentials: false }
       - run: curl --fail --silent --retry 30 --retry-delay 1 --retry-all-errors "$QDRANT_URL/readyz"
-      # One file at a time, because each expects an empty server.
-      - run: npm run test:slow -- --no-file-parallelism test/stand-ins/qdrant.slow.test.ts test/drivers/qdrant.slow.test.ts
+      - run: npm run test:slow -- qdrant
 
   # The slow suite builds the image on stand-ins for its base images, and with one version of PostgreSQL.
   image:

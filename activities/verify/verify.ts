@@ -130,7 +130,7 @@ async function restoreAndCompare(job: VerificationJob, depth: 'restore' | 'full'
   let isKept = false
   try {
     const onCreated = () => recordUnfinishedInstance(context, job.source, job.id, dir)
-    const restored = await driver.restore(context, manifest, artifacts, { dir, onCreated }).catch(toFailedCheck(context, 'restore'))
+    const restored = await driver.restore(context, manifest, artifacts, { dir, onCreated, depth }).catch(toFailedCheck(context, 'restore'))
     if (Array.isArray(restored)) return { checks: restored }
     const { target, warnings = [] } = restored
     const checks = await driver

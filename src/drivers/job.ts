@@ -46,6 +46,8 @@ export interface RestoreJob<C> extends ScratchJob<C> {
   stopAt?: ReplayStopTarget
   /** True if an operator will use the restored instance, and false if the instance exists only for a verification. */
   promote?: boolean
+  /** The depth of the verification that follows, if known. At depth `restore`, a driver may skip work that only `full` needs. */
+  depth?: 'restore' | 'full'
 }
 
 /** The arguments of `Driver.verify`: the restored instance, and the manifest to compare it with. */

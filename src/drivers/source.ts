@@ -38,6 +38,8 @@ export interface NewInstanceRequest {
   options?: DriverRestoreOptions
   to?: ReplayStopTarget
   promote?: boolean
+  /** The depth of the verification that follows the restore. */
+  depth?: 'restore' | 'full'
   /** Called after the empty directory was created, before the driver runs. */
   onCreated?(): Promise<void>
 }
@@ -69,13 +71,13 @@ export function openSource<C extends { driver: string }>(driver: Driver<C>, sour
       runJob(context, (job) => driver.backup({ ...job, request, sink })),
     /** Removes the leftovers of an earlier attempt, and restores to a new instance. A failed restore leaves nothing behind. */
     async restore(context: DriverContext, manifest: Manifest, artifacts: ArtifactSource, request: NewInstanceRequest) {
-      const { dir, options = {}, to, promote } = request
+      const { dir, options = {}, to, promote, depth } = request
       requireOptions(options)
       if (to && !to.latest && !driver.pointInTime) throw noReplayError(manifest)
       await destroy({ dir })
       await createMarkedDir(dir)
       await request.onCreated?.()
-      const restore = { manifest, artifacts: withSpaceCheck(artifacts), dir, options, stopAt: to, promote }
+      const restore = { manifest, artifacts: withSpaceCheck(artifacts), dir, options, stopAt: to, promote, depth }
       return runJob(context, (job) => driver.restore({ ...job, ...restore })).catch(async (error: unknown) => {
         await destroy({ dir }).catch((cleanupError: unknown) => {
           if (!(error instanceof HoldfastError)) throw cleanupError

@@ -75,21 +75,61 @@ describe('a snapshot download that is damaged', () => {
 })
 
 describe('a collection that changes during the backup', () => {
-  it('is verified only by its count and a sample of unchanged points, with a warning', async () => {
+  it('is verified in full if the writes came after its snapshot', async () => {
     const request = nextRequest()
     const made = await snapshot(request)
     await stage.client.upsert('docs', { wait: true, points: [{ id: 3, vector: {}, payload: { n: 'another' } }] })
     await stage.client.upsert('docs', { wait: true, points: [{ id: 5000, vector: {}, payload: {} }] })
     const manifest = await capture(request, made)
-    expect(manifest.warnings).toEqual(['docs changed during the backup, so a verification compares only the number of points and a sample'])
-    expect(manifest.inventory?.['collection docs']).toMatchObject({ points: 61, sampled: 60 })
-    expect(manifest.inventory?.['collection docs']).not.toHaveProperty('payloads')
-    // The snapshot was taken before the writes.
-    const checks = await stage.verification(manifest)
-    expect(failures(checks)).toEqual([])
-    expect(checks.find(({ name }) => name === 'sample of docs')).toMatchObject({ expected: '60 points equal' })
-    expect(checks.find(({ name }) => name === 'content of docs')).toBeUndefined()
-    expect(checks.find(({ name }) => name === 'content of images')).toBeDefined()
+    expect(manifest.warnings).toEqual([])
+    expect(manifest.inventory?.['collection docs']).toMatchObject({ points: 61, sampled: 60, payloads: expect.any(String) })
+    expect(manifest.inventory?.['export of docs']).toMatchObject({ points: 62 })
+    expect(failures(await stage.verification(manifest))).toEqual([])
+  })
+
+  it('is detected by its contents if the server provides no telemetry', async () => {
+    const request = nextRequest()
+    await stage.server.fail({ path: '/telemetry', status: 403 })
+    const made = await snapshot(request)
+    await stage.client.upsert('docs', { wait: true, points: [{ id: 3, vector: {}, payload: { n: 'another' } }] })
+    const manifest = await capture(request, made)
+    expect(manifest.warnings).toEqual([expect.stringContaining('docs changed during the backup')])
+    expect(failures(await stage.verification(manifest))).toEqual([])
+  })
+
+  /** Backs up while a client changes `images` just before its snapshot, and undoes the change just after it. */
+  async function backUpDuring(change: () => Promise<unknown>) {
+    const request = nextRequest()
+    const { points } = await stage.client.scroll('images', { limit: 20, with_vector: true })
+    const asked = await stage.hold('POST', '/collections/images/snapshots')
+    const making = snapshot(request)
+    await asked.arrived()
+    await change()
+    const noted = await stage.hold('PUT', '/collections/holdfast_backup_*/points')
+    await asked.release()
+    await noted.arrived()
+    await stage.client.upsert('images', { wait: true, points: points as never })
+    await noted.release()
+    return capture(request, await making)
+  }
+
+  it.each([
+    ['deletes and rewrites points', () => stage.client.delete('images', { wait: true, points: [1, 2, 3, 4, 5] })],
+    ['changes a point and changes it back', () => stage.client.upsert('images', { wait: true, points: [{ id: 1, vector: [0, 0, 0, 0] }] })],
+  ])('passes verification if a client %s around its snapshot', async (_, change) => {
+    const manifest = await backUpDuring(change)
+    expect(failures(await stage.verification(manifest))).toEqual([])
+    expect(manifest.warnings).toEqual([expect.stringContaining('images changed during the backup')])
+  })
+
+  it('still fails verification if most of its restored points are missing or different', async () => {
+    const manifest = await backUpDuring(() => stage.client.delete('images', { wait: true, points: [1] }))
+    const most = Array.from({ length: 15 }, (_, id) => id)
+    const failedAfter = async (tamper: (name: string) => Promise<unknown>) =>
+      failures(await stage.verification(manifest, (prefix) => tamper(`${prefix}images`))).map(({ name }) => name)
+    expect(await failedAfter((name) => stage.client.delete(name, { points: most }))).toEqual(['collection images', 'sample of images'])
+    const points = most.map((id) => ({ id, vector: [0, 0, 0, 0] }))
+    expect(await failedAfter((name) => stage.client.upsert(name, { points }))).toEqual(['sample of images'])
   })
 
   it('is verified in full if points were rewritten with the same values', async () => {
@@ -113,11 +153,6 @@ describe('a collection that changes during the backup', () => {
     await remove(request)
     expect(manifest.inventory?.['collection images']).toMatchObject({ 'points from': 20, 'points to': 21 })
     expect(failures(await stage.verification(manifest))).toEqual([])
-    const few = structuredClone(manifest)
-    Object.assign(few.inventory?.['collection images'] ?? {}, { 'points from': 22, 'points to': 23 })
-    expect(failures(await stage.verification(few)).map(({ name, expected }) => [name, expected.split(',')[0]])).toEqual([
-      ['collection images', 'points 22 to 23'],
-    ])
   })
 
   it('is recorded as an omission if it was deleted, and the other collections are backed up', async () => {
@@ -173,6 +208,44 @@ it('a failed export is recorded as an omission, or fails the backup if the expor
   expect(await leftOn(stage.client)).toEqual([])
 })
 
+it('deferred points are recorded as an omission of the export, and the recovery point passes verification', async () => {
+  const optimizers_config = { prevent_unoptimized: true, indexing_threshold: 1, max_optimization_threads: 0 }
+  await stage.client.createCollection('late', { vectors: { size: 4, distance: 'Dot' }, optimizers_config })
+  await stage.client.upsert('late', { points: Array.from({ length: 70 }, (_, id) => ({ id, vector: [id, 1, 2, 3] })) })
+  const manifest = await stage.point()
+  expect(manifest.omissions).toMatchObject([{ cause: 'unavailable', names: ['6 points in the export of late'] }])
+  expect(failures(await stage.verification(manifest))).toEqual([])
+})
+
+it('a 429 without Retry-After or with a long one is reported with the text of the server', async () => {
+  const scroll = { method: 'POST', path: '/collections/docs/points/scroll', status: 429 } as const
+  await stage.server.fail({ ...scroll, error: 'Read rate limit exceeded', retryAfter: 1000 })
+  await expect(stage.point()).rejects.toMatchObject({ retryable: true, message: expect.stringContaining('Read rate limit exceeded') })
+  await stage.server.fail({ ...scroll, error: 'request larger than rate limiter capacity' })
+  await expect(stage.point()).rejects.toMatchObject({ retryable: false, next: expect.stringContaining('strict_mode_config') })
+})
+
+it('an export that the server rejects, or that differs from the manifest, fails a full verification only', async () => {
+  const manifest = await stage.initialPoint()
+  const { store, identity } = stage.repository
+  const withExport = async (attempt: number, line: string) => {
+    const sink = createArtifactSink({ store, prefix: 'holdfast/v1/vectors/exports/data/', attempt, recipients: [identity.recipient] })
+    const artifact = await sink.storeBytes({ part: 'collections/images/export', role: 'export', required: false, bytes: Buffer.from(line) })
+    return { ...manifest, artifacts: manifest.artifacts.map((one) => (one.part === artifact.part ? artifact : one)) }
+  }
+  const rejected = await withExport(1, '{"id":1,"payload":{},"vector":[1]}\n')
+  expect(failures(await stage.verification(rejected))).toMatchObject([
+    { name: 'export of images', actual: expect.stringContaining('Vector dimension error') },
+  ])
+  expect(failures(await stage.verification(await withExport(2, '{"id":1,"payload":{},"vector":[1,2,3,4]}\n')))).toMatchObject([
+    { name: 'export of images', actual: expect.stringContaining('expected points 20') },
+  ])
+  expect(await leftOn(stage.client)).toEqual([])
+  const dir = join(stage.scratchRoot, 'shallow')
+  const { target } = await stage.driver.restore(contextFor(), rejected, stage.artifacts(), { dir, depth: 'restore' })
+  expect(failures(await stage.driver.verify(contextFor(), rejected, target, { depth: 'restore', checks: [] }))).toEqual([])
+})
+
 it('snapshots have their own timeout, and the timeout error names the setting', async () => {
   // All other requests must be answered within this limit, also on a busy machine.
   await stage.configure({ timeouts: { request: '15s', snapshot: '200s' } })
@@ -196,7 +269,7 @@ it('a snapshot that the server cannot unpack fails verification, and the upload 
   const artifact = await sink.storeBytes({ part: 'collections/docs/snapshot', role: 'snapshot', required: true, bytes: noise })
   const damaged = { ...manifest, artifacts: [artifact, ...manifest.artifacts.filter(({ part }) => part !== artifact.part)] }
   const red = failures(await stage.verification(damaged))
-  expect(red.map(({ name, actual }) => [name, actual])).toEqual([['load of docs', expect.stringContaining('failed to unpack')]])
+  expect(red.map(({ name, actual }) => [name, actual])).toEqual([['load of docs', expect.stringContaining('Malformed tar archive')]])
   expect(await leftOn(stage.client)).toEqual([])
   expect(await stage.snapshotFiles()).toEqual([])
   // A restore that is meant for use (`promote`) throws immediately.

@@ -181,7 +181,7 @@ describe('a restore for verification', () => {
     // Simulate a partial restore: the server has the uploaded snapshot, but not the collection.
     const [made = ''] = (await leftOn(stage.client)).filter((name) => name.startsWith('holdfast_scratch_') && name.endsWith('_docs'))
     await stage.client.deleteCollection(made)
-    expect(await stage.snapshotFiles()).not.toEqual([])
+    await writeFile(join(stage.server.dir, 'snapshots', made, 'uploaded.snapshot'), 'uploaded')
     await stage.configure({})
     await stage.driver.destroy({ dir })
     expect(await leftOn(stage.client)).toEqual([])
@@ -228,6 +228,22 @@ describe('restoring Qdrant in place', () => {
     const { warnings } = await swap()
     expect(warnings).toEqual([expect.stringContaining('collection images after the restore: expected points 20')])
     expect((await stage.client.retrieve('images', { ids: [800] })).length).toBe(1)
+  })
+
+  it('sets the limits of a live collection again in a rollback, if the upsert could not', async () => {
+    await stage.client.updateCollection('images', { strict_mode_config: { enabled: true, upsert_max_batchsize: 2 } })
+    const before = await contentsOf(stage.client)
+    const { swap, remove: rollback } = await stage.aside(await stage.point(), { parts: ['images'], mode: 'upsert' })
+    const held = await stage.hold('PUT', '/collections/images/points')
+    const failing = expect(swap()).rejects.toMatchObject({ code: 'SOURCE_UNREACHABLE' })
+    await held.arrived()
+    // The attempt cannot set the limits either, as if it had been killed.
+    await stage.server.fail({ method: 'PATCH', path: '/collections/images', status: 503 })
+    await held.release()
+    await failing
+    expect(await contentsOf(stage.client)).not.toBe(before)
+    await rollback()
+    expect(await contentsOf(stage.client)).toBe(before)
   })
 
   it('removes the staged collections and changes nothing if it is abandoned', async () => {

@@ -7,11 +7,12 @@ import { tmpdir } from 'node:os'
 import { join } from 'node:path'
 import { afterEach, beforeEach, describe, expect, it } from 'vitest'
 import { createCertificate } from '../../scripts/toolbox/certificate.ts'
+import { freePort } from '../../scripts/toolbox/ports.ts'
 import { run } from '../../src/process/run.ts'
 import { contextFor, failures, nextRequest } from '../conformance/driver.ts'
-import { clientOf, fillPlain, fillRich, leftOn, qdrantConfig } from '../support/qdrant.ts'
+import { clientOf, leftOn, qdrantConfig } from '../support/qdrant.ts'
 import { type Stage, useStage } from '../support/qdrant-stage.ts'
-import { type QdrantStandIn, startQdrantStandIn } from '../support/stand-ins/qdrant/start.ts'
+import { startQdrantStandIn } from '../support/stand-ins/qdrant/start.ts'
 
 const KEY = 'a key that nobody may see'
 let stage: Stage
@@ -104,33 +105,24 @@ describe('a server with TLS', () => {
 })
 
 describe('a cluster with several nodes', () => {
-  let second: QdrantStandIn
-  beforeEach(async () => {
-    await open()
-    second = await startQdrantStandIn()
-    cleanup.push(() => second.stop())
-    await fillRich(clientOf(second.url), 'docs', 30)
-    await fillPlain(clientOf(second.url), 'images', 5)
-  })
+  const withNodes = useStage({ nodes: 2 })
+  beforeEach(() => open(withNodes))
 
-  it('is backed up with one snapshot per node and collection, which is removed afterwards', async () => {
-    await stage.configure({}, [stage.server.url, second.url])
+  it('is backed up with one snapshot per shard, which is removed afterwards', async () => {
     const { artifacts, consistency } = await stage.point()
     const snapshots = artifacts.filter(({ role }) => role === 'snapshot')
-    expect(snapshots.map(({ part }) => part.replace(/\d+$/, '<peer>'))).toEqual([
-      'collections/docs/snapshot.<peer>',
-      'collections/docs/snapshot.<peer>',
-      'collections/images/snapshot.<peer>',
-      'collections/images/snapshot.<peer>',
+    expect(snapshots.map(({ part }) => part)).toEqual([
+      'collections/docs/snapshot.0',
+      'collections/docs/snapshot.1',
+      'collections/images/snapshot.0',
+      'collections/images/snapshot.1',
     ])
-    expect(new Set(snapshots.map(({ peer }) => peer)).size).toBe(2)
     expect(consistency['nodes']).toHaveLength(2)
-    for (const { url } of [stage.server, second]) expect(await leftOn(clientOf(url))).toEqual([])
+    for (const client of stage.clients) expect(await leftOn(client)).toEqual([])
   })
 
   it('cannot be backed up while a node is down, and nothing is left on the other nodes', async () => {
-    await stage.configure({}, [stage.server.url, second.url])
-    await second.stop()
+    await stage.configure({}, [stage.server.url, `http://127.0.0.1:${await freePort()}`])
     await expect(stage.driver.preflight(contextFor())).rejects.toMatchObject({ code: 'SOURCE_UNREACHABLE', retryable: true })
     const request = nextRequest()
     await expect(stage.driver.snapshots?.create(contextFor(), request)).rejects.toMatchObject({ code: 'SOURCE_UNREACHABLE' })
@@ -146,31 +138,64 @@ describe('a cluster with several nodes', () => {
     ])
   })
 
-  it('needs a scratch server to verify snapshots, but can be verified from the export', async () => {
-    await stage.configure({}, [stage.server.url, second.url])
+  it('refuses a restore in place before it changes anything if a node is not listed', async () => {
     const manifest = await stage.point()
-    await expect(stage.verification(manifest)).rejects.toMatchObject({ code: 'SOURCE_UNFIT', object: 'scratch.url' })
-    const dir = join(stage.scratchRoot, 'export')
-    const { target } = await stage.driver.restore(contextFor(), manifest, stage.artifacts(), { dir, options: { mode: 'upsert' } })
-    expect(failures(await stage.driver.verify(contextFor(), manifest, target, { depth: 'full', checks: [] }))).toEqual([])
-    await stage.driver.destroy({ dir })
+    await stage.configure({}, stage.server.url)
+    await expect(stage.aside(manifest)).rejects.toMatchObject({
+      code: 'SOURCE_UNFIT',
+      message: expect.stringContaining('no address for peer'),
+    })
   })
 
-  it('restores the snapshot of each node in place, and rejects the restore if the shards no longer exist', async () => {
-    await stage.configure({}, [stage.server.url, second.url])
-    const manifest = await stage.point()
-    const others = clientOf(second.url)
-    await others.delete('docs', { wait: true, points: [1, 2, 3] })
-    await stage.client.delete('docs', { wait: true, points: [1] })
-    const { swap } = await stage.aside(manifest, { parts: ['docs'] })
-    await swap()
-    expect([await others.count('docs', { exact: true }), await stage.client.count('docs', { exact: true })]).toEqual([
-      { count: 31 },
-      { count: 61 },
+  it('passes preflight while one of two replicas is dead', async () => {
+    await stage.client.createCollection('twice', { vectors: { size: 1, distance: 'Dot' }, shard_number: 1, replication_factor: 2 })
+    const [, second = stage.client] = stage.clients
+    const snapshot = await second.createShardSnapshot('twice', 0, { wait: true })
+    const form = new FormData()
+    const path = `${stage.server.urls[1]}/collections/twice/shards/0/snapshots`
+    form.set('snapshot', await (await fetch(`${path}/${snapshot.name}`)).blob())
+    await stage.configure({ collections: { include: ['twice'] } })
+    await fetch(`${path}/upload?priority=snapshot`, { method: 'POST', body: form })
+    const { checks } = await stage.driver.preflight(contextFor())
+    expect(checks.filter(({ ok }) => !ok)).toMatchObject([
+      { name: 'replicas', required: false, detail: expect.stringContaining('is Dead') },
     ])
-    for (const client of [stage.client, others]) expect(await leftOn(client)).toEqual([])
-    await stage.client.deleteCollection('docs')
-    await expect(stage.aside(manifest)).rejects.toMatchObject({ code: 'SOURCE_UNFIT', next: 'restore its export instead: --mode upsert' })
+  })
+
+  it('records a shard key that was deleted during the backup as an omission, and verifies the others', async () => {
+    await stage.client.createCollection('tenants', { vectors: { size: 1, distance: 'Dot' }, sharding_method: 'custom' })
+    for (const shard_key of ['a', 'b']) {
+      await stage.client.createShardKey('tenants', { shard_key })
+      await stage.client.upsert('tenants', { shard_key, points: [{ id: 1, vector: [1] }] })
+    }
+    await stage.configure({ collections: { include: ['tenants'] } })
+    const held = await stage.hold('POST', '/collections/holdfast_backup_*/points/scroll')
+    const taking = stage.point()
+    await held.arrived()
+    await stage.client.deleteShardKey('tenants', { shard_key: 'a' })
+    await held.release()
+    const manifest = await taking
+    expect(manifest.omissions).toContainEqual(expect.objectContaining({ cause: 'vanished', names: ['the shard key "a" of tenants'] }))
+    expect(failures(await stage.verification(manifest))).toEqual([])
+  })
+})
+
+describe('a test restore without scratch.url', () => {
+  beforeEach(() => open())
+
+  it('is refused if it exceeds scratch.liveLimit', async () => {
+    const manifest = await stage.initialPoint()
+    await stage.configure({ scratch: { liveLimit: '1kB' } })
+    await expect(stage.verification(manifest)).rejects.toMatchObject({ code: 'SOURCE_UNFIT', object: 'scratch.url' })
+    expect(await leftOn(stage.client)).toEqual([])
+  })
+
+  it('keeps only one copy of each collection on the live server, which preflight mentions', async () => {
+    await stage.verification(await stage.initialPoint(), async (prefix) => {
+      expect(await leftOn(stage.client)).toEqual([`${prefix}docs`, `${prefix}images`])
+      const { checks } = await stage.driver.preflight(contextFor())
+      expect(checks).toContainEqual(expect.objectContaining({ name: 'copies', ok: false, required: false }))
+    })
   })
 })
 

@@ -77,6 +77,14 @@ it('counts a rewritten point twice in payload_schema, but once in the exact coun
   expect(await client.count('docs', { exact: true })).toEqual({ count: 3 })
 })
 
+it('counts deferred points in points_count only, like Qdrant 1.19.0', async () => {
+  const optimizers_config = { prevent_unoptimized: true, indexing_threshold: 1, max_optimization_threads: 0 }
+  await client.createCollection('late', { vectors: { size: 4, distance: 'Dot' }, optimizers_config })
+  await client.upsert('late', { points: Array.from({ length: 70 }, (_, id) => ({ id, vector: [id, 1, 2, 3] })) })
+  expect(await client.getCollection('late')).toMatchObject({ points_count: 70, update_queue: { deferred_points: 6 } })
+  expect([(await client.count('late')).count, (await client.scroll('late', { limit: 100 })).points.length]).toEqual([64, 64])
+})
+
 it('requires the API key, except for /readyz', async () => {
   await server.stop()
   await start({ apiKey: 'a key' })
@@ -94,7 +102,7 @@ it('streams a large upload to disk, and removes the temporary file of an interru
   await truncate(file, size)
   const reply = await sendFile(file, size)
   // 400 MiB of zeros are not a valid snapshot. The test only checks that they were not buffered in memory.
-  expect(reply).toContain('failed to unpack')
+  expect(reply).toContain('Malformed tar archive')
   const peak = Number(/VmHWM:\s+(\d+)/.exec(await readFile(`/proc/${server.pid}/status`, 'utf8'))?.[1]) / 1024
   expect(peak).toBeLessThan(300)
   await expect(sendFile(file, 1_000_000)).rejects.toThrow()

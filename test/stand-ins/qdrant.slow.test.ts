@@ -1,30 +1,52 @@
 /**
- * Tests that the Qdrant stand-in returns the responses that were recorded from the real server. If QDRANT_URL is set, the same tests also
- * run against that server. Fault injection is tested in qdrant-process.slow.test.ts.
+ * Tests that the Qdrant stand-in returns the responses that were recorded from Qdrant 1.19.0. If QDRANT_URL is set, the tests run against
+ * that server instead. Fault injection is tested in qdrant-process.slow.test.ts.
  */
 import { createHash } from 'node:crypto'
-import { QdrantClient } from '@qdrant/js-client-rest'
+import { createServer } from 'node:http'
+import type { AddressInfo } from 'node:net'
+import type { QdrantClient } from '@qdrant/js-client-rest'
 import { afterAll, beforeAll, describe, expect, it } from 'vitest'
+import { clientOf, decimal, IS_REAL, isRealCluster, PREFIX, REAL_KEY, REAL_URLS, removeOwn } from '../support/qdrant.ts'
 import { type QdrantStandIn, startQdrantStandIn } from '../support/stand-ins/qdrant/start.ts'
 
-const REAL = process.env['QDRANT_URL']
-const servers = [{ server: 'the stand-in', url: '' }, ...(REAL ? [{ server: 'Qdrant', url: REAL }] : [])]
+const isCluster = await isRealCluster()
+const key = IS_REAL ? REAL_KEY : undefined
+const headers: Record<string, string> = key ? { 'api-key': key } : {}
+const PLAIN = { vectors: { size: 2, distance: 'Dot' }, shard_number: 1 } as const
 const sha256 = (bytes: Buffer) => createHash('sha256').update(bytes).digest('hex')
 
-describe.each(servers)('$server', ({ url: given }) => {
+async function uploadTo(path: string, bytes: Buffer, query = 'priority=snapshot') {
+  const form = new FormData()
+  form.set('snapshot', new Blob([new Uint8Array(bytes)]), 'uploaded.snapshot')
+  const reply = await fetch(`${path}/snapshots/upload?wait=true&${query}`, { method: 'POST', headers, body: form })
+  return { status: reply.status, body: (await reply.json()) as { result?: unknown; status: string | { error: string } } }
+}
+
+/** Creates, downloads and deletes a snapshot of the collection or shard at `path`. */
+async function takeSnapshot(path: string): Promise<Buffer> {
+  const { result } = (await (await fetch(`${path}/snapshots`, { method: 'POST', headers })).json()) as { result: { name: string } }
+  const bytes = Buffer.from(await (await fetch(`${path}/snapshots/${result.name}`, { headers })).arrayBuffer())
+  await fetch(`${path}/snapshots/${result.name}`, { method: 'DELETE', headers })
+  return bytes
+}
+
+describe('one node', () => {
   let standIn: QdrantStandIn | undefined
-  const key = given ? process.env['QDRANT_API_KEY'] : undefined
-  const headers: Record<string, string> = key ? { 'api-key': key } : {}
-  let url = given
+  let url: string
   let client: QdrantClient
-  const name = `holdfast-check-${process.pid}`
+  const name = `${PREFIX}check`
   const other = `${name}-restored`
+  /** Creates a collection whose only shard has a replica on every node, so that the first node's snapshot is complete. */
+  const create = (collection: string, settings: object = PLAIN) =>
+    client.createCollection(collection, { ...settings, shard_number: 1, replication_factor: REAL_URLS.length || 1 })
+  const at = (collection: string) => `${url}/collections/${collection}`
 
   beforeAll(async () => {
-    if (!given) standIn = await startQdrantStandIn()
-    url ||= standIn?.url ?? ''
-    client = new QdrantClient({ url, ...(key ? { apiKey: key } : {}) })
-    await client.createCollection(name, {
+    if (!IS_REAL) standIn = await startQdrantStandIn()
+    url = standIn?.url ?? REAL_URLS[0] ?? ''
+    client = clientOf(url, key)
+    await create(name, {
       vectors: {
         text: { size: 4, distance: 'Cosine' },
         parts: { size: 2, distance: 'Dot', multivector_config: { comparator: 'max_sim' } },
@@ -37,7 +59,7 @@ describe.each(servers)('$server', ({ url: given }) => {
       vector: {
         text: [index + 1, 2, 3, 0.1],
         parts: [
-          [1, index],
+          [1.5, index],
           [3, 4],
         ],
         words: { indices: [7, 3], values: [0.5, index + 0.25] },
@@ -47,7 +69,7 @@ describe.each(servers)('$server', ({ url: given }) => {
     await client.upsert(name, { points, wait: true })
   })
   afterAll(async () => {
-    for (const collection of [name, other]) await client.deleteCollection(collection)
+    await removeOwn([client], name)
     await standIn?.stop()
   })
 
@@ -57,14 +79,10 @@ describe.each(servers)('$server', ({ url: given }) => {
   }
   const download = (collection: string, snapshot: string) => fetch(`${url}/collections/${collection}/snapshots/${snapshot}`, { headers })
   const upload = async (collection: string, bytes: Buffer, query = '') => {
-    const form = new FormData()
-    form.set('snapshot', new Blob([new Uint8Array(bytes)]), 'uploaded.snapshot')
-    const reply = await fetch(`${url}/collections/${collection}/snapshots/upload?priority=snapshot&wait=true${query}`, {
-      method: 'POST',
-      headers,
-      body: form,
-    })
-    return { status: reply.status, body: (await reply.json()) as { result?: unknown; status: string | { error: string } } }
+    const reply = await uploadTo(at(collection), bytes, `priority=snapshot${query}`)
+    const listStates = async () => (await client.collectionClusterInfo(collection)).local_shards.map(({ state }) => state)
+    if (reply.status === 200) await expect.poll(listStates).toEqual(['Active'])
+    return reply
   }
   const snapshotBytes = async () => {
     const made = await client.createSnapshot(name)
@@ -114,7 +132,7 @@ describe.each(servers)('$server', ({ url: given }) => {
     const { text, parts, words } = Object(point?.vector) as { text: number[]; parts: number[][]; words: { indices: number[] } }
     expect(Math.hypot(...text)).toBeCloseTo(1, 6)
     expect(parts).toEqual([
-      [1, 0],
+      [1.5, 0],
       [3, 4],
     ])
     expect([...words.indices].sort()).toEqual([3, 7])
@@ -157,8 +175,10 @@ describe.each(servers)('$server', ({ url: given }) => {
     expect(await everything(other)).toEqual(await everything(name))
     expect((await client.getCollection(other)).payload_schema['city']).toMatchObject({ data_type: 'keyword' })
     expect((await client.getCollectionAliases(other)).aliases).toEqual([])
-    // According to Qdrant's source, the uploaded file remains as a snapshot until the client deletes it.
-    expect((await client.listSnapshots(other)).map((snapshot) => snapshot.name)).toEqual(['uploaded.snapshot'])
+    // The uploaded file remains as a snapshot until the client deletes it.
+    const listed = await client.listSnapshots(other)
+    expect(listed.map((snapshot) => snapshot.name)).toEqual(['uploaded.snapshot'])
+    expect(listed[0]).not.toHaveProperty('checksum')
   })
 
   it('replaces the contents of an existing collection with an uploaded snapshot', async () => {
@@ -179,13 +199,103 @@ describe.each(servers)('$server', ({ url: given }) => {
     expect(wrong.body.status).toEqual({ error: `Checksum mismatch: expected ${sha256(bytes)}, actual ${'0'.repeat(64)}` })
     const cut = await upload(nowhere, bytes.subarray(0, bytes.length >> 1))
     expect(cut.status).toBe(500)
-    expect(JSON.stringify(cut.body.status)).toContain('failed to unpack')
+    expect(JSON.stringify(cut.body.status)).toMatch(/Malformed tar archive|failed to unpack/)
     expect((await client.getCollections()).collections.map((collection) => collection.name)).not.toContain(nowhere)
+    // The uploaded file can be deleted only through a collection of that name.
+    await create(nowhere)
   })
 
-  it('refuses to recover from a file outside its snapshot directory or from another server', async () => {
-    for (const location of ['file:///etc/hostname', 'http://127.0.0.1:1/some.snapshot'])
-      await expect(client.recoverSnapshot(name, { location })).rejects.toMatchObject({ status: 403 })
+  it('refuses to recover from a file outside its snapshot directory', async () => {
+    await expect(client.recoverSnapshot(name, { location: 'file:///etc/hostname' })).rejects.toMatchObject({ status: 403 })
+  })
+
+  it('tries to recover from an HTTP address', async () => {
+    const empty = createServer((_, response) => response.writeHead(404).end())
+    await new Promise<void>((resolve) => empty.listen(0, '127.0.0.1', resolve))
+    const location = `http://127.0.0.1:${(empty.address() as AddressInfo).port}/some.snapshot`
+    // A server on another machine cannot connect, and responds with 500.
+    const failure = await client.recoverSnapshot(`${name}-http`, { location }).catch((error: { status: number }) => error.status)
+    empty.close()
+    expect([400, 500]).toContain(failure)
+  })
+
+  it('keeps the settings of an existing collection in a recovery, and gives a new one no read_fan_out_factor', async () => {
+    const [source, target] = [`${name}-settings`, `${name}-settings-new`]
+    await create(source, { ...PLAIN, hnsw_config: { m: 24 } })
+    await client.updateCollection(source, { params: { read_fan_out_factor: 1 } })
+    const bytes = await takeSnapshot(at(source))
+    await client.updateCollection(source, { hnsw_config: { m: 32 } })
+    for (const collection of [source, target]) await upload(collection, bytes)
+    expect((await client.getCollection(source)).config.hnsw_config.m).toBe(32)
+    const { hnsw_config, params } = (await client.getCollection(target)).config
+    expect([hnsw_config.m, params.read_fan_out_factor ?? null]).toEqual([24, null])
+  })
+
+  it('enforces strict mode until it is turned off, and keeps the limits meanwhile', async () => {
+    const strict = `${name}-strict`
+    await create(strict, { ...PLAIN, strict_mode_config: { enabled: true, max_query_limit: 5, search_allow_exact: false } })
+    await expect(client.scroll(strict, { limit: 6 })).rejects.toMatchObject({ status: 400 })
+    await expect(client.count(strict, { exact: true })).rejects.toMatchObject({ status: 400 })
+    await client.scroll(strict, { limit: 5 })
+    await client.updateCollection(strict, { strict_mode_config: { enabled: false } })
+    expect(await client.count(strict, { exact: true })).toEqual({ count: 0 })
+    expect((await client.getCollection(strict)).config.strict_mode_config).toMatchObject({ enabled: false, max_query_limit: 5 })
+  })
+
+  it('responds with 429 and Retry-After above a rate limit', async () => {
+    await create(`${name}-rate`, { ...PLAIN, strict_mode_config: { enabled: true, read_rate_limit: 1 } })
+    const request = { method: 'POST', headers: { ...headers, 'content-type': 'application/json' }, body: '{}' }
+    const scroll = async () => {
+      const reply = await fetch(`${at(`${name}-rate`)}/points/scroll`, request)
+      return [reply.status, Number(reply.headers.get('retry-after')) > 0]
+    }
+    await expect.poll(scroll).toEqual([429, true])
+  })
+
+  it('takes a named multivector of two rows for a sparse vector, unless its first row has a decimal point', async () => {
+    await create(`${name}-rows`, { vectors: { parts: { size: 2, distance: 'Dot', multivector_config: { comparator: 'max_sim' } } } })
+    const write = (first: number[]) =>
+      client.upsert(`${name}-rows`, { wait: true, points: [{ id: 1, vector: { parts: [first, [3, 4]] } }] })
+    await expect(write([1, 2])).rejects.toMatchObject({ status: 400 })
+    await expect(write([1, 1])).rejects.toMatchObject({ status: 422 })
+    await write([decimal(1), 2])
+  })
+
+  it('keeps the first alias action if the second fails, and overwrites an alias that exists', async () => {
+    const alias = (alias_name: string, collection_name: string) => ({ create_alias: { alias_name, collection_name } })
+    const [target, first] = [`${name}-aliased`, `${name}-first`]
+    await create(target)
+    await expect(client.updateCollectionAliases({ actions: [alias(first, name), alias(target, name)] })).rejects.toMatchObject({
+      status: 409,
+    })
+    expect((await client.getCollectionAliases(name)).aliases).toContainEqual({ alias_name: first, collection_name: name })
+    await client.updateCollectionAliases({ actions: [alias(first, target)] })
+    expect((await client.getCollectionAliases(target)).aliases).toEqual([{ alias_name: first, collection_name: target }])
+  })
+
+  it('rounds float16 vectors, and changes turbo4 vectors at every write', async () => {
+    const vectors = { half: { size: 64, distance: 'Dot', datatype: 'float16' }, turbo: { size: 64, distance: 'Dot', datatype: 'turbo4' } }
+    await create(`${name}-types`, { vectors })
+    const rewrite = async (vector: Record<string, number[]>) => {
+      await client.upsert(`${name}-types`, { wait: true, points: [{ id: 1, vector }] })
+      return (await client.retrieve(`${name}-types`, { ids: [1], with_vector: true }))[0]?.vector as Record<string, number[]>
+    }
+    const first = await rewrite({ half: Array(64).fill(0.1), turbo: Array.from({ length: 64 }, (_, n) => Math.sin(n)) })
+    expect(first['half']?.[0]).toBeCloseTo(0.0999756, 6)
+    expect((await rewrite(first))['turbo']).not.toEqual(first['turbo'])
+  })
+
+  it('counts the writes to each shard in its telemetry, but not snapshots', async () => {
+    const readCounter = async () => {
+      const { collections } = (await client.api().telemetry({ details_level: 3 })).data.result?.collections ?? {}
+      const own = (collections as { id: string; shards: { local: { update_queue: { op_num: number } } }[] }[]).find(({ id }) => id === name)
+      return own?.shards[0]?.local.update_queue.op_num ?? Number.NaN
+    }
+    const before = await readCounter()
+    await takeSnapshot(at(name))
+    expect(await readCounter()).toBe(before)
+    await client.delete(name, { wait: true, points: [12345] })
+    expect(await readCounter()).toBeGreaterThan(before)
   })
 
   it('reports the shard placement of a collection', async () => {
@@ -193,7 +303,62 @@ describe.each(servers)('$server', ({ url: given }) => {
       peer_id: expect.any(Number),
       shard_count: 1,
       local_shards: [{ shard_id: 0, points_count: 25, state: 'Active' }],
-      remote_shards: [],
     })
+  })
+})
+
+describe.skipIf(IS_REAL && !isCluster)('a cluster', () => {
+  let standIn: QdrantStandIn | undefined
+  let urls: string[]
+  let client: QdrantClient
+  const name = `${PREFIX}cluster`
+  const isSingleNode = REAL_URLS.length === 1
+  const count = async (collection: string) => (await client.count(collection, { exact: true })).count
+  beforeAll(async () => {
+    if (!IS_REAL) standIn = await startQdrantStandIn({ nodes: 2 })
+    urls = standIn?.urls ?? REAL_URLS
+    client = clientOf(urls[0] ?? '', key)
+  })
+  afterAll(async () => {
+    await removeOwn(
+      urls.map((url) => clientOf(url, key)),
+      name,
+    )
+    await standIn?.stop()
+  })
+
+  it('drops the points of a snapshot with shard keys that is uploaded under a new name, and responds with 200', async () => {
+    await client.createCollection(name, { ...PLAIN, sharding_method: 'custom', replication_factor: urls.length })
+    await client.createShardKey(name, { shard_key: 'a' })
+    await client.upsert(name, { wait: true, shard_key: 'a', points: [{ id: 1, vector: [1, 2] }] })
+    const reply = await uploadTo(`${urls[0]}/collections/${name}-new`, await takeSnapshot(`${urls[0]}/collections/${name}`))
+    expect([reply.status, await count(`${name}-new`)]).toEqual([200, 0])
+  })
+
+  it.skipIf(isSingleNode)('accepts a snapshot that lacks a shard, which a standalone server refuses with 500', async () => {
+    await client.createCollection(`${name}-once`, { ...PLAIN, replication_factor: 1 })
+    await client.upsert(`${name}-once`, { wait: true, points: [{ id: 1, vector: [1, 2] }] })
+    const without = await findEmptyNode(`${name}-once`)
+    const bytes = await takeSnapshot(`${without}/collections/${name}-once`)
+    expect((await uploadTo(`${without}/collections/${name}-partial`, bytes)).status).toBe(200)
+    await expect.poll(() => count(`${name}-partial`)).toBe(0)
+    if (IS_REAL) return
+    const standalone = await startQdrantStandIn()
+    expect((await uploadTo(`${standalone.url}/collections/partial`, bytes).finally(() => standalone.stop())).status).toBe(500)
+  })
+
+  async function findEmptyNode(collection: string): Promise<string | undefined> {
+    for (const url of urls) if ((await clientOf(url, key).collectionClusterInfo(collection)).local_shards.length === 0) return url
+    return undefined
+  }
+
+  it.skipIf(isSingleNode)('reports the other replicas as inactive for a while after an upload to one node', async () => {
+    const path = `${urls[0]}/collections/${name}-twice`
+    await client.createCollection(`${name}-twice`, { ...PLAIN, replication_factor: urls.length })
+    await uploadTo(path, await takeSnapshot(path))
+    const isActive = async () =>
+      (await client.collectionClusterInfo(`${name}-twice`)).remote_shards.every(({ state }) => state === 'Active')
+    await expect.poll(isActive, { interval: 10 }).toBe(false)
+    await expect.poll(isActive).toBe(true)
   })
 })

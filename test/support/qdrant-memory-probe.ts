@@ -27,7 +27,7 @@ const refused = await uploadSnapshot(server, upload).catch((error: unknown) => e
 if (!(refused instanceof HoldfastError) || refused.code !== 'INTEGRITY')
   throw new Error('the noise was taken for a snapshot', { cause: refused })
 let received = 0
-await downloadSnapshot(server, 'docs', { name: 'probe.snapshot', size, checksum: hash.digest('hex') }, async (body) => {
+await downloadSnapshot(server, { collection: 'docs' }, { name: 'probe.snapshot', size, checksum: hash.digest('hex') }, async (body) => {
   for await (const chunk of body as AsyncIterable<Buffer>) received += chunk.length
 })
 if (received !== size) throw new Error(`${received} bytes came back`)

@@ -9,25 +9,25 @@ import { parsePointId } from '../../core/ids.ts'
 import { getHttpStatus, ignoreNotFound, type QdrantServer } from './client.ts'
 import {
   type CollectionAlias,
-  type CollectionSettings,
   createEmptyCollection,
   INTERNAL_PREFIX,
   listCollections,
   type SnapshotFile,
+  type SnapshotOwner,
 } from './collections.ts'
-import { type CollectionContent, type PointDigest, scrollPoints } from './sample-points.ts'
+import type { RecordedCollection } from './manifest.ts'
+import { openReader } from './read-points.ts'
+import type { CollectionContent, PointDigest } from './sample-points.ts'
 
 /**
  * The record of one snapshot request to a Qdrant node. It is stored before the request is sent, so that cleanup can find the snapshot even
  * if the attempt is killed.
  */
-export interface SnapshotNote {
+export interface SnapshotNote extends SnapshotOwner {
   kind: 'snapshot'
-  collection: string
   /** URL of the node that holds the snapshot. */
   node: string
   peer: string
-  shards: string
   sentAt: string
   /** Names of the snapshots that existed before the request. */
   seen: string[]
@@ -38,12 +38,14 @@ export interface SnapshotNote {
 
 /**
  * The state of a Qdrant collection at backup time, against which a restore is verified: its settings, content digests and a sample of its
- * points. `from` and `to` are the numbers of points before and after the snapshots were taken.
+ * points. `from` and `to` are the lowest and highest numbers of points that were observed around the snapshots.
  */
 export interface CollectionNote {
   kind: 'collection'
   collection: string
-  settings: CollectionSettings
+  settings: RecordedCollection
+  /** True if clients wrote to the collection during the snapshots. Undefined if no write was observed, but one cannot be ruled out. */
+  isBusy?: boolean
   from: number
   to: number
   content?: CollectionContent
@@ -95,6 +97,6 @@ export async function createNotes(server: QdrantServer, collection_name: string,
  * collection does not exist.
  */
 export async function readNotes(server: QdrantServer, collection: string): Promise<StoredNote[] | undefined> {
-  const points = await ignoreNotFound(Array.fromAsync(scrollPoints(server, { collection, batchSize: 50 })))
+  const points = await ignoreNotFound(openReader(server, collection).then((reader) => Array.fromAsync(reader.scroll(50))))
   return points?.map(({ payload }) => payload as unknown as StoredNote)
 }

@@ -7,19 +7,22 @@ import type { BackupJob, BackupOutput } from '../job.ts'
 import { sumFacts } from '../kit/manifest.ts'
 import { type CollectionNote, readNotes, type SnapshotNote } from './backup-notes.ts'
 import { getHttpStatus, openNodes, type QdrantNodes } from './client.ts'
-import { hasCollection } from './collections.ts'
+import { getCollectionInfo, hasCollection } from './collections.ts'
 import type { QdrantSourceConfig } from './config.ts'
-import { ALIASES, collectionInventoryKey, digestSettings, exportInventoryKey, partName } from './manifest.ts'
+import { ALIASES, collectionInventoryKey, exportInventoryKey, partName } from './manifest.ts'
+import { openReader, type PointReader } from './read-points.ts'
 import {
   type CollectionContent,
   canonicalJson,
   createContentDigest,
-  digestCollection,
   digestJson,
+  digestPoints,
   filterUnchangedPoints,
-  scrollPoints,
   toJsonLine,
+  toUpsertPoint,
 } from './sample-points.ts'
+import { getDenseVectors } from './settings.ts'
+import { formatShardKey, getShardLayout, groupShards } from './shards.ts'
 import { downloadSnapshot } from './snapshot-transfer.ts'
 
 /** A backup job with its nodes, and the results that it has collected so far. */
@@ -56,7 +59,11 @@ export async function backup(job: BackupJob<QdrantSourceConfig>): Promise<Backup
   for (const note of collections) {
     const ownSnapshots = snapshots.filter(({ collection }) => collection === note.collection)
     await storeCollection(upload, note, ownSnapshots).catch(async (error: unknown) => {
-      if (getHttpStatus(error) !== 404 || (await hasCollection(nodes[0], note.collection))) throw error
+      if (getHttpStatus(error) !== 404) throw error
+      // If the collection still exists, a shard key may have been deleted. The next attempt leaves that key out.
+      const hasKeys = note.settings.config.params.sharding_method === 'custom'
+      if (await hasCollection(nodes[0], note.collection))
+        throw hasKeys ? errors.sourceUnreachable(messageOf(error), { object: note.collection, cause: error }) : error
       omissions.add(VANISHED, [note.collection])
     })
   }
@@ -83,74 +90,109 @@ export async function backup(job: BackupJob<QdrantSourceConfig>): Promise<Backup
  * uploads succeed, because it may be deleted meanwhile.
  */
 async function storeCollection(upload: Upload, note: CollectionNote, snapshots: SnapshotNote[]): Promise<void> {
-  const { collection, settings, content: before } = note
+  const { collection, content: before } = note
   const artifacts: Artifact[] = []
-  for (const snapshot of snapshots) artifacts.push(await storeSnapshot(upload, snapshot, snapshots.length > 1))
-  const { content: after, exported } = await scanPoints(upload, note)
+  // The snapshots of a deleted shard key cannot be downloaded, and keys created after the snapshots are not part of the recovery point.
+  const keys = new Set((await getShardLayout(upload.nodes[0], collection)).shards.map(({ key }) => formatShardKey(key)))
+  const shards = note.settings.shards.filter(({ key }) => keys.has(formatShardKey(key)))
+  const vanished = groupShards(note.settings.shards.filter((shard) => !shards.includes(shard)))
+  for (const snapshot of snapshots)
+    if (snapshot.shard === undefined || shards.some(({ id }) => id === snapshot.shard))
+      artifacts.push(await storeSnapshot(upload, snapshot))
+  const partitions = groupShards(shards).map(({ key }) => ({ collection, key }))
+  const reader = await openReader(upload.nodes[0], collection, partitions)
+  const { content: after, exported } = await scanPoints(upload, note, reader)
   // Keep only the sample points that are the same before and after the snapshot.
-  const sample = await filterUnchangedPoints(upload.nodes[0], collection, note.sample)
+  const sample = filterUnchangedPoints(await reader.get(note.sample), note.sample)
   const store = (role: 'config' | 'sample', text: string) =>
     upload.sink.storeBytes({ part: partName(collection, role), role, required: true, bytes: Buffer.from(text) })
-  artifacts.push(await store('config', canonicalJson(settings)))
+  artifacts.push(await store('config', canonicalJson({ ...note.settings, shards })))
   if (sample.length > 0) artifacts.push(await store('sample', sample.map(toJsonLine).join('')))
 
-  // The digests describe the snapshot only if the scans before and after it agree.
-  const content = canonicalJson(before) === canonicalJson(after) ? before : undefined
-  if (!content) upload.warnings.push(describeLimitedVerification(upload.config, note))
-  upload.inventory[collectionInventoryKey(collection)] = {
-    ...(content ?? describeCounts(note)),
-    ...digestSettings(settings),
-    sampled: sample.length,
-  }
-  upload.artifacts.push(...artifacts)
-  if (!exported) return
-  upload.artifacts.push(exported)
-  upload.inventory[exportInventoryKey(collection)] = { ...after }
+  // Without write counters, the scans before and after the snapshot must agree.
+  const hasChanged = note.isBusy ?? (sample.length < note.sample.length || (before && canonicalJson(before) !== canonicalJson(after)))
+  const isBusy = hasChanged || vanished.length > 0
+  const range = { 'points from': vanished.length > 0 ? 0 : note.from, 'points to': note.to }
+  if (isBusy || !before) upload.warnings.push(describeLimitedVerification(upload.config, collection, isBusy, exported !== undefined))
+  upload.inventory[collectionInventoryKey(collection)] = { ...(isBusy ? range : (before ?? { points: note.from })), sampled: sample.length }
+  upload.omissions.add(
+    VANISHED,
+    vanished.map(({ key }) => `the shard key ${formatShardKey(key)} of ${collection}`),
+  )
+  upload.artifacts.push(...artifacts, ...(exported ? [exported] : []))
+  if (exported) upload.inventory[exportInventoryKey(collection)] = { ...after }
 }
 
-const describeCounts = ({ from, to }: CollectionNote): Inventory[string] =>
-  from === to ? { points: from } : { 'points from': Math.min(from, to), 'points to': Math.max(from, to) }
-
-function describeLimitedVerification({ compare }: QdrantSourceConfig, { collection, content }: CollectionNote): string {
-  return content
-    ? `${collection} changed during the backup, so a verification compares only the number of points and a sample`
+function describeLimitedVerification({ compare }: QdrantSourceConfig, collection: string, isBusy: boolean, hasExport: boolean): string {
+  const ofExport = hasExport ? '. Its export is compared completely' : ''
+  return isBusy
+    ? `${collection} changed during the backup, so a verification compares its snapshot only roughly${ofExport}`
     : `${collection} has more than ${compare.digestUpTo} points, so a verification compares only their number and a sample. To compare all points, raise compare.digestUpTo`
 }
 
-async function storeSnapshot({ nodes, sink, onProgress }: Upload, note: SnapshotNote, isCluster: boolean): Promise<Artifact> {
-  const { collection, created, peer, shards } = note
+async function storeSnapshot({ nodes, sink, onProgress }: Upload, note: SnapshotNote): Promise<Artifact> {
+  const { collection, created, peer, shard } = note
   const node = nodes.find(({ url }) => url === note.node)
   if (!node || !created) throw errors.sourceUnfit(`${note.node} is no longer a node of the source`, { object: note.node })
   onProgress({ phase: `snapshot of ${collection}`, totalBytes: created.size })
-  const part = partName(collection, 'snapshot', isCluster ? peer : undefined)
-  const artifact = await downloadSnapshot(node, collection, created, (stream) =>
+  const part = partName(collection, 'snapshot', shard)
+  const artifact = await downloadSnapshot(node, note, created, (stream) =>
     sink.storeStream({ part, role: 'snapshot', required: true, stream }),
   )
-  return { ...artifact, snapshot: created.name, ...(created.checksum && { sha256: created.checksum }), peer, shards }
+  return {
+    ...artifact,
+    snapshot: created.name,
+    ...(created.checksum && { sha256: created.checksum }),
+    peer,
+    ...(shard !== undefined && { shard }),
+  }
 }
 
-/** Reads all points again after the snapshot, to detect changes. If the export is enabled, also stores the points as JSON lines. */
-async function scanPoints(upload: Upload, note: CollectionNote): Promise<{ content?: CollectionContent; exported?: Artifact }> {
+/** Stores the export, if it is enabled. Returns the digests of the points, if the export or the detection of changes needs a scan. */
+async function scanPoints(
+  upload: Upload,
+  note: CollectionNote,
+  reader: PointReader,
+): Promise<{ content?: CollectionContent; exported?: Artifact }> {
   const { collection } = note
-  const [server] = upload.nodes
   const { enabled, optional, batchSize } = upload.config.export
   const onPoints = (points: number) => upload.onProgress({ phase: `read ${points} of ${note.to} points of ${collection}` })
   const digest = createContentDigest()
   async function* exportLines() {
-    for await (const point of scrollPoints(server, { collection, batchSize, onPoints })) {
+    for await (const point of reader.scroll(batchSize, onPoints)) {
       digest.add(point)
-      yield toJsonLine(point)
+      yield toJsonLine(toUpsertPoint(point))
     }
   }
   if (enabled) {
     try {
+      const deferred = await countDeferredPoints(upload, note)
       const stream = Readable.from(exportLines(), { objectMode: false })
       const exported = await upload.sink.storeStream({ part: partName(collection, 'export'), role: 'export', required: !optional, stream })
+      addExportOmissions(upload.omissions, note, Math.max(deferred, await countDeferredPoints(upload, note)))
       return { content: digest.content(), exported }
     } catch (error) {
       if (!optional || upload.signal.aborted || getHttpStatus(error) === 404) throw error
       upload.omissions.add({ cause: 'unavailable', reason: messageOf(error) }, [`the export of ${collection}`])
     }
   }
-  return { content: note.content && (await digestCollection(server, { collection, batchSize, onPoints })) }
+  return { content: note.isBusy === undefined && note.content ? await digestPoints(reader.scroll(batchSize, onPoints)) : undefined }
+}
+
+/** Returns the number of points that Qdrant has stored, but hides from reads until they are indexed. */
+async function countDeferredPoints({ nodes }: Upload, { collection, settings }: CollectionNote): Promise<number> {
+  if (!settings.config.optimizer_config.prevent_unoptimized) return 0
+  return Number((await getCollectionInfo(nodes[0], collection)).update_queue?.deferred_points ?? 0)
+}
+
+/** Records the data that only the snapshots contain. */
+function addExportOmissions(omissions: OmissionCollector, { collection, settings }: CollectionNote, deferred: number): void {
+  const reason = 'deferred by prevent_unoptimized, so only the snapshots have them'
+  const next = 'Back up again after Qdrant has indexed them'
+  if (deferred > 0) omissions.add({ cause: 'unavailable', reason, next }, [`${deferred} points in the export of ${collection}`])
+  const quantized = Object.entries(getDenseVectors(settings.config.params)).filter(([, { datatype }]) => datatype === 'turbo4')
+  omissions.add(
+    { cause: 'unsupported', reason: 'Qdrant quantizes turbo4 vectors again when an export is loaded, so only the snapshots are exact' },
+    quantized.map(([name]) => `exact values of ${name || 'the vector'} in the export of ${collection}`),
+  )
 }

@@ -1,9 +1,11 @@
 /** Connects to the Qdrant servers of a source through the official client and maps request failures to error codes. */
+import { setTimeout as delay } from 'node:timers/promises'
 import { QdrantClient } from '@qdrant/js-client-rest'
+import type { Dispatcher } from 'undici'
 import { errors, HoldfastError } from '../../core/errors.ts'
 import { parseDurationSeconds } from '../../core/format.ts'
 import { getConnectionPool, readCaFile, startRequest, withResponse } from '../../process/http.ts'
-import { watchRequest } from '../../process/watchdog.ts'
+import { allowSilence, watchRequest } from '../../process/watchdog.ts'
 import type { Job } from '../job.ts'
 import type { QdrantSourceConfig } from './config.ts'
 
@@ -32,6 +34,9 @@ interface RequestOptions {
   ignoresCancellation?: boolean
 }
 
+/** The longest time that one request waits for a rate limit. */
+const RATE_LIMIT_WAIT_MS = 10 * 60_000
+
 /** Creates a client for one server. No request is sent yet. */
 export async function openServer({ config, secret, signal }: Pick<QdrantJob, 'config' | 'secret' | 'signal'>, endpoint: QdrantEndpoint) {
   const ca = await readCaFile(config.tls)
@@ -51,15 +56,33 @@ export async function openServer({ config, secret, signal }: Pick<QdrantJob, 'co
    */
   const isWorking = () => withResponse(`${url}/healthz`, { ca, timeoutMs: timeouts.request }, ({ status }) => status < 500)
 
-  /** Calls an operation of the official client and returns its result. `action` describes the request in error messages. */
+  /**
+   * Calls an operation of the official client and returns its result. `action` describes the request in error messages. If the server
+   * responds with 429 and Retry-After, waits for that long and sends the request again.
+   */
   async function request<Operation extends keyof Api>(
     action: string,
     operation: Operation,
     parameters: Parameters<Api[Operation]>[0],
-    { timeout = 'request', ignoresCancellation }: RequestOptions = {},
+    options: RequestOptions = {},
   ): Promise<Result<Operation>> {
+    for (let waitedMs = 0; ; ) {
+      let waitMs = 0
+      const pool = await getConnectionPool(ca, timeouts.idle)
+      const dispatcher = pool.compose(takeRetryAfter((ms) => (waitMs = ms)))
+      try {
+        return (await sendOnce(action, operation, parameters, dispatcher, options)) as Result<Operation>
+      } catch (error) {
+        waitedMs += waitMs
+        if (waitMs === 0 || waitedMs > RATE_LIMIT_WAIT_MS) throw error
+        await allowSilence(delay(waitMs, undefined, { signal: options.ignoresCancellation ? undefined : signal }))
+      }
+    }
+  }
+
+  async function sendOnce(action: string, operation: keyof Api, parameters: unknown, dispatcher: Dispatcher, limits: RequestOptions) {
+    const { timeout = 'request', ignoresCancellation } = limits
     const options = { peer: endpoint.url, action, timeoutMs: timeouts[timeout], timeoutKey: `timeouts.${timeout}` }
-    const dispatcher = await getConnectionPool(ca, timeouts.idle)
     const attempt = startRequest({ ...options, signal: ignoresCancellation ? undefined : signal })
     const send = api[operation] as (parameters: unknown, init: object) => Promise<{ data?: { result?: unknown } }>
     const watched = { label: `Qdrant at ${endpoint.url}`, isWorking: timeout === 'snapshot' ? isWorking : undefined }
@@ -73,9 +96,24 @@ export async function openServer({ config, secret, signal }: Pick<QdrantJob, 'co
     })
     const result = operation === 'root' ? data : data?.result
     if (result === undefined) throw errors.sourceUnfit(`${endpoint.url}: ${action}: the response has no result`, { object: endpoint.url })
-    return result as Result<Operation>
+    return result
   }
   return { url, headers, ca, timeouts, signal, isWorking, request }
+}
+
+/**
+ * Reports the Retry-After header of a 429 response in milliseconds, and removes the header. The official client would keep only its first
+ * digit, and discard the status and the server's message.
+ */
+function takeRetryAfter(onWait: (ms: number) => void): Dispatcher.DispatcherComposeInterceptor {
+  return (dispatch) => (options, handler) => {
+    const onResponseStart = handler.onResponseStart?.bind(handler)
+    handler.onResponseStart = (controller, status, { 'retry-after': retryAfter, ...headers }, statusText) => {
+      if (status === 429 && retryAfter !== undefined) onWait(Math.max(1, Number(retryAfter) || 1) * 1000)
+      onResponseStart?.(controller, status, headers, statusText)
+    }
+    return dispatch(options, handler)
+  }
 }
 
 /** Splits a server address. The port is read from the text, because `URL` drops default ports and the client would then use 6333. */
@@ -102,8 +140,10 @@ export function createHttpError(url: string, action: string, status: number, ser
   if (status === 403) return errors.sourceUnfit(message, { ...options, next: 'use a key that may manage collections and snapshots' })
   if (status === 404) return errors.notFound(message, { ...options, next: 'check that the collection still exists' })
   if (/no space left|not enough.*space/i.test(serverMessage)) return errors.spaceShort(message, options)
+  if (/larger than rate limiter capacity/.test(serverMessage))
+    return errors.sourceUnfit(message, { ...options, next: "raise the rate limit in the collection's strict_mode_config" })
   // Retryable: rate limits, timeouts, and errors of the server or a proxy.
-  if (status === 429 || status === 408 || status >= 500) return errors.sourceUnreachable(message, options)
+  if (status === 429 || status === 408 || (status >= 500 && status !== 501)) return errors.sourceUnreachable(message, options)
   return errors.sourceUnfit(message, { ...options, next: 'check the log of the Qdrant server for details' })
 }
 

@@ -8,8 +8,17 @@ export type CollectionSettings = Pick<Schemas['CollectionInfo'], 'config' | 'pay
 export type SnapshotFile = Pick<Schemas['SnapshotDescription'], 'name' | 'size' | 'checksum'>
 export type CollectionAlias = Schemas['AliasDescription']
 
-/** Name prefix of Holdfast's temporary collections and aliases. They are never backed up. */
+/** The collection or shard that a snapshot belongs to. */
+export interface SnapshotOwner {
+  collection: string
+  /** The shard ID, for the snapshot of one shard. */
+  shard?: number
+}
+
+/** Name prefix of Holdfast's temporary collections and aliases. */
 export const INTERNAL_PREFIX = 'holdfast_'
+/** True for Holdfast's temporary collections and aliases. They are never backed up. */
+export const isTemporaryName = (name: string): boolean => /^holdfast_(backup|scratch|staging)_/.test(name)
 /** Request options that select the long snapshot timeout, for requests whose duration grows with the amount of data. */
 export const SLOW = { timeout: 'snapshot' } as const
 
@@ -25,7 +34,7 @@ export function selectCollections(
 ): string[] {
   return names.filter((name) => {
     const matches = (pattern: string) => [name, ...findAliasNames(aliases, name)].some((candidate) => globToRegExp(pattern).test(candidate))
-    return !name.startsWith(INTERNAL_PREFIX) && include.some(matches) && !exclude.some(matches)
+    return !isTemporaryName(name) && include.some(matches) && !exclude.some(matches)
   })
 }
 
@@ -52,7 +61,7 @@ export const hasCollection = async (server: QdrantServer, name: string): Promise
 
 /** Lists all aliases except Holdfast's temporary aliases. */
 export async function listUserAliases(server: QdrantServer): Promise<CollectionAlias[]> {
-  return (await listAllAliases(server)).filter(({ alias_name }) => !alias_name.startsWith(INTERNAL_PREFIX))
+  return (await listAllAliases(server)).filter(({ alias_name }) => !isTemporaryName(alias_name))
 }
 
 export async function listAllAliases(server: QdrantServer): Promise<CollectionAlias[]> {
@@ -69,22 +78,11 @@ export async function changeAliases(server: QdrantServer, actions: Schemas['Alia
 export const getCollectionInfo = (server: QdrantServer, collection_name: string) =>
   server.request(`the collection ${collection_name}`, 'getCollection', { collection_name })
 
-export async function countPoints(server: QdrantServer, collection_name: string, filter?: Record<string, unknown>): Promise<number> {
-  return (await server.request(`the points of ${collection_name}`, 'countPoints', { collection_name, exact: true, filter }, SLOW)).count
+/** Creates a collection without vectors. The server's default limits are turned off, because they are meant for applications. */
+export function createEmptyCollection(server: QdrantServer, collection_name: string) {
+  const body = { collection_name, vectors: {}, shard_number: 1, strict_mode_config: { enabled: false } }
+  return server.request(`the collection ${collection_name}`, 'createCollection', body)
 }
-
-/**
- * Returns a node's peer ID and the shards of a collection that the node holds (`local`). `shards` is the sorted list of shard IDs, as JSON.
- */
-export async function getShardInfo(server: QdrantServer, collection_name: string) {
-  const { peer_id, local_shards: local } = await server.request(`the shards of ${collection_name}`, 'collectionClusterInfo', {
-    collection_name,
-  })
-  return { peer: String(peer_id), local, shards: JSON.stringify(local.map(({ shard_id }) => shard_id).sort((a, b) => a - b)) }
-}
-
-export const createEmptyCollection = (server: QdrantServer, collection_name: string) =>
-  server.request(`the collection ${collection_name}`, 'createCollection', { collection_name, vectors: {} })
 
 /** Deletes a collection. Succeeds if it does not exist. */
 export const deleteCollection = (server: QdrantServer, collection_name: string) =>
@@ -101,19 +99,38 @@ export async function removeTemporaryCollection(server: QdrantServer, name: stri
   if (!exists && !hasUpload) return
   // The API lists snapshots only for an existing collection.
   if (!exists) await createEmptyCollection(server, name)
-  for (const snapshot of await listSnapshots(server, name)) await deleteSnapshot(server, name, snapshot)
+  const owner = { collection: name }
+  for (const snapshot of await listSnapshots(server, owner)) await deleteSnapshot(server, owner, snapshot)
   await deleteCollection(server, name)
 }
 
-/**
- * Lists the names of a collection's snapshots. Returns an empty list if the collection was deleted, because the API can no longer list its
- * snapshots.
- */
-export async function listSnapshots(server: QdrantServer, collection_name: string): Promise<string[]> {
-  const snapshots = await ignoreNotFound(server.request(`the snapshots of ${collection_name}`, 'listSnapshots', { collection_name }))
-  return (snapshots ?? []).map(({ name }) => name)
+/** Lists the names of the snapshots of a collection or shard. The list is empty if their owner was deleted: the API then hides them. */
+export async function listSnapshots(server: QdrantServer, { collection: collection_name, shard }: SnapshotOwner): Promise<string[]> {
+  const action = `the snapshots of ${collection_name}`
+  const listing =
+    shard === undefined
+      ? server.request(action, 'listSnapshots', { collection_name })
+      : server.request(action, 'listShardSnapshots', { collection_name, shard_id: shard })
+  return ((await ignoreNotFound(listing)) ?? []).map(({ name }) => name)
+}
+
+export function createSnapshot(server: QdrantServer, { collection: collection_name, shard }: SnapshotOwner): Promise<SnapshotFile> {
+  return shard === undefined
+    ? server.request(`a snapshot of ${collection_name}`, 'createSnapshot', { collection_name, wait: true }, SLOW)
+    : server.request(
+        `a snapshot of shard ${shard} of ${collection_name}`,
+        'createShardSnapshot',
+        { collection_name, shard_id: shard, wait: true },
+        SLOW,
+      )
 }
 
 /** Deletes a snapshot. Succeeds if it does not exist. */
-export const deleteSnapshot = (server: QdrantServer, collection_name: string, snapshot_name: string) =>
-  ignoreNotFound(server.request(`the removal of the snapshot ${snapshot_name}`, 'deleteSnapshot', { collection_name, snapshot_name }, SLOW))
+export async function deleteSnapshot(server: QdrantServer, { collection, shard }: SnapshotOwner, snapshot_name: string): Promise<void> {
+  const [action, snapshot] = [`the removal of the snapshot ${snapshot_name}`, { collection_name: collection, snapshot_name }]
+  await ignoreNotFound(
+    shard === undefined
+      ? server.request(action, 'deleteSnapshot', snapshot, SLOW)
+      : server.request(action, 'deleteShardSnapshot', { ...snapshot, shard_id: shard }, SLOW),
+  )
+}

@@ -7,7 +7,7 @@ import {
   buildRestoreSchema,
   buildVerifySchema,
 } from '../../config/schema/source-common.ts'
-import { duration, secret } from '../../config/schema/values.ts'
+import { duration, secret, size } from '../../config/schema/values.ts'
 
 const serverUrl = z
   .string()
@@ -72,6 +72,7 @@ const shape = z.strictObject({
     .strictObject({
       url: serverUrl.optional().describe('another Qdrant server for test restores; by default the source itself, under temporary names'),
       apiKey: secret.optional().describe('API key of that server; a secret reference'),
+      liveLimit: size.default('10GB').describe('without url: the most data that a test restore may add to the source'),
     })
     .prefault({}),
   timeouts: z

@@ -1,4 +1,4 @@
-/** Driver for Qdrant, which backs up a snapshot of each collection on each node and a portable export of the points. */
+/** Driver for Qdrant, which backs up snapshots of each collection or of its shards, and a portable export of the points. */
 import type { Driver } from '../driver.ts'
 import { backup } from './backup.ts'
 import type { QdrantSourceConfig } from './config.ts'

@@ -1,16 +1,19 @@
 /** Restore in place for Qdrant: identifies the live server, checks the preconditions and commits the staged collections. */
+import { join } from 'node:path'
 import { errors } from '../../core/errors.ts'
+import { createSilentContext } from '../../core/progress.ts'
 import { quoteShellArg } from '../../core/shell.ts'
+import { openJournal } from '../../repository/stores/durable-files.ts'
 import type { InPlace, InPlaceCommitResult, LiveTarget } from '../driver.ts'
 import { ignoreNotFound, openNodes, type QdrantJob, type QdrantNodes, type QdrantServer } from './client.ts'
+import { type CollectionCopy, createCopy, createIndexes, createMissingShardKeys, openCopyReader, planCopy } from './collection-copy.ts'
 import {
   changeAliases,
-  countPoints,
+  deleteCollection,
   getCollectionInfo,
   getServerVersion,
-  getShardInfo,
   hasCollection,
-  INTERNAL_PREFIX,
+  isTemporaryName,
   listAllAliases,
   listCollections,
   listSourceCollections,
@@ -18,13 +21,34 @@ import {
   removeTemporaryCollection,
   selectCollections,
 } from './collections.ts'
+import { comparePoints, getExpectedFacts, listSettingDifferences } from './compare-collection.ts'
 import type { QdrantSourceConfig } from './config.ts'
-import { isExportRestore, loadFromExport, loadFromSnapshots, type QdrantRestoreJob, readStoredSample } from './load-collection.ts'
-import { requireCompatibleVersion } from './version-compatibility.ts'
-import { collectionInventoryKey, digestSettings, findArtifacts, requireArtifact, selectCollectionsToRestore } from './manifest.ts'
+import {
+  applySettings,
+  findCollectionSnapshot,
+  isExportRestore,
+  type LoadHooks,
+  loadFromSnapshots,
+  type QdrantRestoreJob,
+  readRecordedCollection,
+  readStoredSample,
+  upsertExport,
+} from './load-collection.ts'
+import { hasExports, requireArtifact, selectCollectionsToRestore } from './manifest.ts'
 import { digestJson } from './sample-points.ts'
+import {
+  type CollectionLimits,
+  describeSettings,
+  diffSettings,
+  digestShape,
+  formatDifferences,
+  getLimits,
+  NO_LIMITS,
+  setLimits,
+} from './settings.ts'
+import { formatShardKey, getCluster, getShardLayout, groupShards, isRoutable } from './shards.ts'
 import { type CollectionPlan, deleteUploadedSnapshot, removeStagedCollections, stageCollections, stagingPrefix } from './stage.ts'
-import { compareCollection, getExpectedFacts } from './verify.ts'
+import { requireCompatibleVersion } from './version-compatibility.ts'
 
 type CheckJob = Omit<QdrantRestoreJob, 'dir'>
 
@@ -35,14 +59,14 @@ export const inPlace: InPlace<QdrantSourceConfig, CollectionPlan[]> = {
   async check(job) {
     const { manifest, options } = job
     const collections = selectCollectionsToRestore(manifest, options)
-    if (options.into?.startsWith(INTERNAL_PREFIX))
+    if (isTemporaryName(options.into ?? ''))
       throw errors.inputInvalid(`Cannot restore into ${options.into}: Holdfast uses such names for temporary collections`, {
         object: 'into',
         next: 'choose another name',
       })
     const nodes = await openNodes(job)
     if (isExportRestore(job)) for (const collection of collections) requireArtifact(manifest, collection, 'export')
-    else requireCompatibleVersion(manifest, await getServerVersion(nodes[0]), nodes[0].url)
+    else requireCompatibleVersion(manifest, await getServerVersion(nodes[0]), nodes[0].url, collections)
     for (const collection of collections) await requireCompatibleTarget(job, nodes, collection)
   },
 
@@ -51,7 +75,7 @@ export const inPlace: InPlace<QdrantSourceConfig, CollectionPlan[]> = {
   /**
    * Replaces the live collections with the restored data, which is staged in temporary collections.
    *
-   * If clients use an alias, the alias is switched to the temporary collection. All aliases are switched in one atomic request. If clients
+   * If clients use an alias, the alias is switched to the temporary collection. If clients
    * use the collection's own name, the live collection is overwritten from the backup and the temporary collection is deleted.
    */
   async commit(job, plan) {
@@ -61,8 +85,9 @@ export const inPlace: InPlace<QdrantSourceConfig, CollectionPlan[]> = {
     const [first] = nodes
     const warnings: string[] = []
     for (const planned of plan.filter(({ staging, final }) => staging !== final)) {
-      await overwriteCollection(job, nodes, planned)
-      warnings.push(...(await verifyCommittedCollection(job, first, planned)))
+      const copy = await planCopy(nodes, planned.collection, planned.final, await readRecordedCollection(job, planned.collection))
+      await overwriteCollection(job, copy, planned.staging)
+      warnings.push(...(await verifyCommittedCollection(job, copy)))
     }
     job.onProgress({ phase: 'switch aliases' })
     await switchAliases(first, plan)
@@ -84,7 +109,10 @@ export const inPlace: InPlace<QdrantSourceConfig, CollectionPlan[]> = {
     }
   },
 
-  rollback: removeStagedCollections,
+  async rollback(job) {
+    await restoreLiftedLimits(job)
+    await removeStagedCollections(job)
+  },
 }
 
 /**
@@ -96,12 +124,12 @@ async function identify(job: QdrantJob): Promise<LiveTarget> {
   const [first] = nodes
   const { all, selected, selectedAliases: aliases } = await listSourceCollections(job.config, first)
   const collections: Record<string, string> = {}
-  for (const name of selected) collections[name] = digestSettings(await getCollectionInfo(first, name)).config
+  for (const name of selected) collections[name] = digestJson((await getCollectionInfo(first, name)).config)
   const readPeerId = async (node: QdrantServer): Promise<string> => {
-    const cluster = await node.request('its cluster', 'clusterStatus', {})
-    if (cluster.status === 'enabled') return String(cluster.peer_id)
+    const cluster = await getCluster(node)
+    if (cluster) return cluster.peer
     // A standalone server reveals its ID only through a collection.
-    return all[0] === undefined ? '-' : (await getShardInfo(node, all[0])).peer
+    return all[0] === undefined ? '-' : (await getShardLayout(node, all[0])).peer
   }
   const peers = (await Promise.all(nodes.map(readPeerId))).sort().join('+')
   const fingerprint = `${new URL(first.url).host}/${peers}/${digestJson({ collections, aliases }).slice(0, 12)}`
@@ -120,7 +148,6 @@ function isSameServer(fingerprint: string, confirm: string): boolean {
 
 async function requireCompatibleTarget(job: CheckJob, nodes: QdrantNodes, collection: string): Promise<void> {
   const [first] = nodes
-  const { id, inventory } = job.manifest
   const { into, mode } = job.options
   const name = into ?? collection
   const existing = (await hasCollection(first, name)) ? await ignoreNotFound(getCollectionInfo(first, name)) : undefined
@@ -131,65 +158,120 @@ async function requireCompatibleTarget(job: CheckJob, nodes: QdrantNodes, collec
     })
   if ((await listUserAliases(first)).some(({ alias_name }) => alias_name === name))
     throw errors.sourceUnfit(`Cannot restore into ${name}: it is now an alias`, { object: name, next: 'choose another name with --into' })
-  if (existing && digestSettings(existing).shape !== inventory?.[collectionInventoryKey(collection)]?.['shape'])
-    throw errors.sourceUnfit(`Cannot restore ${collection}: its vectors or its number of shards changed since ${id}`, {
-      object: collection,
-      next: 'choose another name with --into, or delete the collection first',
-    })
-  const snapshots = findArtifacts(job.manifest, collection, 'snapshot')
-  if (isExportRestore(job) || (nodes.length === 1 && snapshots.length <= 1)) return
-
-  // In a cluster, each snapshot is restored to the node that created it, so the shards must not have moved.
-  const placements = existing ? await Promise.all(nodes.map((node) => getShardInfo(node, collection))) : []
-  const isUnmoved = snapshots.every(({ peer, shards }) => placements.some((node) => node.peer === peer && node.shards === shards))
-  if (isUnmoved && snapshots.length === nodes.length) return
-  throw errors.sourceUnfit(`Cannot restore the snapshot of ${collection}: its shards have moved to other nodes since ${id}`, {
-    object: collection,
-    next: 'restore its export instead: --mode upsert',
-  })
-}
-
-async function overwriteCollection(
-  job: QdrantRestoreJob,
-  nodes: QdrantNodes,
-  { collection, staging, final }: CollectionPlan,
-): Promise<void> {
-  const [first] = nodes
-  // A missing staging collection means that another attempt has restored this collection.
-  const isStillStaged = async () => staging === undefined || hasCollection(first, staging)
-  if (!(await isStillStaged())) return
-  // A stale attempt must not overwrite data written since another attempt finished the restore.
-  const requireStillStaged = async () => {
-    if (!(await isStillStaged())) throw errors.cancelled(`another attempt has already restored ${final}`, { object: final })
-  }
-  if (isExportRestore(job)) await loadFromExport(job, first, collection, final)
-  else await loadFromSnapshots(job, nodes, collection, final, requireStillStaged)
-  job.onProgress({ phase: `clean up ${final}` })
-  if (staging !== undefined) await removeTemporaryCollection(first, staging)
-}
-
-/**
- * Verifies a live collection after it was overwritten by the restore. Differences are returned as warnings, because clients may already be
- * writing to the collection.
- */
-async function verifyCommittedCollection(
-  job: QdrantRestoreJob,
-  server: QdrantServer,
-  { collection, final }: CollectionPlan,
-): Promise<string[]> {
+  const recorded = await readRecordedCollection(job, collection)
+  const refuse = (reason: string, next: string) =>
+    errors.sourceUnfit(`Cannot restore ${collection}: ${reason}`, { object: collection, next })
+  const cluster = await getCluster(first)
+  const groups = groupShards(recorded.shards)
+  if (!cluster && groups.some(({ key }) => key !== undefined))
+    throw refuse(`it has shard keys, and ${first.url} runs in standalone mode`, 'start Qdrant with cluster.enabled; one node is enough')
   if (isExportRestore(job)) {
-    const written = Number(getExpectedFacts(job.manifest, collection, true)['points'])
-    const count = await countPoints(server, final)
-    return count >= written ? [] : [`${final} has ${count} points after ${written} were written`]
+    if (!existing || digestShape(existing.config) === digestShape(recorded.config)) return
+    throw refuse(
+      `its vectors or its sharding method changed since ${job.manifest.id}`,
+      'choose another name with --into, or delete the collection first',
+    )
   }
-  const restored = { collection, name: final, isExport: false, sample: await readStoredSample(job, collection) }
-  const failed = (await compareCollection({ ...job, depth: 'restore' }, server, restored)).filter(({ ok }) => !ok)
-  return failed.map(
-    ({ name, expected, actual }) => `${name} after the restore: expected ${expected}, found ${actual}; clients may already be writing`,
+  const known = new Set((await Promise.all(nodes.map(getCluster))).map((node) => node?.peer))
+  const unknown = cluster?.peers.filter((peer) => !known.has(peer)) ?? []
+  if (unknown.length > 0)
+    throw refuse(
+      `the source has no address for peer ${unknown.join(', ')}`,
+      'add all nodes of the cluster to nodes, and remove lost peers from the cluster',
+    )
+  const resharded = groups.find((group) => !isRoutable(group))
+  if (!resharded) return
+  throw refuse(
+    `its shard key ${formatShardKey(resharded.key)} was resharded, and Qdrant cannot create the same shard IDs again`,
+    hasExports(job.manifest, [collection]) ? 'restore its export: --mode upsert' : 'restore it to a new instance, and copy its points',
   )
 }
 
-/** Switches all aliases in one atomic request and checks the result. */
+async function overwriteCollection(job: QdrantRestoreJob, copy: CollectionCopy, staging: string): Promise<void> {
+  const { nodes, name } = copy
+  const [first] = nodes
+  // A missing staging collection means that another attempt has restored this collection.
+  if (!(await hasCollection(first, staging))) return
+  // A stale attempt must not overwrite data written since another attempt finished the restore.
+  const requireCurrent = async () => {
+    if (!(await hasCollection(first, staging))) throw errors.cancelled(`another attempt has already restored ${name}`, { object: name })
+  }
+  // A snapshot does not change the settings of an existing collection, and an update cannot unset them. Only a new collection has them all.
+  const makeRoom = async () => {
+    const live = await ignoreNotFound(getCollectionInfo(first, name))
+    if (!live) return
+    const hasSameSettings = diffSettings(describeSettings(copy.recorded), describeSettings(live)).length === 0
+    if (!hasSameSettings || !findCollectionSnapshot(job, copy.collection)) await deleteCollection(first, name)
+  }
+  if (isExportRestore(job)) await upsertIntoLiveCollection(job, copy, { requireCurrent })
+  else await loadFromSnapshots(job, copy, { requireCurrent, makeRoom })
+  job.onProgress({ phase: `clean up ${name}` })
+  await removeTemporaryCollection(first, staging)
+}
+
+/** Records the live collection that an upsert has started on, so that a retry or a rollback can finish its settings after a crash. */
+interface UpsertRecord {
+  name: string
+  /** The limits to set afterwards. */
+  limits: CollectionLimits
+  /** True if the collection was missing when the upsert started. */
+  isNew: boolean
+}
+
+const openUpsertRecord = ({ dir }: QdrantRestoreJob) => openJournal<Partial<UpsertRecord>>(join(dir, 'qdrant-upsert.json'))
+
+/** Adds the export to a live collection, with its limits lifted meanwhile. Creates the collection and its shard keys if they are missing. */
+async function upsertIntoLiveCollection(job: QdrantRestoreJob, copy: CollectionCopy, hooks: LoadHooks): Promise<void> {
+  const { nodes, name, recorded } = copy
+  const live = await ignoreNotFound(getCollectionInfo(nodes[0], name))
+  const earlier = await openUpsertRecord(job).read()
+  const record = earlier?.name === name ? earlier : { name, limits: getLimits((live ?? recorded).config), isNew: !live }
+  await openUpsertRecord(job).write(record)
+  try {
+    if (live) {
+      await setLimits(nodes[0], name, NO_LIMITS)
+      await createMissingShardKeys(copy, false)
+      if (record.isNew) await createIndexes(nodes[0], name, recorded)
+    } else await createCopy(copy, { keepsShardIds: false })
+    for await (const _ of upsertExport(job, copy, hooks));
+    if (record.isNew) await applySettings(copy)
+  } finally {
+    await restoreLiftedLimits(job)
+  }
+  await openUpsertRecord(job).write({})
+}
+
+/** Sets the limits that an upsert has lifted, even after a cancellation. */
+async function restoreLiftedLimits(job: QdrantRestoreJob): Promise<void> {
+  const { name, limits } = (await openUpsertRecord(job).read()) ?? {}
+  if (name === undefined || !limits) return
+  const [server] = await openNodes({ ...job, ...createSilentContext() })
+  await ignoreNotFound(setLimits(server, name, limits))
+}
+
+/** Compares a live collection after its restore. Differences are returned as warnings, because the data is already replaced. */
+async function verifyCommittedCollection(job: QdrantRestoreJob, copy: CollectionCopy): Promise<string[]> {
+  const { collection, name } = copy
+  const isExport = isExportRestore(job)
+  const differences = formatDifferences(await listSettingDifferences(job.manifest, copy))
+  const cause = isExport ? '. --mode upsert keeps the settings of an existing collection' : ''
+  const warnings = differences ? [`the settings of ${name} differ from the recovery point: ${differences}${cause}`] : []
+  if (isExport) {
+    const written = Number(getExpectedFacts(job.manifest, collection, true)['points'])
+    const count = await (await openCopyReader(copy)).count()
+    return count >= written ? warnings : [...warnings, `${name} has ${count} points after ${written} were written`]
+  }
+  const checks = await comparePoints({ ...job, depth: 'restore' }, copy, { isExport, sample: await readStoredSample(job, collection) })
+  for (const { name: check, ok, expected, actual } of checks)
+    if (!ok)
+      warnings.push(`${check} after the restore: expected ${expected}, found ${actual}. The staged copy of the same snapshot matched`)
+  return warnings
+}
+
+/**
+ * Switches all aliases in one request and checks the result. Qdrant keeps the earlier actions of a request that fails, so an alias is
+ * overwritten and never deleted first.
+ */
 async function switchAliases(server: QdrantServer, plan: readonly CollectionPlan[]): Promise<void> {
   const desired = plan.flatMap(({ aliases, final }) => aliases.map((alias_name) => ({ alias_name, collection_name: final })))
   const listPending = async () => {
@@ -206,9 +288,7 @@ async function switchAliases(server: QdrantServer, plan: readonly CollectionPlan
       `Cannot switch ${missing.alias_name} to the restored collection: ${missing.collection_name} is missing, or belongs to another attempt`,
       { object: missing.collection_name, next: 'start the restore again' },
     )
-  const actions = pending.flatMap(({ current, ...create_alias }) =>
-    current === undefined ? [{ create_alias }] : [{ delete_alias: { alias_name: create_alias.alias_name } }, { create_alias }],
-  )
+  const actions = pending.map(({ current: _, ...create_alias }) => ({ create_alias }))
   await changeAliases(server, actions)
   const [wrong] = await listPending()
   if (wrong)

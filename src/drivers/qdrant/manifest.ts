@@ -3,7 +3,12 @@ import { errors } from '../../core/errors.ts'
 import type { Artifact, Manifest } from '../../core/records.ts'
 import type { DriverRestoreOptions } from '../job.ts'
 import type { CollectionSettings } from './collections.ts'
-import { digestJson } from './sample-points.ts'
+import type { QdrantShard } from './shards.ts'
+
+/** The contents of a collection's `config` part: its settings and payload indexes as Qdrant reports them, and its shards. */
+export interface RecordedCollection extends CollectionSettings {
+  shards: QdrantShard[]
+}
 
 /**
  * The kinds of object that a backup stores for a Qdrant collection: a server snapshot, the collection's settings, a sample of points for
@@ -11,8 +16,8 @@ import { digestJson } from './sample-points.ts'
  */
 type QdrantArtifactRole = 'snapshot' | 'config' | 'sample' | 'export'
 
-export const partName = (collection: string, role: QdrantArtifactRole, peer?: string): string =>
-  `collections/${encodeURIComponent(collection)}/${role}${peer === undefined ? '' : `.${peer}`}`
+export const partName = (collection: string, role: QdrantArtifactRole, shard?: number): string =>
+  `collections/${encodeURIComponent(collection)}/${role}${shard === undefined ? '' : `.${shard}`}`
 
 export const ALIASES = 'aliases'
 
@@ -26,10 +31,7 @@ export function requireArtifact(manifest: Manifest, collection: string, role: Qd
   if (found) return found
   throw errors.notFound(`${manifest.source}/${manifest.id} has no ${role} of ${collection}`, {
     object: collection,
-    next:
-      role === 'export'
-        ? 'omit --mode to restore its snapshot, or choose a recovery point that has an export'
-        : 'choose another recovery point',
+    next: `choose a recovery point that has one: holdfast point list ${manifest.source}`,
   })
 }
 
@@ -51,18 +53,6 @@ export function selectCollectionsToRestore(manifest: Manifest, { parts, into }: 
 export const collectionInventoryKey = (collection: string): string => `collection ${collection}`
 export const exportInventoryKey = (collection: string): string => `export of ${collection}`
 
-/**
- * Returns digests of a collection's vector and shard layout (`shape`), payload indexes (`schema`) and full settings (`config`). `config` is
- * comparable only within one Qdrant version, because other versions may report more settings.
- */
-export function digestSettings({ config, payload_schema }: CollectionSettings) {
-  const { vectors, sparse_vectors, shard_number } = config.params
-  // Ignore an index's point count, which is too high after a point is overwritten.
-  const indexes = Object.entries(payload_schema)
-  const schema = indexes.map(([field, index]) => [field, { data_type: index?.data_type, params: index?.params ?? null }])
-  return {
-    shape: digestJson({ vectors, sparse_vectors, shard_number }),
-    schema: digestJson(Object.fromEntries(schema)),
-    config: digestJson(config),
-  }
-}
+/** True if the recovery point has an export of each of the collections. Only then may an error recommend `--mode upsert`. */
+export const hasExports = (manifest: Manifest, collections: readonly string[]): boolean =>
+  collections.every((collection) => findArtifacts(manifest, collection, 'export').length > 0)

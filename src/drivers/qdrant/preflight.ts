@@ -1,9 +1,11 @@
 /** Read-only checks that a Qdrant backup can succeed. */
 import type { PreflightResult, SourcePreflightCheck } from '../job.ts'
-import { noteCheck, requiredCheck, warningCheck } from '../kit/checks.ts'
+import { adviceCheck, noteCheck, requiredCheck, warningCheck } from '../kit/checks.ts'
 import { isUnencryptedRemoteUrl } from '../../process/http.ts'
 import { openNodes, type QdrantJob, type QdrantNodes } from './client.ts'
-import { type CollectionSettings, getCollectionInfo, getServerVersion, getShardInfo, listSourceCollections } from './collections.ts'
+import { type CollectionSettings, getCollectionInfo, getServerVersion, listSourceCollections } from './collections.ts'
+import { getDenseVectors } from './settings.ts'
+import { getCluster, getShardLayout, listInactiveReplicas } from './shards.ts'
 
 export async function preflight(job: QdrantJob): Promise<PreflightResult> {
   job.onProgress({ phase: 'preflight' })
@@ -35,8 +37,13 @@ export async function preflight(job: QdrantJob): Promise<PreflightResult> {
       red.length === 0 ? 'no collection is red' : `Qdrant reports the state red for ${red.join(', ')}`,
       'check optimizer_status of the collection, and the log of the server',
     ),
-    await checkShards(nodes, selected),
+    ...(await checkShards(nodes, selected)),
   ]
+  const copies = all.filter((name) => /^holdfast_(scratch|staging)_/.test(name))
+  if (copies.length > 0) {
+    const detail = `the live server holds ${copies.length} temporary collections of restores, such as ${copies[0]}`
+    checks.push(adviceCheck('copies', false, detail, 'delete those that belong to no running restore and no kept instance'))
+  }
   const unencrypted = nodes.map(({ url }) => url).filter(isUnencryptedRemoteUrl)
   if (config.apiKey !== undefined && unencrypted.length > 0) {
     const detail = `the API key is sent unencrypted to ${unencrypted.join(', ')}`
@@ -47,9 +54,8 @@ export async function preflight(job: QdrantJob): Promise<PreflightResult> {
 
 /** Checks that the source lists every cluster node exactly once. Two addresses may lead to the same node. */
 async function checkNodes(nodes: QdrantNodes, collection: string | undefined): Promise<SourcePreflightCheck> {
-  const cluster = await nodes[0].request('its cluster', 'clusterStatus', {})
-  const members = cluster.status === 'enabled' ? Object.keys(cluster.peers).length : nodes.length
-  const ids = nodes.map(async (node) => (collection === undefined ? node.url : (await getShardInfo(node, collection)).peer))
+  const members = (await getCluster(nodes[0]))?.peers.length ?? 1
+  const ids = nodes.map(async (node) => (collection === undefined ? node.url : (await getShardLayout(node, collection)).peer))
   const peers = new Set(await Promise.all(ids)).size
   const ok = peers === nodes.length && members === nodes.length
   const detail = ok
@@ -65,20 +71,22 @@ async function checkNodeVersions([, ...others]: QdrantNodes, version: string): P
   return warningCheck('versions', different.length === 0, detail, 'finish the upgrade of the cluster: snapshots need the same version')
 }
 
-/** Checks that all shards are active, because a snapshot of a dead replica is not worth restoring. */
-async function checkShards(nodes: QdrantNodes, collections: readonly string[]): Promise<SourcePreflightCheck> {
+/** Checks that each shard has an active replica to back up. Other replicas may be inactive, as they are after the restart of a node. */
+async function checkShards([first]: QdrantNodes, collections: readonly string[]): Promise<SourcePreflightCheck[]> {
+  const unavailable: string[] = []
   const inactive: string[] = []
-  for (const node of nodes)
-    for (const name of collections)
-      for (const { shard_id, state } of (await getShardInfo(node, name)).local)
-        if (state !== 'Active') inactive.push(`shard ${shard_id} of ${name} on ${node.url} is ${state}`)
-  return requiredCheck('shards', inactive.length === 0, inactive.join('; ') || 'all are active', 'wait until the shards are active')
+  for (const name of collections)
+    for (const shard of (await getShardLayout(first, name)).shards)
+      (Object.values(shard.replicas).includes('Active') ? inactive : unavailable).push(...listInactiveReplicas(name, [shard]))
+  const next = 'wait until the replicas are active'
+  return [
+    requiredCheck('shards', unavailable.length === 0, unavailable.join('; ') || 'each has an active replica', next),
+    ...(inactive.length > 0 ? [noteCheck('replicas', false, inactive.join('; '), next)] : []),
+  ]
 }
 
 /** Estimates the size of one point in bytes, as 4 bytes per vector dimension plus 512 for the payload. Qdrant does not report sizes. */
 function estimatePointBytes({ config }: CollectionSettings): number {
-  const { vectors } = config.params
-  const sizes = vectors && 'size' in vectors ? [vectors] : Object.values(vectors ?? {})
-  const floats = sizes.reduce((sum, vector) => sum + Number((vector as { size?: number } | undefined)?.size ?? 0), 0)
+  const floats = Object.values(getDenseVectors(config.params)).reduce((sum, { size }) => sum + size, 0)
   return floats * 4 + 512
 }

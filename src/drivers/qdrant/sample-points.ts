@@ -1,28 +1,26 @@
-/** Reads, samples, digests and compares the points of a Qdrant collection, with bounded memory use. */
+/** Serializes, digests and compares Qdrant points. */
 import { blake3 } from '@napi-rs/blake-hash'
 import { createUnorderedDigest } from '../kit/digest.ts'
-import type { QdrantServer } from './client.ts'
 
 export type QdrantPointId = number | bigint | string
 
-export interface QdrantPoint {
+export type ShardKey = number | bigint | string
+
+/** Identifies a point. The same ID can exist under several shard keys. */
+export interface PointReference {
   id: QdrantPointId
+  /** Set only in collections with custom sharding. */
+  shard_key?: ShardKey
+}
+
+export interface QdrantPoint extends PointReference {
   payload: Record<string, unknown>
   vector: unknown
-  /** Set only in collections with custom sharding. */
-  shard_key?: unknown
 }
 
-/** The ID of a point, and a digest of its ID, payload and vectors. */
-export interface PointDigest {
-  id: QdrantPointId
+/** A point's reference, and a digest of its reference, payload and vectors. */
+export interface PointDigest extends PointReference {
   digest: string
-}
-
-export interface ScrollOptions {
-  collection: string
-  batchSize: number
-  onPoints?(points: number): void
 }
 
 /** Order-independent digests of a collection's points. */
@@ -33,58 +31,6 @@ export type CollectionContent = {
   vectors: string
 }
 
-/** Target size in bytes of one page of points read from the server. */
-const PAGE_BYTES = 8 * 1024 * 1024
-const FIRST_PAGE = 16
-
-export async function* scrollPoints(server: QdrantServer, { collection, batchSize, onPoints }: ScrollOptions): AsyncGenerator<QdrantPoint> {
-  let limit = Math.min(batchSize, FIRST_PAGE)
-  let offset: QdrantPointId | undefined
-  let seen = 0
-  do {
-    const page = await readPage(server, collection, { limit, offset, with_payload: true, with_vector: true })
-    const points = page.points.map(normalizePoint)
-    yield* points
-    seen += points.length
-    onPoints?.(seen)
-    offset = (page.next_page_offset ?? undefined) as QdrantPointId | undefined
-    limit = Math.max(1, Math.min(batchSize, limit * 8, Math.floor(PAGE_BYTES / estimatePointBytes(points))))
-  } while (offset !== undefined)
-}
-
-/** Estimates the average point size from every eighth point, to size the next page. Points range from a few bytes to megabytes. */
-function estimatePointBytes(points: readonly QdrantPoint[]): number {
-  const measured = points.filter((_, index) => index % 8 === 0)
-  return measured.reduce((sum, point) => sum + canonicalJson(point).length, 1) / Math.max(1, measured.length)
-}
-
-/** Reads one page of points starting at `offset`. Numeric IDs sort before UUIDs. */
-function readPage(
-  server: QdrantServer,
-  collection_name: string,
-  page: { limit: number; offset?: QdrantPointId; with_payload: boolean; with_vector: boolean },
-) {
-  return server.request(`the points of ${collection_name}`, 'scrollPoints', { collection_name, ...page, offset: page.offset as string })
-}
-
-const IDS_PER_REQUEST = 20
-
-/** Reads the points with the given IDs. IDs that do not exist are skipped. */
-export async function getPoints(server: QdrantServer, collection_name: string, allIds: readonly QdrantPointId[]): Promise<QdrantPoint[]> {
-  const points: QdrantPoint[] = []
-  for (let start = 0; start < allIds.length; start += IDS_PER_REQUEST) {
-    const ids = allIds.slice(start, start + IDS_PER_REQUEST) as string[]
-    const batch = await server.request(`points of ${collection_name}`, 'getPoints', {
-      collection_name,
-      ids,
-      with_payload: true,
-      with_vector: true,
-    })
-    points.push(...batch.map(normalizePoint))
-  }
-  return points
-}
-
 export function createContentDigest() {
   const payloads = createUnorderedDigest()
   const vectors = createUnorderedDigest()
@@ -93,20 +39,23 @@ export function createContentDigest() {
     add({ vector, ...rest }: QdrantPoint) {
       points += 1
       payloads.add(canonicalJson(rest))
-      vectors.add(canonicalJson({ id: rest.id, vector }))
+      vectors.add(canonicalJson({ id: rest.id, shard_key: rest.shard_key, vector }))
     },
     content: (): CollectionContent => ({ points, payloads: payloads.hex(), vectors: vectors.hex() }),
   }
 }
 
-export async function digestCollection(server: QdrantServer, options: ScrollOptions): Promise<CollectionContent> {
+export async function digestPoints(points: AsyncIterable<QdrantPoint>): Promise<CollectionContent> {
   const digest = createContentDigest()
-  for await (const point of scrollPoints(server, options)) digest.add(point)
+  for await (const point of points) digest.add(point)
   return digest.content()
 }
 
+export const formatContent = ({ points, payloads, vectors }: Record<string, unknown>): string =>
+  `points ${points}, payloads ${payloads}, vectors ${vectors}`
+
 // Node supports `JSON.rawJSON`, but the TypeScript library types do not declare it yet.
-const { rawJSON } = JSON as unknown as { rawJSON(text: string): unknown }
+const { rawJSON, isRawJSON } = JSON as unknown as { rawJSON(text: string): unknown; isRawJSON(value: unknown): boolean }
 
 /**
  * Serializes a value with keys sorted at every depth, because Qdrant returns named vectors in any order. Preserves 64-bit integers, which
@@ -123,6 +72,19 @@ export function normalizePoint({ id, payload, vector, shard_key }: { [Field in k
   return { id, payload: payload ?? {}, vector: sortSparseVectors(vector ?? {}), shard_key: shard_key ?? undefined } as QdrantPoint
 }
 
+/**
+ * Prepares a point for an upsert. Qdrant 1.19 takes a named multivector of two rows for a sparse vector if the first row is written as
+ * integers, so its first number gets a decimal point.
+ */
+export function toUpsertPoint(point: QdrantPoint): QdrantPoint {
+  if (Array.isArray(point.vector)) return point
+  const named = Object.entries(point.vector as Record<string, unknown>).map(([name, rows]) => {
+    if (!Array.isArray(rows) || rows.length !== 2 || !Array.isArray(rows[0]) || !/^\d+$/.test(String(rows[0][0]))) return [name, rows]
+    return [name, [rows[0].with(0, rawJSON(`${rows[0][0]}.0`)), rows[1]]]
+  })
+  return { ...point, vector: Object.fromEntries(named) }
+}
+
 export function parseJson(text: string): unknown {
   return JSON.parse(text, (_key, value: unknown, context?: { source?: string }) =>
     typeof value === 'number' && !Number.isSafeInteger(value) && /^-?\d+$/.test(context?.source ?? '')
@@ -133,7 +95,7 @@ export function parseJson(text: string): unknown {
 
 function sortKeys(value: unknown): unknown {
   if (typeof value === 'bigint') return rawJSON(String(value))
-  if (typeof value !== 'object' || value === null) return value
+  if (typeof value !== 'object' || value === null || isRawJSON(value)) return value
   // Fast path for vectors, which make up most of the data.
   if (Array.isArray(value)) return value.every((item) => typeof item === 'number') ? value : value.map(sortKeys)
   const entries = Object.entries(value).filter(([, field]) => field !== undefined)
@@ -154,63 +116,53 @@ function sortSparseVectors(vector: unknown): unknown {
   return Object.fromEntries(named)
 }
 
-/**
- * The IDs from which pages of Qdrant points are read, so that a sample covers the whole collection. The numeric IDs are powers of 4,
- * because such IDs usually count up from 0 to an unknown maximum. The UUIDs are evenly spaced.
- */
-const SAMPLE_OFFSETS: readonly (QdrantPointId | undefined)[] = [
-  undefined,
-  ...Array.from({ length: 32 }, (_, power) => 4n ** BigInt(power)),
-  ...Array.from({ length: 16 }, (_, digit) => `${digit.toString(16)}0000000-0000-0000-0000-000000000000`),
-]
+export const toPointDigest = (point: QdrantPoint): PointDigest => ({ id: point.id, shard_key: point.shard_key, digest: digestJson(point) })
 
-/**
- * Takes a deterministic sample of up to `size` points from across the collection, choosing the IDs with the smallest hashes. Verification
- * relies on the sample for collections that are too large or too busy for a full digest.
- */
-export async function takeSample(server: QdrantServer, collection: string, size: number): Promise<QdrantPoint[]> {
-  if (size === 0) return []
-  const found = new Map<string, QdrantPointId>()
-  for (const offset of SAMPLE_OFFSETS) {
-    const limit = offset === undefined ? size : Math.ceil(size / 10)
-    const { points } = await readPage(server, collection, { limit, offset, with_payload: false, with_vector: false })
-    for (const { id } of points) found.set(blake3(String(id)).toString('hex'), id)
-  }
-  const ids = [...found].sort(([a], [b]) => (a < b ? -1 : 1)).map(([, id]) => id)
-  return getPoints(server, collection, ids.slice(0, size))
-}
-
-/** Reads the Qdrant points listed in `before` again, and returns those whose digest has not changed. */
-export async function filterUnchangedPoints(
-  server: QdrantServer,
-  collection: string,
-  before: readonly PointDigest[],
-): Promise<QdrantPoint[]> {
-  const ids = before.map(({ id }) => id)
-  // A digest includes the ID of its point.
+/** Returns the points whose digest is listed in `before`. */
+export function filterUnchangedPoints(points: readonly QdrantPoint[], before: readonly PointDigest[]): QdrantPoint[] {
   const digests = new Set(before.map(({ digest }) => digest))
-  return (await getPoints(server, collection, ids)).filter((point) => digests.has(digestJson(point)))
+  return points.filter((point) => digests.has(digestJson(point)))
 }
 
-/** Describes each sample point that is missing or differs. */
-export async function listSampleMismatches(server: QdrantServer, collection: string, sample: readonly QdrantPoint[]): Promise<string[]> {
-  const ids = sample.map(({ id }) => id)
-  const found = new Map((await getPoints(server, collection, ids)).map((point) => [String(point.id), point]))
-  return sample.flatMap((point) => describeMismatch(point, found.get(String(point.id))) ?? [])
-}
+/** The number of differing points that a check names. */
+export const MAX_MISMATCHES = 5
 
-function describeMismatch(expected: QdrantPoint, found: QdrantPoint | undefined): string | undefined {
-  if (!found) return `${expected.id} is missing`
-  if (canonicalJson(expected.payload) !== canonicalJson(found.payload)) return `the payload of ${expected.id} differs`
-  return isNear(expected.vector, found.vector) ? undefined : `the vector of ${expected.id} differs`
+const formatReference = ({ id, shard_key }: PointReference): string =>
+  shard_key === undefined ? String(id) : `${id} under shard key ${canonicalJson(shard_key)}`
+
+/**
+ * Describes each expected point that is missing or differs.
+ *
+ * @param tolerances - Overrides of the tolerance for vector components, by vector name. The unnamed vector has the empty name.
+ */
+export function listMismatches(
+  expected: readonly QdrantPoint[],
+  actual: readonly QdrantPoint[],
+  tolerances: Record<string, number | undefined> = {},
+): string[] {
+  const byReference = new Map(actual.map((point) => [formatReference(point), point]))
+  const toNamed = (vector: unknown) => (Array.isArray(vector) ? { '': vector } : (vector as Record<string, unknown>))
+  return expected.flatMap((point) => {
+    const reference = formatReference(point)
+    const found = byReference.get(reference)
+    if (!found) return `${reference} is missing`
+    if (canonicalJson(point.payload) !== canonicalJson(found.payload)) return `the payload of ${reference} differs`
+    const [left, right] = [toNamed(point.vector), toNamed(found.vector)]
+    const isEqual = Object.keys({ ...left, ...right }).every((name) => isNear(left[name], right[name], tolerances[name]))
+    return isEqual ? [] : `the vector of ${reference} differs`
+  })
 }
 
 /** Tolerance for vector components. Qdrant normalizes cosine vectors to length 1, which can change the last digits. */
 const TOLERANCE = 1e-6
 
-export function isNear(a: unknown, b: unknown): boolean {
-  if (typeof a === 'number' && typeof b === 'number') return Math.abs(a - b) <= TOLERANCE * Math.max(1, Math.abs(a))
+// A very large component is parsed as a BigInt.
+const isNumeric = (value: unknown): boolean => typeof value === 'number' || typeof value === 'bigint'
+
+export function isNear(a: unknown, b: unknown, tolerance = TOLERANCE): boolean {
+  if (isNumeric(a) && isNumeric(b)) return Math.abs(Number(a) - Number(b)) <= tolerance * Math.max(1, Math.abs(Number(a)))
   if (typeof a !== 'object' || typeof b !== 'object' || a === null || b === null) return a === b
+  if (Array.isArray(a) && Array.isArray(b)) return a.length === b.length && a.every((value, index) => isNear(value, b[index], tolerance))
   const [left, right] = [Object.entries(a), new Map(Object.entries(b))]
-  return left.length === right.size && left.every(([key, value]) => right.has(key) && isNear(value, right.get(key)))
+  return left.length === right.size && left.every(([key, value]) => right.has(key) && isNear(value, right.get(key), tolerance))
 }

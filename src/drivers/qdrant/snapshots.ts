@@ -3,7 +3,7 @@
  * a cleanup can find the snapshot even if the worker crashes.
  */
 import { setTimeout as delay } from 'node:timers/promises'
-import { errors, HoldfastError } from '../../core/errors.ts'
+import { errors, HoldfastError, messageOf } from '../../core/errors.ts'
 import { parsePointId } from '../../core/ids.ts'
 import { excludedBy, VANISHED } from '../../core/omissions.ts'
 import type { BackupRequest, SnapshotHandle } from '../job.ts'
@@ -16,22 +16,26 @@ import {
   readNotes,
   type SnapshotNote,
 } from './backup-notes.ts'
-import { getHttpStatus, ignoreNotFound, openNodes, type QdrantJob, type QdrantNodes, type QdrantServer } from './client.ts'
+import { getHttpStatus, openNodes, type QdrantJob, type QdrantNodes, type QdrantServer } from './client.ts'
 import {
-  countPoints,
+  createSnapshot,
   deleteCollection,
   deleteSnapshot,
   getCollectionInfo,
-  getShardInfo,
-  INTERNAL_PREFIX,
+  hasCollection,
+  isTemporaryName,
   listSnapshots,
   listSourceCollections,
-  SLOW,
+  type SnapshotOwner,
 } from './collections.ts'
-import { digestCollection, digestJson, takeSample } from './sample-points.ts'
+import { hasWrites, readWriteCounters, type WriteCounters, watchBusyCollection, watchCounts } from './detect-writes.ts'
+import type { RecordedCollection } from './manifest.ts'
+import { openReader } from './read-points.ts'
+import { digestPoints, toPointDigest } from './sample-points.ts'
+import { getCluster, getShardLayout, listInactiveReplicas, mapNodesByPeer } from './shards.ts'
 
 /**
- * Creates a snapshot of each selected collection on each Qdrant node. Stores the list of snapshots in a temporary Qdrant collection, for
+ * Creates the snapshots of each selected collection. Stores the list of snapshots in a temporary Qdrant collection, for
  * the upload activity to read. The result's `notes` field is the name of that temporary collection.
  */
 export async function createSnapshots(job: QdrantJob, { id, attempt }: BackupRequest): Promise<SnapshotHandle> {
@@ -43,65 +47,88 @@ export async function createSnapshots(job: QdrantJob, { id, attempt }: BackupReq
   const { all, selected, selectedAliases } = await listSourceCollections(job.config, nodes[0])
   const writeNote = await createNotes(nodes[0], notes, attempt)
   await writeNote({ kind: 'aliases', aliases: selectedAliases })
-  const excluded = all.filter((name) => !selected.includes(name) && !name.startsWith(INTERNAL_PREFIX))
+  const excluded = all.filter((name) => !selected.includes(name) && !isTemporaryName(name))
   if (excluded.length > 0) await writeNote({ kind: 'omission', reason: excludedBy('collections'), names: excluded })
   for (const text of problems) await writeNote({ kind: 'warning', text })
+  const run: SnapshotRun = { ...job, nodes, writeNote, counters: await readWriteCounters(nodes) }
   for (const collection of selected) {
-    const note = await snapshotCollection(job, nodes, collection, writeNote)
+    const note = await snapshotCollection(run, collection).catch(async (error: unknown) => {
+      if (getHttpStatus(error) !== 404 || !(await hasCollection(nodes[0], notes))) throw error
+      // If the collection still exists, a shard key was deleted while it was read. The next attempt starts from the new layout.
+      if (await hasCollection(nodes[0], collection)) throw errors.sourceUnreachable(messageOf(error), { object: collection, cause: error })
+    })
     await writeNote(note ?? { kind: 'omission', reason: VANISHED, names: [collection] })
   }
   return { notes, attempt, collections: selected.length }
 }
 
-/** Inspects a collection and snapshots it on every node. Returns undefined if the collection was deleted meanwhile. */
-async function snapshotCollection(job: QdrantJob, nodes: QdrantNodes, collection: string, writeNote: NoteWriter) {
-  job.onProgress({ phase: `inspect ${collection}` })
-  const before = await ignoreNotFound(inspectCollection(job, nodes[0], collection))
-  if (!before) return undefined
-  for (const node of nodes) {
-    job.onProgress({ phase: `snapshot of ${collection}` })
-    if (!(await snapshotOnNode(node, collection, writeNote))) return undefined
-  }
-  const to = await ignoreNotFound(countPoints(nodes[0], collection))
-  return to === undefined ? undefined : { ...before, to }
+interface SnapshotRun extends QdrantJob {
+  nodes: QdrantNodes
+  writeNote: NoteWriter
+  /** The latest reading. One reading covers all collections, so it also serves as the start of the next collection. */
+  counters: WriteCounters
 }
 
-async function inspectCollection(job: QdrantJob, server: QdrantServer, collection: string): Promise<Omit<CollectionNote, 'to'>> {
-  const { digestUpTo, sample: sampleSize } = job.config.compare
+/** Inspects a collection, takes its snapshots, and determines whether the inspection describes them. */
+async function snapshotCollection(run: SnapshotRun, collection: string): Promise<CollectionNote> {
+  const [server] = run.nodes
+  const { digestUpTo, sample: sampleSize } = run.config.compare
+  run.onProgress({ phase: `inspect ${collection}` })
   const { config, payload_schema } = await getCollectionInfo(server, collection)
-  const from = await countPoints(server, collection)
-  const onPoints = (points: number) => job.onProgress({ phase: `read ${points} of ${from} points of ${collection}` })
-  const scan = { collection, batchSize: job.config.export.batchSize, onPoints }
-  const content = from <= digestUpTo ? await digestCollection(server, scan) : undefined
-  const sample = (await takeSample(server, collection, sampleSize)).map((point) => ({ id: point.id, digest: digestJson(point) }))
-  return { kind: 'collection', collection, settings: { config, payload_schema }, from, sample, content }
+  const settings = { config, payload_schema, shards: (await getShardLayout(server, collection)).shards }
+  const reader = await openReader(server, collection)
+  const count = await reader.count()
+  const onPoints = (points: number) => run.onProgress({ phase: `read ${points} of ${count} points of ${collection}` })
+  const content = count <= digestUpTo ? await digestPoints(reader.scroll(run.config.export.batchSize, onPoints)) : undefined
+  const sample = (await reader.sample(sampleSize)).map(toPointDigest)
+  const estimates = await watchCounts(server, collection, () => takeSnapshots(run, collection, settings))
+
+  const before = run.counters
+  run.counters = await readWriteCounters(run.nodes)
+  const isWritten = hasWrites(collection, before, run.counters)
+  const countAfter = reader.isCountCheap || isWritten === undefined ? await reader.count() : count
+  const note = { kind: 'collection', collection, settings } as const
+  if (!isWritten && countAfter === count) return { ...note, isBusy: isWritten, from: count, to: count, content, sample }
+  const watched = await watchBusyCollection(server, collection, reader, sample)
+  const counts = [count, countAfter, ...estimates, ...watched.counts]
+  return { ...note, isBusy: true, from: Math.min(...counts), to: Math.max(...counts), sample: watched.sample }
 }
 
-/** Creates the snapshot on one node. Returns false if the collection was deleted. */
-async function snapshotOnNode(node: QdrantServer, collection: string, writeNote: NoteWriter): Promise<boolean> {
-  const shardInfo = await ignoreNotFound(getShardInfo(node, collection))
-  if (!shardInfo) return false
-  const { peer, shards } = shardInfo
-  const seen = await listSnapshots(node, collection)
-  const note: SnapshotNote = { kind: 'snapshot', collection, node: node.url, peer, shards, sentAt: new Date().toISOString(), seen }
+/**
+ * Takes one snapshot of the collection on a standalone server, and otherwise one snapshot of each shard from an active replica. A node's
+ * snapshot of a collection would restore only to the same shard placement, and without its shard keys.
+ */
+async function takeSnapshots(run: SnapshotRun, collection: string, { config, shards }: RecordedCollection): Promise<void> {
+  const peers = [...(await mapNodesByPeer(run.nodes, collection))]
+  const isSharded = config.params.sharding_method === 'custom' || (await getCluster(run.nodes[0])) !== undefined
+  for (const shard of isSharded ? shards : [undefined]) {
+    const holder = peers.find(([peer]) => !shard || shard.replicas[peer] === 'Active')
+    if (!holder) {
+      const states = listInactiveReplicas(collection, shard ? [shard] : []).join('; ') || 'its node is not listed in nodes'
+      throw errors.sourceUnreachable(`Cannot back up shard ${shard?.id} of ${collection}: ${states}`, { object: collection })
+    }
+    run.onProgress({ phase: `snapshot of ${collection}` })
+    await snapshotOnNode(holder[1], holder[0], { collection, shard: shard?.id }, run.writeNote)
+  }
+}
+
+async function snapshotOnNode(node: QdrantServer, peer: string, owner: SnapshotOwner, writeNote: NoteWriter): Promise<void> {
+  const seen = await listSnapshots(node, owner)
+  const note: SnapshotNote = { kind: 'snapshot', ...owner, node: node.url, peer, sentAt: new Date().toISOString(), seen }
   const key = await writeNote(note)
   // The request is not sent after a cancellation.
   const isSent = !node.signal.aborted
-  const request = node.request(`a snapshot of ${collection}`, 'createSnapshot', { collection_name: collection, wait: true }, SLOW)
-  const created = await request.catch(async (error: unknown) => {
+  const created = await createSnapshot(node, owner).catch(async (error: unknown) => {
     const status = getHttpStatus(error)
     // After other errors, such as a proxy timeout, the snapshot may exist.
     if (!isSent || (status !== undefined && status <= 500 && status !== 408)) await writeNote({ ...note, refused: true }, key)
-    if (status === 404) return undefined
     throw error
   })
-  if (!created) return false
   await writeNote({ ...note, created }, key).catch(async (error: unknown) => {
     // The run was abandoned and its notes are deleted, so no later cleanup would find this snapshot.
-    if (getHttpStatus(error) === 404) await deleteSnapshot(node, collection, created.name)
+    if (getHttpStatus(error) === 404) await deleteSnapshot(node, owner, created.name)
     throw error
   })
-  return true
 }
 
 /**
@@ -151,28 +178,30 @@ async function removeNotedSnapshots(nodes: QdrantNodes, notes: string): Promise<
   const snapshots = ((await readNotes(nodes[0], notes)) ?? []).filter((note) => note.kind === 'snapshot')
   const ambiguous: string[] = []
   const pending: string[] = []
-  for (const group of Map.groupBy(snapshots, ({ node, collection }) => `${node} ${collection}`).values()) {
-    const { node: url, collection } = group[0] as SnapshotNote
+  for (const group of Map.groupBy(snapshots, ({ node, collection, shard }) => `${node} ${shard} ${collection}`).values()) {
+    const owner = group[0] as SnapshotNote
+    const { node: url, collection, shard } = owner
     const node = nodes.find((candidate) => candidate.url === url)
     if (!node)
       throw errors.sourceUnfit(`Cannot remove a snapshot of ${collection}: it is on ${url}, which is no longer a node of the source`, {
         object: notes,
         next: `delete the snapshot on that node manually, then delete the collection ${notes}`,
       })
-    for (const { created, seen } of group) if (created && !seen.includes(created.name)) await deleteSnapshot(node, collection, created.name)
+    for (const { created, seen } of group) if (created && !seen.includes(created.name)) await deleteSnapshot(node, owner, created.name)
     const unanswered = group.filter(({ created, refused }) => !created && !refused).sort((a, b) => (a.sentAt < b.sentAt ? -1 : 1))
     if (unanswered.length === 0) continue
     const known = [...(unanswered[0]?.seen ?? []), ...group.flatMap(({ created }) => created?.name ?? [])]
-    const appeared = await waitForUnrecordedSnapshots(node, collection, known, unanswered)
-    if (appeared.length > unanswered.length) ambiguous.push(...appeared.map((name) => `${collection}/${name} on ${url}`))
-    else for (const name of appeared) await deleteSnapshot(node, collection, name)
+    const appeared = await waitForUnrecordedSnapshots(node, owner, known, unanswered)
+    if (appeared.length > unanswered.length)
+      ambiguous.push(...appeared.map((name) => `${collection}/${shard === undefined ? '' : `shards/${shard}/`}${name} on ${url}`))
+    else for (const name of appeared) await deleteSnapshot(node, owner, name)
     if (appeared.length < unanswered.length && ageMs(unanswered.at(-1)?.sentAt) < node.timeouts.snapshot) pending.push(collection)
   }
   if (pending.length === 0) await deleteCollection(nodes[0], notes)
   if (ambiguous.length === 0) return pending
   throw errors.sourceUnfit(`Cannot determine which of these snapshots a killed backup left behind: ${ambiguous.join(', ')}`, {
     object: ambiguous[0],
-    next: 'delete the snapshots that are not needed: DELETE /collections/<collection>/snapshots/<name>',
+    next: 'delete the snapshots that are not needed: DELETE /collections/<collection>[/shards/<shard>]/snapshots/<name>',
   })
 }
 
@@ -186,9 +215,9 @@ const SNAPSHOT_APPEAR_MS = 20_000
  * @param unanswered - The requests without a response, oldest first.
  * @returns The names of the collection's other snapshots. Some may have been created by other clients.
  */
-async function waitForUnrecordedSnapshots(node: QdrantServer, collection: string, known: string[], unanswered: SnapshotNote[]) {
+async function waitForUnrecordedSnapshots(node: QdrantServer, owner: SnapshotOwner, known: string[], unanswered: SnapshotNote[]) {
   for (;;) {
-    const names = (await listSnapshots(node, collection)).filter((name) => !known.includes(name))
+    const names = (await listSnapshots(node, owner)).filter((name) => !known.includes(name))
     if (names.length >= unanswered.length || ageMs(unanswered.at(-1)?.sentAt) > SNAPSHOT_APPEAR_MS) return names
     await delay(500, undefined, { signal: node.signal })
   }

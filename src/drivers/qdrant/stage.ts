@@ -3,6 +3,8 @@ import { errors } from '../../core/errors.ts'
 import { createSilentContext } from '../../core/progress.ts'
 import type { StageResult } from '../driver.ts'
 import { readPart } from '../kit/manifest.ts'
+import { requireChecksPassed } from '../kit/checks.ts'
+import { planCopy } from './collection-copy.ts'
 import { openNodes, type QdrantNodes, type QdrantServer } from './client.ts'
 import {
   type CollectionAlias,
@@ -10,6 +12,7 @@ import {
   deleteSnapshot,
   findAliasNames,
   INTERNAL_PREFIX,
+  isTemporaryName,
   listAllAliases,
   listCollections,
   listSnapshots,
@@ -22,11 +25,12 @@ import {
   loadFromExport,
   loadFromSnapshots,
   type QdrantRestoreJob,
+  readRecordedCollection,
   readStoredSample,
   uploadFileName,
 } from './load-collection.ts'
-import { ALIASES, findArtifacts, selectCollectionsToRestore } from './manifest.ts'
-import { compareCollection } from './verify.ts'
+import { ALIASES, selectCollectionsToRestore } from './manifest.ts'
+import { compareCollection } from './compare-collection.ts'
 
 /**
  * The plan for restoring one Qdrant collection to the live server. `stageCollections` creates the plan, and the commit step uses the plan
@@ -35,11 +39,8 @@ import { compareCollection } from './verify.ts'
 export interface CollectionPlan {
   /** The collection's name in the recovery point. */
   collection: string
-  /**
-   * The name of the copy that is restored and verified before live data changes. Undefined for snapshots of a cluster, which can be
-   * restored only into the original collection.
-   */
-  staging?: string
+  /** The name of the copy that is restored and verified before live data changes. */
+  staging: string
   /**
    * The name of the collection after the restore. If this name equals `staging`, the verified copy is kept as the live collection.
    * Otherwise the backup is loaded under this name, replacing the live data.
@@ -61,11 +62,11 @@ export async function stageCollections(job: QdrantRestoreJob): Promise<StageResu
   const nodes = await openNodes(job)
   const plan = await planCollections(job, nodes)
   try {
-    for (const { collection, staging } of plan) if (staging !== undefined) await stageCollection(job, nodes[0], collection, staging)
+    for (const { collection, staging } of plan) await stageCollection(job, nodes, collection, staging)
   } catch (error) {
     // A rollback would not find an uploaded snapshot whose collection was never created.
     const removeUploads = async ([server]: QdrantNodes) => {
-      for (const { staging } of plan) if (staging !== undefined) await removeTemporaryCollection(server, staging, !isExportRestore(job))
+      for (const { staging } of plan) await removeTemporaryCollection(server, staging, !isExportRestore(job))
     }
     await openNodes({ ...job, ...createSilentContext() })
       .then(removeUploads)
@@ -80,19 +81,16 @@ async function planCollections(job: QdrantRestoreJob, nodes: QdrantNodes): Promi
   const existing = await listCollections(nodes[0])
   const liveAliases = await listUserAliases(nodes[0])
   const recordedAliases = JSON.parse(await readPart(manifest, job.artifacts, ALIASES)) as CollectionAlias[]
-  const isCluster = nodes.length > 1
   // Use new names in each attempt, so that a stale attempt cannot write to this attempt's collections.
   const attempt = crypto.randomUUID().slice(0, 4)
   const plan = selectCollectionsToRestore(manifest, options).map((collection): CollectionPlan => {
     const aliases = [...new Set(findAliasNames([...recordedAliases, ...liveAliases], collection))].sort()
     const kept = liveAliases.filter(({ alias_name }) => aliases.includes(alias_name)).map(({ collection_name }) => collection_name)
     // Clients that use an alias do not depend on the collection name, so the staging collection can be kept.
-    const canSwitch = kept.length > 0 && existing.includes(collection) && !isExportRestore(job) && !isCluster
+    const canSwitch = kept.length > 0 && existing.includes(collection) && !isExportRestore(job)
     const newName = options.into ?? (canSwitch ? `${collection}${restoredInfix(job)}${attempt}` : undefined)
     if (newName !== undefined) return { collection, staging: newName, final: newName, aliases, kept }
-    const hasClusterSnapshots = isCluster && !isExportRestore(job) && findArtifacts(manifest, collection, 'snapshot').length > 0
-    const staging = hasClusterSnapshots ? undefined : `${stagingPrefix(job)}${attempt}_${collection}`
-    return { collection, staging, final: collection, aliases, kept: [] }
+    return { collection, staging: `${stagingPrefix(job)}${attempt}_${collection}`, final: collection, aliases, kept: [] }
   })
   // A collection may have been created after the precondition checks, and an alias cannot share a name with a collection.
   const taken = existing.find((name) => plan.some(({ staging, aliases }) => staging === name || aliases.includes(name)))
@@ -103,20 +101,20 @@ async function planCollections(job: QdrantRestoreJob, nodes: QdrantNodes): Promi
   })
 }
 
-async function stageCollection(job: QdrantRestoreJob, server: QdrantServer, collection: string, name: string): Promise<void> {
+async function stageCollection(job: QdrantRestoreJob, nodes: QdrantNodes, collection: string, name: string): Promise<void> {
   const { source, id } = job.manifest
   const isExport = isExportRestore(job)
   // If the operator chose the name, a marker alias identifies the collection as this run's.
-  const mark = () => changeAliases(server, [{ create_alias: { collection_name: name, alias_name: stagingPrefix(job) } }])
-  if (isExport) await loadFromExport(job, server, collection, name, name === job.options.into ? mark : undefined)
-  else await loadFromSnapshots(job, [server], collection, name)
-  const restored = { collection, name, isExport, sample: await readStoredSample(job, collection) }
-  const failed = (await compareCollection({ ...job, depth: 'full' }, server, restored)).filter(({ ok }) => !ok)
-  if (failed.length === 0) return
-  throw errors.verifyFailed(failed.map((check) => `${check.name}: expected ${check.expected}, found ${check.actual}`).join('; '), {
-    object: `${source}/${id}`,
-    next: `nothing was replaced; check the recovery point: holdfast verify ${source} ${id}`,
-  })
+  const mark = () => changeAliases(nodes[0], [{ create_alias: { collection_name: name, alias_name: stagingPrefix(job) } }])
+  const hooks = { onCreated: name === job.options.into ? mark : undefined }
+  const copy = await planCopy(nodes, collection, name, await readRecordedCollection(job, collection))
+  const loaded = isExport ? [await loadFromExport(job, copy, hooks)] : await loadFromSnapshots(job, copy, hooks).then(() => [])
+  const checks = await compareCollection({ ...job, depth: 'full' }, copy, { isExport, sample: await readStoredSample(job, collection) })
+  requireChecksPassed(
+    job.manifest,
+    [...loaded, ...checks],
+    `nothing was replaced; check the recovery point: holdfast verify ${source} ${id}`,
+  )
 }
 
 /**
@@ -130,7 +128,7 @@ export async function removeStagedCollections(job: QdrantRestoreJob): Promise<vo
   const names = await listCollections(first)
   for (const name of names) {
     const ownAliases = findAliasNames(aliases, name)
-    if (ownAliases.some((alias) => !alias.startsWith(INTERNAL_PREFIX))) continue
+    if (ownAliases.some((alias) => !isTemporaryName(alias))) continue
     const hasStagingName = name.startsWith(stagingPrefix(job)) || name.includes(restoredInfix(job))
     // A collection named by the operator belongs to this run if it has the marker alias or this run's uploaded snapshot.
     const isMarked = ownAliases.includes(stagingPrefix(job)) || (name === job.options.into && (await hasUploadedSnapshot(job, first, name)))
@@ -141,10 +139,10 @@ export async function removeStagedCollections(job: QdrantRestoreJob): Promise<vo
 }
 
 const hasUploadedSnapshot = async (job: QdrantRestoreJob, server: QdrantServer, collection: string): Promise<boolean> =>
-  (await listSnapshots(server, collection)).includes(uploadFileName(job))
+  (await listSnapshots(server, { collection })).includes(uploadFileName(job))
 
 /** Deletes the snapshot file that this restore uploaded, on every node. Qdrant does not delete the file after restoring it. */
 export async function deleteUploadedSnapshot(job: QdrantRestoreJob, nodes: QdrantNodes, collection: string): Promise<void> {
   for (const node of nodes)
-    if (await hasUploadedSnapshot(job, node, collection)) await deleteSnapshot(node, collection, uploadFileName(job))
+    if (await hasUploadedSnapshot(job, node, collection)) await deleteSnapshot(node, { collection }, uploadFileName(job))
 }

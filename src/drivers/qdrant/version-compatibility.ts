@@ -1,6 +1,7 @@
 /** Decides which Qdrant server versions can load the snapshots of a backup. */
 import { errors } from '../../core/errors.ts'
 import type { Manifest } from '../../core/records.ts'
+import { hasExports } from './manifest.ts'
 
 /**
  * Compares the server's version with the version that took the backup. Returns the differences as `[major, minor, patch]`, positive where
@@ -19,9 +20,9 @@ export const getBackupVersion = ({ versions }: Manifest): string => versions['qd
  *
  * @throws VERSION_UNFIT if the server is older than the server that took the snapshots.
  */
-export function requireSameOrNewerVersion(manifest: Manifest, server: string, url: string): void {
+export function requireSameOrNewerVersion(manifest: Manifest, server: string, url: string, collections: readonly string[]): void {
   const [major, minor, patch = 0] = compareVersions(manifest, server)
-  if ((major || minor || patch) < 0) throw versionError(manifest, server, url)
+  if ((major || minor || patch) < 0) throw versionError(manifest, server, url, collections)
 }
 
 /**
@@ -29,13 +30,14 @@ export function requireSameOrNewerVersion(manifest: Manifest, server: string, ur
  * minor version, with the same or a later patch.
  * @throws VERSION_UNFIT otherwise.
  */
-export function requireCompatibleVersion(manifest: Manifest, server: string, url: string): void {
+export function requireCompatibleVersion(manifest: Manifest, server: string, url: string, collections: readonly string[]): void {
   const [major, minor, patch = 0] = compareVersions(manifest, server)
-  if (major !== 0 || minor !== 0 || patch < 0) throw versionError(manifest, server, url)
+  if (major !== 0 || minor !== 0 || patch < 0) throw versionError(manifest, server, url, collections)
 }
 
-function versionError(manifest: Manifest, server: string, url: string) {
+function versionError(manifest: Manifest, server: string, url: string, collections: readonly string[]) {
   const reason = `its snapshots are from Qdrant ${getBackupVersion(manifest)}, and the server is ${server}`
-  const next = 'restore the export with --mode upsert, or use a server of the same minor version with the same patch or later'
+  const useExport = hasExports(manifest, collections) ? 'restore the export with --mode upsert, or ' : ''
+  const next = `${useExport}use a server of the same minor version with the same patch or later`
   return errors.versionUnfit(`Cannot restore ${manifest.id} to ${url}: ${reason}`, { object: url, next })
 }

@@ -1,6 +1,7 @@
 import { describe, expect, it } from 'vitest'
 import { createUnorderedDigest } from '../../../src/drivers/kit/digest.ts'
-import { canonicalJson, isNear, normalizePoint, parseJson, scrollPoints } from '../../../src/drivers/qdrant/sample-points.ts'
+import { canonicalJson, isNear, normalizePoint, parseJson } from '../../../src/drivers/qdrant/sample-points.ts'
+import { openReader } from '../../../src/drivers/qdrant/read-points.ts'
 import { selectCollections } from '../../../src/drivers/qdrant/collections.ts'
 import type { QdrantServer } from '../../../src/drivers/qdrant/client.ts'
 import { requireCompatibleVersion, requireSameOrNewerVersion } from '../../../src/drivers/qdrant/version-compatibility.ts'
@@ -60,14 +61,15 @@ it('scrolls in smaller batches for large points, and up to batchSize for small p
     return { points, next_page_offset: served < 5000 ? served : null }
   }
   const server = {
-    request: async (_action: string, _operation: string, page: { limit: number }) => fakeScroll(page),
+    request: async (_action: string, operation: string, page: { limit: number }) =>
+      operation === 'getCollection' ? { config: { params: {} } } : fakeScroll(page),
   } as unknown as QdrantServer
   const all = async (bytes: number) => {
     limits.length = 0
     served = 0
     size = bytes
     let count = 0
-    for await (const _ of scrollPoints(server, { collection: 'c', batchSize: 1000 })) count += 1
+    for await (const _ of (await openReader(server, 'c')).scroll(1000)) count += 1
     return count
   }
   expect(await all(10)).toBe(served)
@@ -84,6 +86,7 @@ it('includes and excludes collections by name or alias, and never selects a scra
   expect(chosen(['docs'])).toEqual(['docs_v2'])
   expect(chosen(['*'], ['tmp_*', 'docs'])).toEqual(['docs_v1'])
   expect(chosen(['docs_v?'])).toEqual([])
+  expect(selectCollections({ collections: { include: ['*'], exclude: [] } }, ['holdfast_manual'], [])).toEqual(['holdfast_manual'])
 })
 
 it.each([
@@ -97,7 +100,7 @@ it.each([
   const manifest = { id: 'p', versions: { qdrant: had } } as unknown as Manifest
   const takes = (require: typeof requireSameOrNewerVersion) => {
     try {
-      require(manifest, has, 'http://q')
+      require(manifest, has, 'http://q', [])
       return true
     } catch {
       return false

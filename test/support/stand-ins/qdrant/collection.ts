@@ -1,13 +1,20 @@
-/** A collection. Its configuration is in a file, and its points are in memory and in a journal that is replayed at startup. */
+/**
+ * A collection. Its configuration is in a file. Each replica of each shard has its own points, which are in memory and in a journal that is
+ * replayed at startup.
+ */
+import { hash } from 'node:crypto'
 import { appendFileSync, existsSync, mkdirSync, readFileSync, writeFileSync } from 'node:fs'
 import { join } from 'node:path'
 import { replaceFile, wholeLines } from '../files.ts'
+import { badInput, notFound } from './errors.ts'
 import { valueAt } from './filter.ts'
 import { parseJson, printJson } from './json.ts'
-import type { VectorsConfig, PointId, Point } from './vectors.ts'
+import type { Point, PointId, VectorParams, VectorsConfig } from './vectors.ts'
 
+export type ShardKey = string | number | bigint
 export interface Params extends VectorsConfig {
   shard_number: number
+  replication_factor: number
   [name: string]: unknown
 }
 export interface Config {
@@ -18,11 +25,29 @@ interface Index {
   data_type: string
   params?: Record<string, unknown>
 }
-interface State {
+export interface Shard {
+  id: number
+  key?: ShardKey
+  /** The peers that hold a replica. */
+  peers: number[]
+}
+export interface State {
   config: Config
   indexes: Record<string, Index>
+  shards: Shard[]
 }
-type Operation = { upsert: Point[] } | { delete: PointId[] }
+interface Change {
+  /** Removes all points first. */
+  clear?: true
+  upsert?: Point[]
+  delete?: PointId[]
+}
+type Operation = Change & Pick<Shard, 'id' | 'peers'>
+interface Replica {
+  points: Map<PointId, Point>
+  operations: number
+  deadUntil: number
+}
 
 export const STATE_FILE = 'config.json'
 export const LOG_FILE = 'points.ndjson'
@@ -30,23 +55,23 @@ export const LOG_FILE = 'points.ndjson'
 export class Collection {
   readonly dir: string
   readonly state: State
-  private readonly points = new Map<PointId, Point>()
-  private sorted: Point[] | undefined
-  private operations = 0
-  private written = 0
+  /** The time at which each rate limiter is full again. */
+  readonly limiters = new Map<string, number>()
+  private readonly replicas = new Map<string, Replica>()
+  private rewritten = 0
 
   /** Loads the collection from its directory. Throws if it is incomplete. */
   constructor(dir: string) {
     this.dir = dir
     this.state = parseJson(readFileSync(join(dir, STATE_FILE), 'utf8')) as State
     for (const line of wholeLines(join(dir, LOG_FILE))) this.apply(parseJson(line) as Operation)
-    this.written = this.points.size
+    this.rewritten = 0
   }
 
-  static create(dir: string, config: Config): Collection {
+  static create(dir: string, state: State): Collection {
     mkdirSync(dir, { recursive: true })
     writeFileSync(join(dir, LOG_FILE), '')
-    replaceFile(join(dir, STATE_FILE), printJson({ config, indexes: {} } satisfies State))
+    replaceFile(join(dir, STATE_FILE), printJson(state))
     return new Collection(dir)
   }
 
@@ -54,42 +79,79 @@ export class Collection {
     return existsSync(join(dir, STATE_FILE)) && existsSync(join(dir, LOG_FILE))
   }
 
+  replica(shard: number, peer: number): Replica {
+    const replica = this.replicas.get(`${shard}/${peer}`) ?? { points: new Map(), operations: 0, deadUntil: 0 }
+    this.replicas.set(`${shard}/${peer}`, replica)
+    return replica
+  }
+
+  stateOf(shard: number, peer: number): 'Active' | 'Dead' {
+    return this.replica(shard, peer).deadUntil > Date.now() ? 'Dead' : 'Active'
+  }
+
+  /** Returns the shards of a shard key, or all shards. */
+  select(key?: ShardKey | null): Shard[] {
+    if (key === undefined || key === null) return this.state.shards
+    const shards = this.state.shards.filter((shard) => shard.key === key)
+    if (shards.length === 0) throw notFound(`Shard key ${printJson(key)} not found`)
+    return shards
+  }
+
+  /** Returns the shard that a write goes to. As on the real server, the choice depends on the IDs of the key's shards. */
+  route(id: PointId, key?: ShardKey | null): Shard {
+    if ((key ?? undefined) === undefined && this.state.config.params['sharding_method'] === 'custom')
+      throw badInput('Shard key not specified')
+    const weight = (shard: Shard) => hash('md5', `${shard.id} ${id}`)
+    return this.select(key).reduce((best, shard) => (weight(shard) > weight(best) ? shard : best))
+  }
+
+  /** Returns the points of a shard that a node reads, preferring its own replica, and the number of deferred points. */
+  read({ id, key, peers }: Shard, reader?: number): { points: (Point & { shard_key?: ShardKey })[]; deferred: number } {
+    const peer = reader !== undefined && peers.includes(reader) ? reader : (peers[0] ?? 0)
+    const all = [...this.replica(id, peer).points.values()]
+    const points = all.slice(0, this.visibleLimit).map((point) => ({ ...point, shard_key: key }))
+    return { points, deferred: all.length - points.length }
+  }
+
+  /**
+   * Qdrant 1.19.0 defers the points beyond `indexing_threshold` until they are indexed. Indexing takes no time here, so points are deferred
+   * only while the optimizers are off.
+   */
+  private get visibleLimit(): number | undefined {
+    const { prevent_unoptimized, max_optimization_threads, indexing_threshold } = this.state.config['optimizer_config'] as Record<
+      string,
+      unknown
+    >
+    if (!prevent_unoptimized || max_optimization_threads !== 0) return undefined
+    return Math.ceil((Number(indexing_threshold) * 1024) / (4 * ((this.state.config.params.vectors as VectorParams).size ?? 1)))
+  }
+
+  /** The number of points, including deferred points. */
   get size(): number {
-    return this.points.size
+    return this.state.shards.reduce((sum, { id, peers }) => sum + this.replica(id, peers[0] ?? 0).points.size, 0)
   }
 
-  /** The points in scroll order: by id, with numbers before UUIDs. */
-  get inOrder(): readonly Point[] {
-    this.sorted ??= [...this.points.values()].sort((a, b) => compareIds(a.id, b.id))
-    return this.sorted
+  /** Appends a change of the given replicas to the journal, and applies it. */
+  write({ id, peers }: Pick<Shard, 'id' | 'peers'>, change: Change): void {
+    appendFileSync(join(this.dir, LOG_FILE), `${printJson({ id, peers, ...change })}\n`)
+    this.apply({ id, peers, ...change })
   }
 
-  find(id: PointId): Point | undefined {
-    return this.points.get(id)
-  }
-
-  /** Appends the operation to the journal, applies it, and returns the operation id. */
-  write(operation: Operation): number {
-    appendFileSync(join(this.dir, LOG_FILE), `${printJson(operation)}\n`)
-    this.apply(operation)
-    return this.operations++
-  }
-
-  private apply(operation: Operation): void {
-    this.sorted = undefined
-    if ('delete' in operation) {
-      for (const id of operation.delete) if (this.points.delete(id)) this.written--
-      return
+  private apply({ id, peers, clear, upsert = [], delete: deleted = [] }: Operation): void {
+    for (const peer of peers) {
+      const replica = this.replica(id, peer)
+      replica.operations += 1
+      if (clear) replica.points.clear()
+      for (const point of deleted) replica.points.delete(point)
+      if (peer === peers[0]) this.rewritten += upsert.filter((point) => replica.points.has(point.id)).length
+      for (const point of upsert) replica.points.set(point.id, point)
     }
-    for (const point of operation.upsert) this.points.set(point.id, point)
-    this.written += operation.upsert.length
   }
 
-  setIndex(field: string, index: Index | undefined): number {
+  setIndex(field: string, index: Index | undefined): void {
     if (index) this.state.indexes[field] = index
     else delete this.state.indexes[field]
     this.save()
-    return this.operations++
   }
 
   save(): void {
@@ -98,10 +160,10 @@ export class Collection {
 
   /** Like the real server, `points` counts an overwritten point twice until the next restart. */
   get payloadSchema(): Record<string, Index & { points: number }> {
-    const again = this.written - this.points.size
     const schema = Object.entries(this.state.indexes).map(([field, index]) => {
-      const having = this.inOrder.filter(({ payload }) => valueAt(payload, field) !== undefined).length
-      return [field, { ...index, points: having && having + again }] as const
+      const points = this.state.shards.flatMap((shard) => this.read(shard).points)
+      const having = points.filter(({ payload }) => valueAt(payload, field) !== undefined).length
+      return [field, { ...index, points: having && having + this.rewritten }] as const
     })
     return Object.fromEntries(schema)
   }

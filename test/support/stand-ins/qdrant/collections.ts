@@ -1,8 +1,9 @@
 /** Routes for collections, payload indexes, aliases and server information. */
 import type { Collection, Params } from './collection.ts'
-import { badInput, notFound } from './errors.ts'
+import { badInput, exists, notFound } from './errors.ts'
 import { type Routes, Text } from './routing.ts'
 import type { Storage } from './storage.ts'
+import { checkLimit } from './strict-mode.ts'
 
 export const VERSION = '1.19.0'
 
@@ -34,7 +35,7 @@ const DEFAULTS: Sections = {
 /** Maps section names in a request to their names in the stored configuration. */
 const SECTIONS = { hnsw_config: 'hnsw_config', optimizers_config: 'optimizer_config', wal_config: 'wal_config' } as const
 const WHOLE = ['quantization_config', 'strict_mode_config', 'metadata'] as const
-const PARAMS = ['sharding_method', 'on_disk_payload', 'replication_factor', 'write_consistency_factor', 'read_fan_out_factor']
+const PARAMS = ['sharding_method', 'on_disk_payload', 'replication_factor', 'write_consistency_factor']
 
 export function collectionRoutes(storage: Storage): Routes {
   return {
@@ -42,7 +43,6 @@ export function collectionRoutes(storage: Storage): Routes {
     'GET /healthz': () => new Text('healthz check passed'),
     'GET /livez': () => new Text('livez check passed'),
     'GET /readyz': () => new Text('all shards are ready'),
-    'GET /cluster': () => ({ status: 'disabled' }),
     'GET /collections': () => ({ collections: [...storage.collections.keys()].map((name) => ({ name })) }),
     'GET /collections/{collection}': ({ params }) => infoOf(storage.collection(params['collection'] ?? '')),
     'GET /collections/{collection}/exists': ({ params }) => {
@@ -50,7 +50,7 @@ export function collectionRoutes(storage: Storage): Routes {
       return { exists: storage.collections.has(storage.aliases.get(name) ?? name) }
     },
     'PUT /collections/{collection}': async ({ params, body }) => {
-      storage.create(params['collection'] ?? '', configOf(await body<Given>()))
+      storage.create(params['collection'] ?? '', configOf(await body<Given>(), storage.peers.length))
       return true
     },
     'PATCH /collections/{collection}': async ({ params, body }) => {
@@ -58,20 +58,23 @@ export function collectionRoutes(storage: Storage): Routes {
       return true
     },
     'DELETE /collections/{collection}': ({ params }) => storage.delete(params['collection'] ?? ''),
-    'GET /collections/{collection}/cluster': ({ params }) => ({
-      peer_id: storage.peerId,
-      shard_count: 1,
-      local_shards: [{ shard_id: 0, points_count: storage.collection(params['collection'] ?? '').size, state: 'Active' }],
-      remote_shards: [],
-      shard_transfers: [],
-    }),
     'PUT /collections/{collection}/index': async ({ params, body, query }) => {
       const { field_name, field_schema } = await body<{ field_name: string; field_schema: string | { type: string } }>()
       const index = typeof field_schema === 'string' ? { data_type: field_schema } : { data_type: field_schema.type, params: field_schema }
-      return updated(storage.collection(params['collection'] ?? '').setIndex(field_name, index), query)
+      const collection = storage.collection(params['collection'] ?? '')
+      checkLimit(
+        collection,
+        'max_payload_index_count',
+        'payload indexes',
+        Object.keys({ ...collection.state.indexes, [field_name]: index }).length,
+      )
+      collection.setIndex(field_name, index)
+      return updated(query)
     },
-    'DELETE /collections/{collection}/index/{field}': ({ params, query }) =>
-      updated(storage.collection(params['collection'] ?? '').setIndex(params['field'] ?? '', undefined), query),
+    'DELETE /collections/{collection}/index/{field}': ({ params, query }) => {
+      storage.collection(params['collection'] ?? '').setIndex(params['field'] ?? '', undefined)
+      return updated(query)
+    },
     'GET /aliases': () => ({ aliases: aliasesOf(storage) }),
     'GET /collections/{collection}/aliases': ({ params }) => {
       storage.collection(params['collection'] ?? '')
@@ -87,14 +90,16 @@ export function collectionRoutes(storage: Storage): Routes {
   }
 }
 
-export const updated = (operation_id: number, query: URLSearchParams) => ({
-  operation_id,
+let operations = 0
+
+export const updated = (query: URLSearchParams) => ({
+  operation_id: operations++,
   status: query.get('wait') === 'true' ? 'completed' : 'acknowledged',
 })
 
-function configOf(given: Given) {
+function configOf(given: Given, nodes: number) {
   const params: Params = {
-    shard_number: 1,
+    shard_number: given['sharding_method'] === 'custom' ? 1 : nodes,
     replication_factor: 1,
     write_consistency_factor: 1,
     on_disk_payload: true,
@@ -111,7 +116,11 @@ function update(collection: Collection, given: Given): void {
   const { config } = collection.state
   Object.assign(config.params, given['params'])
   for (const [from, to] of Object.entries(SECTIONS)) Object.assign(config[to] as object, given[from])
-  Object.assign(config, pick(given, WHOLE))
+  Object.assign(config, pick(given, ['quantization_config']))
+  // An update merges these sections, so it cannot unset a limit.
+  for (const [section, changes] of Object.entries(pick(given, ['strict_mode_config', 'metadata'])))
+    config[section] = { ...(config[section] as object), ...(changes as object) }
+  if (given['strict_mode_config']) collection.limiters.clear()
   for (const section of ['vectors', 'sparse_vectors'] as const) merge(config.params[section] as Sections, given[section] as Sections)
   collection.save()
 }
@@ -126,10 +135,12 @@ function merge(present: Sections | undefined, given: Sections | undefined): void
 }
 
 function pick(given: Given, names: readonly string[]): Given {
-  return Object.fromEntries(names.filter((name) => given[name] !== undefined).map((name) => [name, given[name]]))
+  return Object.fromEntries(names.filter((name) => (given[name] ?? null) !== null).map((name) => [name, given[name]]))
 }
 
+/** On Qdrant 1.19.0, `points_count` includes deferred points, which a count and a scroll do not return. */
 function infoOf(collection: Collection) {
+  const deferred = collection.state.shards.reduce((sum, shard) => sum + collection.read(shard).deferred, 0)
   return {
     status: 'green',
     optimizer_status: 'ok',
@@ -138,7 +149,7 @@ function infoOf(collection: Collection) {
     segments_count: 2,
     config: collection.state.config,
     payload_schema: collection.payloadSchema,
-    update_queue: { length: 0 },
+    update_queue: { length: 0, deferred_points: deferred || undefined },
   }
 }
 
@@ -148,7 +159,8 @@ function changeAlias(storage: Storage, aliases: Map<string, string>, action: Ali
   const { create_alias: create, delete_alias: remove, rename_alias: rename } = action
   if (create) {
     if (!storage.collections.has(create.collection_name)) throw notFound(`Collection \`${create.collection_name}\` doesn't exist!`)
-    if (storage.collections.has(create.alias_name)) throw badInput(`Collection \`${create.alias_name}\` already exists!`)
+    // Qdrant 1.19.0 responds with 409.
+    if (storage.collections.has(create.alias_name)) throw exists(`Collection \`${create.alias_name}\` already exists!`)
     aliases.set(create.alias_name, create.collection_name)
   }
   if (remove) aliases.delete(remove.alias_name)

@@ -2,9 +2,12 @@
 
 export class QdrantError extends Error {
   readonly status: number
-  constructor(status: number, message: string) {
+  /** The value of the header Retry-After, in seconds. */
+  readonly retryAfter?: number
+  constructor(status: number, message: string, retryAfter?: number) {
     super(message)
     this.status = status
+    this.retryAfter = retryAfter
   }
 }
 

@@ -12,6 +12,8 @@ export interface Fault {
   /** Responds with this status without handling the request. */
   status?: number
   error?: string
+  /** The header Retry-After of that response, in seconds. Only the stand-in for Qdrant supports it. */
+  retryAfter?: number
   /** Closes the connection after this many bytes of the response body. */
   cutAfterBytes?: number
   /** Reports a wrong checksum for the snapshot. */

@@ -15,6 +15,10 @@ export interface Filter {
 
 const listOf = (conditions: Condition[] | Condition | undefined): Condition[] => (conditions ? [conditions].flat() : [])
 
+/** Lists the payload fields that a filter uses. */
+export const listFilterKeys = (filter?: Filter): string[] =>
+  [filter?.must, filter?.must_not, filter?.should].flatMap(listOf).flatMap(({ key }) => key ?? [])
+
 export function matches(point: Point, filter: Filter | undefined | null): boolean {
   if (!filter) return true
   const holds = (condition: Condition) => meets(point, condition)

@@ -1,10 +1,13 @@
 /** Routes for points: upsert, delete, scroll, count and retrieve. */
-import { type Collection, compareIds } from './collection.ts'
+import { text } from 'node:stream/consumers'
+import { type Collection, compareIds, type ShardKey } from './collection.ts'
 import { updated } from './collections.ts'
-import { badFormat, notFound } from './errors.ts'
+import { badFormat, badInput, notFound, QdrantError } from './errors.ts'
 import { type Filter, matches } from './filter.ts'
+import { parseJson } from './json.ts'
 import type { Routes } from './routing.ts'
 import type { Storage } from './storage.ts'
+import { checkLimit, checkRead, checkUpsert } from './strict-mode.ts'
 import { type Vectors, printedVectors, storedVectors, type PointId, type Point } from './vectors.ts'
 
 type Payload = Record<string, unknown>
@@ -13,57 +16,89 @@ interface Given {
   vector?: Vectors
   payload?: Payload | null
 }
-interface Upsert {
+interface Keyed {
+  shard_key?: ShardKey | null
+}
+interface Upsert extends Keyed {
   points?: Given[]
   batch?: { ids: PointId[]; vectors: Vectors[] | Record<string, Vectors[]>; payloads?: (Payload | null)[] }
 }
-interface Selection {
+interface Selection extends Keyed {
   with_payload?: boolean | string[] | { include?: string[]; exclude?: string[] } | null
   with_vector?: boolean | string[] | null
 }
 
-export function pointRoutes(storage: Storage): Routes {
+export function pointRoutes(storage: Storage, peer: number): Routes {
   const of = (params: Record<string, string>) => storage.collection(params['collection'] ?? '')
+  const read = (collection: Collection, { shard_key }: Keyed) =>
+    collection.select(shard_key).flatMap((shard) => collection.read(shard, peer).points)
+  // Like the real server, a scroll or a retrieval across shards returns one point per ID. A count adds up the shards.
+  const byId = <T extends Point>(points: T[]) => new Map(points.map((point) => [point.id, point]))
   return {
-    'PUT /collections/{collection}/points': async ({ params, body, query }) => {
+    'PUT /collections/{collection}/points': async ({ params, incoming, query }) => {
+      const json = await text(incoming)
       const collection = of(params)
-      const given = await body<Upsert>()
+      rejectSparseLookalike(json, collection)
+      const given = parseJson(json) as Upsert
       const points = (given.points ?? unbatched(given.batch)).map((point) => stored(point, collection))
-      return updated(collection.write({ upsert: points }), query)
+      checkUpsert(collection, points.length)
+      for (const [shard, upsert] of Map.groupBy(points, ({ id }) => collection.route(id, given.shard_key)))
+        collection.write(shard, { upsert })
+      return updated(query)
     },
     'POST /collections/{collection}/points/delete': async ({ params, body, query }) => {
+      const { points, filter, shard_key } = await body<Keyed & { points?: PointId[]; filter?: Filter }>()
       const collection = of(params)
-      const { points, filter } = await body<{ points?: PointId[]; filter?: Filter }>()
-      const ids = points ?? collection.inOrder.filter((point) => matches(point, filter)).map(({ id }) => id)
-      return updated(collection.write({ delete: ids.map(checkedId) }), query)
+      for (const shard of collection.select(shard_key)) {
+        const ids = points ?? collection.read(shard).points.flatMap((point) => (matches(point, filter) ? point.id : []))
+        collection.write(shard, { delete: ids.map(checkedId) })
+      }
+      return updated(query)
     },
-    'POST /collections/{collection}/points/scroll': async ({ params, body }) => {
-      const { offset, limit, filter, ...selection } = await body<Selection & { offset?: PointId; limit?: number; filter?: Filter }>()
+    'POST /collections/{collection}/points/scroll': async ({ params, body, query }) => {
+      const { offset, limit = 10, filter, ...selection } = await body<Selection & { offset?: PointId; limit?: number; filter?: Filter }>()
+      checkLimit(of(params), 'max_query_limit', 'limit', limit)
+      checkRead(of(params), query, { cost: 1, filter })
       const from = offset === undefined || offset === null ? undefined : checkedId(offset)
-      const fitting = of(params).inOrder.filter(
-        (point) => (from === undefined || compareIds(point.id, from) >= 0) && matches(point, filter),
-      )
-      const page = fitting.slice(0, limit ?? 10)
+      const fitting = [...byId(read(of(params), selection)).values()]
+        .filter((point) => (from === undefined || compareIds(point.id, from) >= 0) && matches(point, filter))
+        .sort((a, b) => compareIds(a.id, b.id))
       return {
-        points: page.map((point) => printed(point, { ...selection, with_payload: selection.with_payload ?? true })),
-        next_page_offset: fitting[page.length]?.id ?? null,
+        points: fitting.slice(0, limit).map((point) => printed(point, { ...selection, with_payload: selection.with_payload ?? true })),
+        next_page_offset: fitting[limit]?.id ?? null,
       }
     },
-    'POST /collections/{collection}/points/count': async ({ params, body }) => {
-      const { filter } = await body<{ filter?: Filter; exact?: boolean }>()
-      return { count: of(params).inOrder.filter((point) => matches(point, filter)).length }
+    'POST /collections/{collection}/points/count': async ({ params, body, query }) => {
+      const { filter, exact = true, ...keyed } = await body<Keyed & { filter?: Filter; exact?: boolean }>()
+      checkRead(of(params), query, { cost: 1, filter, exact })
+      return { count: read(of(params), keyed).filter((point) => matches(point, filter)).length }
     },
-    'POST /collections/{collection}/points': async ({ params, body }) => {
+    'POST /collections/{collection}/points': async ({ params, body, query }) => {
       const { ids, ...selection } = await body<Selection & { ids: PointId[] }>()
-      const found = ids.flatMap((id) => of(params).find(checkedId(id)) ?? [])
+      checkRead(of(params), query, { cost: ids.length })
+      const points = byId(read(of(params), selection))
+      const found = ids.flatMap((id) => points.get(checkedId(id)) ?? [])
       return found.map((point) => printed(point, { ...selection, with_payload: selection.with_payload ?? true }))
     },
     'GET /collections/{collection}/points/{id}': ({ params }) => {
       const id = params['id'] ?? ''
-      const found = of(params).find(checkedId(/^\d+$/.test(id) ? Number(id) : id))
+      const found = byId(read(of(params), {})).get(checkedId(/^\d+$/.test(id) ? Number(id) : id))
       if (!found) throw notFound(`Point with id ${id} does not exists!`)
       return printed(found, { with_payload: true, with_vector: true })
     },
+  }
+}
+
+/**
+ * Qdrant 1.19.0 parses a named multivector of exactly two rows as a sparse vector, if its first row is whole numbers without a decimal
+ * point. It responds with 422 if those numbers are no valid indices, and otherwise with 400.
+ */
+function rejectSparseLookalike(json: string, { state }: Collection): void {
+  for (const [, name = '', row = ''] of json.matchAll(/"([^"]*)":\s*\[\s*\[([\d,\s]+)\]\s*,\s*\[[^[\]]*\]\s*\]/g)) {
+    if (!Object.hasOwn(state.config.params.vectors ?? {}, name)) continue
+    const indices = row.split(',').map(Number)
+    if (new Set(indices).size < indices.length) throw new QdrantError(422, 'Validation error in JSON body: [indices: must be unique]')
+    throw badInput('Conversion between sparse and regular vectors failed')
   }
 }
 
@@ -90,10 +125,11 @@ function checkedId(id: PointId): PointId {
   return hex.replace(/^(.{8})(.{4})(.{4})(.{4})(.{12})$/, '$1-$2-$3-$4-$5')
 }
 
-function printed({ id, payload, vector }: Point, selection: Selection) {
+function printed({ id, payload, vector, shard_key }: Point & Keyed, selection: Selection) {
   const { with_payload: wanted, with_vector: vectors } = selection
   return {
     id,
+    shard_key,
     ...(wanted ? { payload: selected(payload, wanted) } : {}),
     ...(vectors ? { vector: printedVectors(vector, vectors === true ? undefined : vectors) } : {}),
   }

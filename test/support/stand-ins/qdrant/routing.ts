@@ -50,7 +50,7 @@ export function createQdrantServer(routes: Routes, options: { apiKey?: string | 
       // The timer is unreferenced, so that a delayed response does not block shutdown.
       await pause(options.latencyMs + (fault?.delayMs ?? 0), undefined, { ref: false })
       if (fault?.cutAfterBytes !== undefined) cutAfter(outgoing, fault.cutAfterBytes)
-      if (fault?.status) throw new QdrantError(fault.status, fault.error ?? 'Service internal error: ordered by a test')
+      if (fault?.status) throw new QdrantError(fault.status, fault.error ?? 'Service internal error: ordered by a test', fault.retryAfter)
       const refused = OPEN.includes(pathname) ? undefined : refusal(incoming, options.apiKey)
       if (refused) return sendText(outgoing, 401, new Text(refused))
       const found = table.find((entry) => entry.method === method && entry.pattern.test(pathname))
@@ -67,6 +67,7 @@ export function createQdrantServer(routes: Routes, options: { apiKey?: string | 
       if (result === ACCEPTED) return send(202, { status: 'accepted' })
       if (result !== STREAMED) send(200, { result, status: 'ok' })
     } catch (error) {
+      if (error instanceof QdrantError && error.retryAfter) outgoing.setHeader('retry-after', error.retryAfter)
       if (outgoing.headersSent) outgoing.destroy()
       else if (error instanceof QdrantError) send(error.status, { status: { error: error.message } })
       else send(500, { status: { error: `Service internal error: ${String((error as Error).stack)}` } })

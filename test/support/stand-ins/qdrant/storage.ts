@@ -1,5 +1,5 @@
 /** The server's persistent data: collections, aliases and snapshots. Reloaded at startup. */
-import { existsSync, mkdirSync, readdirSync, readFileSync, renameSync, rmSync, writeFileSync } from 'node:fs'
+import { existsSync, mkdirSync, readdirSync, readFileSync, rmSync, writeFileSync } from 'node:fs'
 import { mkdtemp } from 'node:fs/promises'
 import { join } from 'node:path'
 import { replaceFile } from '../files.ts'
@@ -7,23 +7,26 @@ import { Collection, type Config } from './collection.ts'
 import { badInput, exists, notFound } from './errors.ts'
 
 export class Storage {
-  readonly snapshotsDir: string
-  /** Unique per server. Appears in snapshot names. */
-  readonly peerId: number
+  /** The ID of each node. Unique per server. */
+  readonly peers: number[]
+  /** True in cluster mode, which a single node can also run in. */
+  readonly isDistributed: boolean
   readonly aliases: Map<string, string>
   readonly collections = new Map<string, Collection>()
   private readonly dir: string
 
-  constructor(dir: string) {
+  /** @param nodes - The number of nodes of the cluster, or 0 for a standalone server. */
+  constructor(dir: string, nodes: number) {
     this.dir = dir
-    this.snapshotsDir = join(dir, 'snapshots')
+    this.isDistributed = nodes > 0
     for (const folder of ['collections', 'snapshots']) mkdirSync(join(dir, folder), { recursive: true })
     // Remove temporary files left by a killed server.
     rmSync(join(dir, 'tmp'), { recursive: true, force: true })
     mkdirSync(join(dir, 'tmp'))
     const peer = join(dir, 'raft_state.json')
     if (!existsSync(peer)) writeFileSync(peer, JSON.stringify({ peer_id: Math.floor(Math.random() * 2 ** 50) }))
-    this.peerId = (JSON.parse(readFileSync(peer, 'utf8')) as { peer_id: number }).peer_id
+    const { peer_id } = JSON.parse(readFileSync(peer, 'utf8')) as { peer_id: number }
+    this.peers = Array.from({ length: nodes || 1 }, (_, index) => peer_id + index)
     this.aliases = new Map(Object.entries(existsSync(this.aliasFile) ? JSON.parse(readFileSync(this.aliasFile, 'utf8')) : {}))
     // Skip collections that a killed server left incomplete. Their creation was never acknowledged.
     const names = readdirSync(join(dir, 'collections')).filter((name) => Collection.isIn(this.folderOf(name)))
@@ -36,6 +39,10 @@ export class Storage {
 
   private folderOf(name: string): string {
     return join(this.dir, 'collections', name)
+  }
+
+  snapshotsDir(peer: number): string {
+    return join(this.dir, peer === this.peers[0] ? 'snapshots' : `snapshots-${peer}`)
   }
 
   scratchFolder(purpose: string): Promise<string> {
@@ -52,7 +59,11 @@ export class Storage {
   create(name: string, config: Config): void {
     if (this.collections.has(name)) throw exists(`Collection \`${name}\` already exists!`)
     this.checkName(name)
-    this.collections.set(name, Collection.create(this.folderOf(name), config))
+    const { sharding_method, shard_number, replication_factor } = config.params
+    const length = sharding_method === 'custom' ? 0 : shard_number
+    // The first shard is not on the first node, so that a client cannot rely on that.
+    const shards = Array.from({ length }, (_, id) => ({ id, peers: placeReplicas(this.peers, id + 1, replication_factor) }))
+    this.collections.set(name, Collection.create(this.folderOf(name), { config, indexes: {}, shards }))
   }
 
   checkName(name: string): void {
@@ -70,26 +81,16 @@ export class Storage {
     return found
   }
 
-  /** Applies the changes atomically. */
+  /** Applies the changes. As on Qdrant 1.19.0, they are not atomic: if one fails, the earlier ones stay. */
   changeAliases(change: (aliases: Map<string, string>) => void): void {
-    const changed = new Map(this.aliases)
-    change(changed)
-    this.aliases.clear()
-    for (const [alias, name] of changed) this.aliases.set(alias, name)
-    replaceFile(this.aliasFile, JSON.stringify(Object.fromEntries(changed)))
-  }
-
-  /** Installs the collection in `folder` under `name`, replacing any existing collection. */
-  replace(name: string, folder: string): void {
-    const found = this.collections.get(name)
-    const wanted = new Collection(folder).state.config.params
-    const present = found?.state.config.params
-    if (present && JSON.stringify(present.vectors) !== JSON.stringify(wanted.vectors))
-      throw badInput(
-        `Snapshot is not compatible with existing collection: Collection vectors: ${JSON.stringify(present.vectors)} Snapshot Vectors: ${JSON.stringify(wanted.vectors)}`,
-      )
-    rmSync(this.folderOf(name), { recursive: true, force: true })
-    renameSync(folder, this.folderOf(name))
-    this.collections.set(name, new Collection(this.folderOf(name)))
+    try {
+      change(this.aliases)
+    } finally {
+      replaceFile(this.aliasFile, JSON.stringify(Object.fromEntries(this.aliases)))
+    }
   }
 }
+
+/** Chooses the peers for the replicas of a shard, in turn from `offset`. A peer holds at most one replica. */
+export const placeReplicas = (peers: number[], offset: number, replicas: number): number[] =>
+  peers.map((_, index) => peers[(offset + index) % peers.length] ?? 0).slice(0, replicas)

@@ -5,6 +5,7 @@ export interface VectorParams {
   size: number
   distance: 'Cosine' | 'Dot' | 'Euclid' | 'Manhattan'
   multivector_config?: unknown
+  datatype?: string
 }
 export interface VectorsConfig {
   /** One unnamed vector, or several by name. */
@@ -53,14 +54,20 @@ function storedDense(vector: number[] | number[][], params: VectorParams): numbe
   return params.multivector_config ? [row] : row
 }
 
-function storedRow(row: number[], { size, distance }: VectorParams): number[] {
+function storedRow(row: number[], { size, distance, datatype }: VectorParams): number[] {
   if (row.length !== size) throw badInput(`Vector dimension error: expected dim: ${size}, got ${row.length}`)
   const floats = row.map(Math.fround)
   const square = floats.reduce((sum, value) => sum + value * value, 0)
   // Do not normalize a unit vector again, so that reading and rewriting a vector does not change it.
   const asIs = distance !== 'Cosine' || square < Number.EPSILON || Math.abs(square - 1) <= 1e-6
-  return (asIs ? floats : floats.map((value) => value / Math.sqrt(square))).map(shortest)
+  const values = asIs ? floats : floats.map((value) => value / Math.sqrt(square))
+  // Qdrant 1.19.0 rounds float16, and changes a turbo4 vector with Dot or Euclid at every write. The size of that change is made up.
+  if (datatype === 'float16') return values.map(f16round).map(shortest)
+  return values.map((value) => shortest(datatype === 'turbo4' && distance !== 'Cosine' ? value * 0.97 : value))
 }
+
+// Node 24 has `Math.f16round`, but the type definitions do not yet.
+const { f16round } = Math as unknown as { f16round(value: number): number }
 
 function storedSparse({ indices, values }: Sparse): Sparse {
   if (indices?.length !== values?.length) throw badInput('Sparse vector must have the same number of indices and values')
