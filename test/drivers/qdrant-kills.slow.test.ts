@@ -277,6 +277,11 @@ describe('restoring Qdrant in place', () => {
     expect(await leftOn(stage.client)).toEqual([])
   })
 
+  it('identifies the server even if a collection is deleted meanwhile', async () => {
+    await stage.server.fail({ path: '/collections/docs/cluster', status: 404 })
+    expect(await stage.driver.inPlace?.fingerprint(contextFor())).toMatch(/\/\d+\//)
+  })
+
   it('rejects a missing, outdated or wrong fingerprint', async () => {
     const manifest = await stage.initialPoint()
     const live = stage.driver.inPlace

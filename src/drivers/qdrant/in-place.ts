@@ -128,8 +128,12 @@ async function identify(job: QdrantJob): Promise<LiveTarget> {
   const readPeerId = async (node: QdrantServer): Promise<string> => {
     const cluster = await getCluster(node)
     if (cluster) return cluster.peer
-    // A standalone server reveals its ID only through a collection.
-    return all[0] === undefined ? '-' : (await getShardLayout(node, all[0])).peer
+    // A standalone server reveals its ID only through a collection. Any of them may have been deleted since the listing.
+    for (const name of [...selected, ...all]) {
+      const layout = await ignoreNotFound(getShardLayout(node, name))
+      if (layout) return layout.peer
+    }
+    return '-'
   }
   const peers = (await Promise.all(nodes.map(readPeerId))).sort().join('+')
   const fingerprint = `${new URL(first.url).host}/${peers}/${digestJson({ collections, aliases }).slice(0, 12)}`
