@@ -67,6 +67,7 @@ it.each([
   ['max_consumers', {}, { max_consumers: 1 }],
   ['max_bytes and max_msgs with discard new', {}, { max_bytes: 200, max_msgs: 2, discard: 'new' }],
   ['max_msgs_per_subject with discard new', {}, { max_msgs_per_subject: 2, discard: 'new', discard_new_per_subject: true }],
+  ['consumer_limits', {}, { consumer_limits: { inactive_threshold: 900e9, max_ack_pending: 2000 } }],
   ['sealed', {}, { sealed: true }],
   ['max_msg_size in memory', { storage: 'memory', retention: 'interest' }, { max_msg_size: 16 }],
   ['a subject transform and compression', { first_seq: 100 }, { subject_transform: { src: 'a.*', dest: 'b.$1' }, compression: 's2' }],
@@ -129,6 +130,18 @@ describe('a restore in place', () => {
     await expect(restoring).rejects.toThrow(message)
     await expect(restoring).rejects.toMatchObject({ retryable: false })
     expect(await target.describeStreams()).toEqual(before)
+  })
+
+  it('restores streams that have exchanged their subjects since the backup', async () => {
+    const server = await openServer()
+    await server.add('A', { subjects: ['a.*'] })
+    await server.add('B', { subjects: ['b.*'] })
+    const [before, manifest] = [await server.describeStreams(), await server.backUp()]
+    await server.update('A', { subjects: ['c.*'] })
+    await server.update('B', { subjects: ['a.x'] })
+    await server.update('A', { subjects: ['b.>'] })
+    await server.restore(manifest)
+    expect(await server.describeStreams()).toEqual(before)
   })
 
   it('removes its journal in a rollback, unless a stream was already replaced', async () => {

@@ -13,7 +13,7 @@ import { replaceStreams, rollBackStreams } from './replace-streams.ts'
 import { readJournal } from './restore-journal.ts'
 import { requireCanRead, requireSpace, restore } from './restore.ts'
 import { requireAccountLimits } from './server-limits.ts'
-import { JOURNAL_STREAM_PREFIX, selectStreams } from './stream-selection.ts'
+import { doSubjectsOverlap, JOURNAL_STREAM_PREFIX, selectStreams } from './stream-selection.ts'
 import { verify } from './verify.ts'
 
 export const inPlace: InPlace<NatsSourceConfig, null> = {
@@ -99,16 +99,5 @@ function requireNoOverlap({ name, subjects }: StreamArtifacts, others: readonly 
         { object: config.name, next: `change the subjects of ${config.name}, or delete it, then start the restore again` },
       )
     }
-  }
-}
-
-/** Returns true if one subject can match both patterns. NATS forbids this for two streams of the same account. */
-export function doSubjectsOverlap(a: string, b: string): boolean {
-  const [left, right] = [a.split('.'), b.split('.')]
-  for (let index = 0; ; index += 1) {
-    const [token, other] = [left[index], right[index]]
-    if (token === undefined || other === undefined) return token === other
-    if (token === '>' || other === '>') return true
-    if (token !== other && token !== '*' && other !== '*') return false
   }
 }

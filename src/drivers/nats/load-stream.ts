@@ -45,7 +45,7 @@ const CHUNK_TIMEOUT_MS = 60_000
  */
 export async function restoreStream(js: JetStream, load: LoadStreamOptions, record: ConsumersRecord): Promise<string[]> {
   const { config, state } = load
-  const lifted = liftLimits(config, state, record.consumers.length)
+  const lifted = liftLimits(config, state, record)
   await loadStream(js, { ...load, config: lifted })
   const recreated = await recreateMissingConsumers(js, lifted, record)
   if (listChangedFields(config, lifted).length > 0) await js.request(`STREAM.UPDATE.${config.name}`, config)
@@ -53,7 +53,8 @@ export async function restoreStream(js: JetStream, load: LoadStreamOptions, reco
 }
 
 /** Returns a copy of `config` under which the server accepts every message and consumer of the snapshot. */
-function liftLimits(config: StreamConfig, { bytes, consumer_count = 0 }: StreamState, consumers: number): StreamConfig {
+function liftLimits(config: StreamConfig, { bytes, consumer_count = 0 }: StreamState, { consumers }: ConsumersRecord): StreamConfig {
+  const consumerLimits = Object.entries(config['consumer_limits'] ?? {})
   const lifted: Record<string, unknown> = {
     max_msg_size: -1,
     max_msgs: -1,
@@ -64,7 +65,9 @@ function liftLimits(config: StreamConfig, { bytes, consumer_count = 0 }: StreamS
     // An account may require max_bytes, and its reservation keeps other streams from taking the space.
     ...(config.max_bytes > 0 && { max_bytes: Math.max(config.max_bytes, bytes) }),
     // Lifted only if exceeded, because older servers cannot update this limit.
-    ...(Math.max(consumer_count, consumers) > Number(config['max_consumers']) && { max_consumers: -1 }),
+    ...(Math.max(consumer_count, consumers.length) > Number(config['max_consumers']) && { max_consumers: -1 }),
+    // These limits are also defaults. An older consumer would inherit them, and then be deleted after `inactive_threshold`.
+    ...(consumerLimits.some(([field, limit]) => limit && consumers.some((one) => !one.config[field])) && { consumer_limits: {} }),
   }
   return { ...config, ...Object.fromEntries(Object.entries(lifted).filter(([field]) => field in config)) }
 }

@@ -18,7 +18,7 @@ import { digestJson } from './inventory.ts'
 import { isolateStreamConfig, listChangedFields, RESTORE_MARKER_KEY, restoreStream } from './load-stream.ts'
 import { readJournal, removeJournal, type RestoreJournal, writeJournal } from './restore-journal.ts'
 import { requireServerAccepts } from './server-limits.ts'
-import { sortOriginsFirst } from './stream-selection.ts'
+import { doSubjectsOverlap, sortOriginsFirst } from './stream-selection.ts'
 import { compareStream } from './verify.ts'
 
 type CommitJob = ConfirmedJob<NatsSourceConfig>
@@ -110,6 +110,7 @@ async function replaceStream(job: CommitJob, js: JetStream, stream: StoredStream
       retryable: true,
     })
 
+  await releaseSubjects(js, config, journal)
   // Open the stream to clients by restoring its subjects, sources and message expiry in one update.
   const resumed = withResumeSequences(config, record.sources, restored, { isRestored: true })
   const final = { ...config, sources: resumed.sources, metadata: { ...config.metadata, [RESTORE_MARKER_KEY]: formatMarker(job, 'done') } }
@@ -117,6 +118,19 @@ async function replaceStream(job: CommitJob, js: JetStream, stream: StoredStream
   notes.push(...resumed.notes)
   if (changed.length > 0) notes.push(`the server changed ${changed.join(', ')} of ${name}`)
   return notes
+}
+
+/**
+ * Removes the subjects of a restored stream from the live streams that the restore has yet to replace. A subject may have moved to another
+ * stream since the backup, and the server allows only one stream for it.
+ */
+async function releaseSubjects(js: JetStream, { name, subjects = [] }: StreamConfig, { replaced }: RestoreJournal): Promise<void> {
+  const overlaps = (other: string) => subjects.some((subject) => doSubjectsOverlap(subject, other))
+  for (const { config, created } of await listStreams(js)) {
+    if (config.name === name || created !== replaced[config.name] || !config.subjects?.some(overlaps)) continue
+    const kept = config.subjects.filter((subject) => !overlaps(subject))
+    await js.request(`STREAM.UPDATE.${config.name}`, { ...config, subjects: kept.length > 0 ? kept : [`_holdfast.${config.name}`] })
+  }
 }
 
 /**

@@ -46,3 +46,14 @@ export function describeStreamKind(name: string): string {
   const [, kind, bucket] = /^(KV|OBJ)_(.+)$/s.exec(name) ?? []
   return kind === undefined ? 'stream' : `${kind === 'KV' ? 'key-value' : 'object'} bucket ${bucket}`
 }
+
+/** Returns true if one subject can match both patterns. NATS forbids this for two streams of the same account. */
+export function doSubjectsOverlap(a: string, b: string): boolean {
+  const [left, right] = [a.split('.'), b.split('.')]
+  for (let index = 0; ; index += 1) {
+    const [token, other] = [left[index], right[index]]
+    if (token === undefined || other === undefined) return token === other
+    if (token === '>' || other === '>') return true
+    if (token !== other && token !== '*' && other !== '*') return false
+  }
+}

@@ -3,10 +3,10 @@ import { describe, expect, it } from 'vitest'
 import { isOlder, type StreamConfig } from '../../../src/drivers/nats/client.ts'
 import { configDigest, createRanges, isInRanges } from '../../../src/drivers/nats/inventory.ts'
 import { withResumeSequences } from '../../../src/drivers/nats/mirror-followers.ts'
-import { doSubjectsOverlap } from '../../../src/drivers/nats/in-place.ts'
 import { natsSource } from '../../../src/drivers/nats/config.ts'
 import {
   describeStreamKind,
+  doSubjectsOverlap,
   JOURNAL_STREAM_PREFIX,
   filterByPattern,
   sortOriginsFirst,
