@@ -123,6 +123,17 @@ describe('collections without aliases', () => {
 })
 
 describe('collections with aliases', () => {
+  it('name the collection that loses its alias to a recreated collection', async () => {
+    await alias(LIVE, DOCS)
+    const manifest = await stage.point()
+    await client.deleteCollection(DOCS)
+    await fillPlain(client, `${DOCS}2`)
+    await alias(LIVE, `${DOCS}2`)
+    const { keptAs, notes } = await restore(manifest, { parts: [DOCS] })
+    expect(notes).toContain(`aliases were moved from ${DOCS}2 back to ${DOCS}`)
+    expect(keptAs).toBe(`${DOCS}2`)
+  })
+
   it('are restored to a new collection; the alias is switched and the old collection is kept', async () => {
     await alias(LIVE, DOCS)
     const manifest = await stage.point()

@@ -312,7 +312,10 @@ async function describeOldData(
       ? `${aliases.join(', ')} now ${aliases.length === 1 ? 'points' : 'point'} to ${final}. The collection ${collection} still has the old data`
       : `no alias points to ${final}: clients must use this collection name`,
   )
-  const kept = (await listCollections(server)).filter((name) => switched.some((planned) => planned.kept.includes(name)))
+  for (const { staging, final, kept } of plan)
+    if (staging !== final && kept.length > 0) notes.push(`aliases were moved from ${[...new Set(kept)].join(', ')} back to ${final}`)
+  const isRestored = (name: string) => plan.some(({ final }) => final === name)
+  const kept = (await listCollections(server)).filter((name) => !isRestored(name) && plan.some((planned) => planned.kept.includes(name)))
   for (const name of kept) {
     const url = `${server.url}/collections/${encodeURIComponent(name)}`
     notes.push(`the old collection is kept as ${name}. To delete it: curl -X DELETE ${quoteShellArg(url)}`)

@@ -90,7 +90,8 @@ async function planCollections(job: QdrantRestoreJob, nodes: QdrantNodes): Promi
     const canSwitch = kept.length > 0 && existing.includes(collection) && !isExportRestore(job)
     const newName = options.into ?? (canSwitch ? `${collection}${restoredInfix(job)}${attempt}` : undefined)
     if (newName !== undefined) return { collection, staging: newName, final: newName, aliases, kept }
-    return { collection, staging: `${stagingPrefix(job)}${attempt}_${collection}`, final: collection, aliases, kept: [] }
+    const staging = `${stagingPrefix(job)}${attempt}_${collection}`
+    return { collection, staging, final: collection, aliases, kept: kept.filter((name) => name !== collection) }
   })
   // A collection may have been created after the precondition checks, and an alias cannot share a name with a collection.
   const taken = existing.find((name) => plan.some(({ staging, aliases }) => staging === name || aliases.includes(name)))
