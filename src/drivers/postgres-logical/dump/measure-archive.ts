@@ -277,8 +277,16 @@ function measureSchema(entries: readonly TocEntry[]) {
 
 type Definition = Pick<TocEntry, 'kind' | 'schema' | 'name' | 'owner' | 'sql'>
 
-const hashDefinition = ({ kind, schema, name, owner, sql }: Definition): string =>
-  hashStrings([kind, schema, name, owner, normaliseDefinition(sql, kind === 'TABLE' && INHERITING_TABLE.test(sql))])
+/**
+ * The entries that pg_dump writes even for the objects of an extension. Their owner is not hashed, because such an object belongs to the role
+ * that restores the dump. Any other object has its own entry with its owner.
+ */
+const KINDS_WITHOUT_OWNER = new Set(['ACL', 'POLICY', 'ROW SECURITY', 'SECURITY LABEL'])
+
+function hashDefinition({ kind, schema, name, owner, sql }: Definition): string {
+  const definition = normaliseDefinition(sql, kind === 'TABLE' && INHERITING_TABLE.test(sql))
+  return hashStrings([kind, schema, name, KINDS_WITHOUT_OWNER.has(kind) ? '' : owner, definition])
+}
 
 /** Returns the schema hash of the entries. */
 export const hashEntries = (entries: readonly ListedEntry[]): string => hashStrings(entries.flatMap(({ digests }) => digests).sort())
