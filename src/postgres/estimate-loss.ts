@@ -21,7 +21,9 @@ const TIMEOUT_MS = 15_000
 const LIVE_TABLES_SQL = `select format('%I.%I', s.schemaname, s.relname) as name,
     case when c.reltuples > 0 and coalesce(s.last_vacuum, s.last_autovacuum, s.last_analyze, s.last_autoanalyze) is null
       then round(c.reltuples) else s.n_live_tup end::float8 as rows,
-    exists (select from pg_depend where (classid, objid, deptype) = ('pg_class'::regclass, c.oid, 'e')) as "isExtensionMember"
+    exists (select from pg_depend where (classid, objid, deptype) = ('pg_class'::regclass, c.oid, 'e')) as "isExtensionMember",
+    exists (select from pg_extension, unnest(extconfig, extcondition) marked (oid, condition)
+      where marked.oid = c.oid and condition <> '') as "hasBuiltInRows"
   from pg_stat_user_tables s join pg_class c on c.oid = s.relid where c.relkind = 'r' and c.relpersistence <> 't' order by 1`
 
 interface LiveTable {
@@ -29,6 +31,8 @@ interface LiveTable {
   /** An estimate. */
   rows: number
   isExtensionMember: boolean
+  /** True if an extension keeps some rows out of dumps, such as the standard rows of `spatial_ref_sys`. */
+  hasBuiltInRows: boolean
 }
 
 interface EstimateRequest {
@@ -58,17 +62,22 @@ export async function estimateLoss({ connection, manifest, options, signal }: Es
   const all = await withClient(connection, limited, (client) => queryRows<LiveTable>(client, LIVE_TABLES_SQL))
   // A dump has no rows of most extension tables, because CREATE EXTENSION fills them again.
   const omitted = new Set(manifest.omissions?.flatMap(({ names }) => names))
+  const isComparable = ({ name, hasBuiltInRows }: LiveTable) =>
+    !hasBuiltInRows || !backedUp.has(name) || manifest.driver !== 'postgres-logical'
   const live = all
     .filter(({ name, isExtensionMember }) => !isExtensionMember || backedUp.has(name) || omitted.has(name))
-    .map((table) => ({ ...table, growth: table.rows - (backedUp.get(table.name) ?? 0) }))
-    .toSorted((a, b) => Math.abs(b.growth) - Math.abs(a.growth))
+    .map((table) => ({ ...table, growth: isComparable(table) ? table.rows - (backedUp.get(table.name) ?? 0) : 0 }))
+    .toSorted((a, b) => Math.abs(b.growth) - Math.abs(a.growth) || Number(a.isExtensionMember) - Number(b.isExtensionMember))
   const { removed = [], changed = [] } = Object.groupBy(live, ({ name }) => (backedUp.has(name) ? 'changed' : 'removed'))
   const liveNames = new Set(live.map(({ name }) => name))
 
   const diff: RestoreDiff = { target: describeConnection(connection), added: 0, changed: 0, removed: 0, same: 0, changes: [] }
   for (const { name, rows } of removed) recordChange(diff, 'removed', name, `about ${plural(rows, 'row')} now, not in the backup`)
-  for (const { name, rows } of changed)
-    recordChange(diff, 'changed', name, `about ${plural(rows, 'row')} now, ${backedUp.get(name)} in the backup`)
+  for (const table of changed) {
+    const { name, rows } = table
+    const builtIn = isComparable(table) ? '' : ", plus the extension's own rows"
+    recordChange(diff, 'changed', name, `about ${plural(rows, 'row')} now, ${backedUp.get(name)} in the backup${builtIn}`)
+  }
   for (const [name, rows] of backedUp) if (!liveNames.has(name)) recordChange(diff, 'added', name, `${plural(rows, 'row')} in the backup`)
 
   const grown = changed.filter(({ growth }) => growth > 0)
