@@ -11,6 +11,8 @@ import { type Client, queryRows } from './client.ts'
 export interface ExtensionSupport {
   /** The library that must be in `shared_preload_libraries` before the extension can be created. */
   preload?: string
+  /** If true, the extension can be created without its library, but the first query of a session fails unless the library is loaded. */
+  needsLibraryInSessions?: boolean
   /** Returns the server settings that a scratch instance needs in order to load `database`. They must not start background jobs. */
   scratchSettings?: (database: string) => Record<string, string>
   /** Session settings for pg_dump that make the extension print its values exactly. */
@@ -88,6 +90,7 @@ const TIMESCALE_RELATIONS_SQL = `with named as (
 /** The supported extensions, by their name in `pg_extension`. */
 export const EXTENSIONS: Readonly<Record<string, ExtensionSupport>> = {
   age: {
+    needsLibraryInSessions: true,
     breaksOtherDatabases: true,
     // The catalog identifies a graph by the OID of its schema, which a restore changes (https://github.com/apache/age/issues/2503). The
     // detour through negated values avoids duplicate keys if one graph gets the former OID of another.

@@ -72,8 +72,13 @@ export async function configureScratchInstance(job: ScratchRestore, target: Scra
   await rm(join(target.dataDir, 'postgresql.auto.conf'), { force: true })
   const warnings = await removeRejectedSettings(job, target, settings)
   const { shared_preload_libraries: shared, session_preload_libraries: session, local_preload_libraries: local } = recorded.libraries
+  // Such a library can break a database without its extension, so it is assumed only if the whole dump is restored.
+  const isWholeDump = target.connections !== undefined && !job.options.tables && !job.options.parts
+  const assumed = used.flatMap(
+    ({ name, preload, needsLibraryInSessions }) => preload ?? (needsLibraryInSessions && isWholeDump ? name : []),
+  )
   const lists = {
-    shared_preload_libraries: shared === undefined ? used.flatMap(({ preload }) => preload ?? []) : splitLibraryList(shared),
+    shared_preload_libraries: shared === undefined ? assumed : splitLibraryList(shared),
     // Holdfast's sessions clear `local_preload_libraries`, but the user's checks need those libraries too.
     session_preload_libraries: [...splitLibraryList(session), ...splitLibraryList(local)],
   }

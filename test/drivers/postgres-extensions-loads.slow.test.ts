@@ -18,6 +18,7 @@ import {
   closeLogicalCases,
   cluster,
   createDatabase,
+  driverOf,
   inPlaceOf,
   openLogicalCases,
   repository,
@@ -95,6 +96,23 @@ describe.skipIf(!lookUpProgram('postgres-18-extensions'))('a dump with extension
       [],
       [{ rows: 20, chunks: 3, x: '3' }],
     ])
+  })
+
+  it('is restored in place by another superuser, and its preview ignores the built-in rows of an extension', async () => {
+    await cluster.query('create role restorer login superuser')
+    await createDatabase('granted', `${SAMPLES.timescaledb.create}; grant update on _timescaledb_catalog.metadata to public; analyze`)
+    const manifest = await backUp(driverFor('granted'))
+    const inPlace = inPlaceOf(driverOf({ binDir: cluster.binDir }, `${cluster.connection('granted')} user=restorer`))
+    expect(JSON.stringify(await inPlace.preview(manifest))).not.toContain('gained since the backup')
+    await expect(inPlace.stage(manifest)).resolves.toMatchObject({ warnings: undefined })
+  })
+
+  it('answers Cypher queries after a restore, although the backup role cannot read the preloaded libraries', async () => {
+    await cluster.query('create role reader login bypassrls in role pg_read_all_data')
+    await createDatabase('graph', SAMPLES.age.create)
+    const driver = driverOf({ binDir: cluster.binDir, rolePasswords: false }, `${cluster.connection('graph')} user=reader`)
+    const sql = `set search_path = ag_catalog; select count(*)::int from cypher('people', $$ match (n) return n $$) as (n agtype)`
+    expect(await withRestored(driver, await backUp(driver), ({ connection }) => answerOf(connection, sql))).toEqual([{ count: 2 }])
   })
 
   it('starts the background jobs of a restore in place only after the swap', async () => {
