@@ -299,13 +299,16 @@ function filterBySystemId(all: readonly PitrBase[], systemId: string | undefined
   })
 }
 
+/** Returns the earliest time target that certainly follows a backup with the recorded end time `stoppedAt`. */
+const firstTimeAfter = (stoppedAt: string): string => new Date(Date.parse(stoppedAt) + WHOLE_SECOND_MS).toISOString()
+
 function outOfRangeError(target: RecoveryTargetSpec, bases: PitrBase[], archive: WalArchiveListing, timelines: number[]): HoldfastError {
   const { windows, gaps } = computePitrWindows(archive, bases)
   const shown = windows.filter((window) => timelines.includes(window.timeline) && !window.isBackupOnly)
   const [first, last] = [shown[0]?.from, shown.at(-1)?.to]
   const range =
     first && last
-      ? `the first recoverable moment is ${first.time} (${first.lsn}), the last ${last.time} (${last.lsn})`
+      ? `the first recoverable moment is ${firstTimeAfter(first.time)} (${first.lsn}), the last ${last.time} (${last.lsn})`
       : 'there is no backup with its WAL'
   const ancestors = new Set(timelines.flatMap((timeline) => listTimelineSpans(timeline, archive).map((span) => span.timeline)))
   const missing = gaps

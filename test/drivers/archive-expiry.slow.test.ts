@@ -169,9 +169,10 @@ test('refuses a target before the window and reports the recoverable range', asy
     [points.old, points.oldIncremental].map(({ reference }) => reference?.label),
   )
   expect(gaps.map(({ expired }) => expired)).toEqual([true, true])
+  const first = new Date(Date.parse(window[0]?.from.time ?? '') + 1000).toISOString()
   for (const target of [{ time }, { lsn }])
     await expect(source.driver.pointInTime.plan(target, all())).rejects.toMatchObject({
       code: 'TARGET_OUT_OF_RANGE',
-      message: expect.stringMatching(new RegExp(`first recoverable moment is ${window[0]?.from.time}.* last ${window[0]?.to.time}`)),
+      message: expect.stringMatching(new RegExp(`first recoverable moment is ${first}.* last ${window[0]?.to.time}`)),
     })
 })

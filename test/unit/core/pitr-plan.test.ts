@@ -81,9 +81,9 @@ describe('choosing a base backup', () => {
 describe('unreachable targets', () => {
   test('a target outside the window is refused with the first and last recoverable time', () => {
     const whole = archive({ 1: upTo(2, 20) })
-    for (const target of [{ time: at(1) }, { time: at(22) }, { lsn: lsn(2) }, { lsn: lsn(30) }]) {
+    for (const target of [{ time: at(1) }, { time: '2026-01-01T00:03:00.500Z' }, { time: at(22) }, { lsn: lsn(2) }, { lsn: lsn(30) }]) {
       expect(() => choosePitrBase([base('a', 3)], target, whole)).toThrow(
-        refused('TARGET_OUT_OF_RANGE', /first recoverable moment is 2026-01-01T00:03:00.000Z .*the last 2026-01-01T00:21:00.000Z/),
+        refused('TARGET_OUT_OF_RANGE', /first recoverable moment is 2026-01-01T00:03:01.000Z .*the last 2026-01-01T00:21:00.000Z/),
       )
     }
   })
@@ -110,7 +110,7 @@ describe('unreachable targets', () => {
     expect(() => choosePitrBase(bases, { time: at(9) }, expired)).toThrow(
       refused(
         'TARGET_OUT_OF_RANGE',
-        new RegExp(`first recoverable moment is ${at(14)} .* only individual recovery points can be restored$`),
+        /first recoverable moment is 2026-01-01T00:14:01.000Z .* only individual recovery points can be restored$/,
       ),
     )
     for (const lost of [archive({ 1: [3, 4, ...upTo(14, 20)] }), archive({ 1: [3, ...upTo(13, 20)] })]) {
