@@ -130,7 +130,7 @@ export const EXTENSIONS: Readonly<Record<string, ExtensionSupport>> = {
     probe: {
       setup: 'set local enable_seqscan = off',
       queries: `select format('column %s.%I', c.oid::regclass, attname), format(
-          'select exists (select from only %1$s where %2$I operator(@extschema@.&&) sample.shape)
+          'select exists (select from only %1$s searched where searched.%2$I operator(@extschema@.&&) sample.shape)
            from (select %2$I from only %1$s where %2$I operator(@extschema@.&&) %2$I limit 1) sample (shape)', c.oid::regclass, attname)
         from pg_attribute join pg_class c on c.oid = attrelid
         where atttypid in ('@extschema@.geometry'::regtype, '@extschema@.geography'::regtype) and ${IS_READABLE}`,

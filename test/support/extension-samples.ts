@@ -63,6 +63,7 @@ export const SAMPLES = {
       insert into spatial_ref_sys select 990001, 'own', 1, srtext, proj4text from spatial_ref_sys where srid = 4326;
       create table places (id int generated always as identity primary key, g geography(point, 990001)); create index on places using gist (g);
       insert into places (g) values ('SRID=990001;POINT EMPTY'), ('SRID=990001;POINT(1 2)'); create view near as select id from places;
+      create table sample as select 'POINT(1 2)'::geometry as site;
       create table visits (place int references places); insert into visits values (2);
       select topology.createtopology('map', 4326); create table roads (id int);
       select topology.addtopogeometrycolumn('map', 'public', 'roads', 'shape', 'LINE');
