@@ -12,7 +12,7 @@ import { EXTENSIONS, listRecordedExtensions } from './extensions.ts'
 /** Values by setting name, in the syntax of postgresql.conf and without quotes. */
 export type ServerSettings = Record<string, string>
 
-/** The content of the artifact `settings`. Names are in lower case. A setting that has its built-in default is missing. */
+/** The content of the artifact `settings`. Names are in lower case. Built-in defaults are missing, except for `lc_monetary`. */
 export interface RecordedSettings {
   /** Settings that change the result of a statement, and custom parameters that no library defines. Any session can set them. */
   session: ServerSettings
@@ -86,7 +86,8 @@ export async function readServerSettings(client: Client, checks: unknown, { with
   for (const { name, value, unit, isConfigured, isServerText } of defined) {
     if (SIZES.includes(name)) recorded.sizes[name] = Number(value) * (Number.parseInt(unit ?? '', 10) || 1)
     else if (PRELOAD_LISTS.includes(name)) recorded.libraries[name] = value
-    else if (isConfigured && BEHAVIOUR.includes(name)) recorded.session[name] = value
+    // Amounts of money can be loaded only with the dump's own format, and the target server may have another default.
+    else if (name === 'lc_monetary' || (isConfigured && BEHAVIOUR.includes(name))) recorded.session[name] = value
     else if (isConfigured && !isServerText) recorded.libraries[name] = value
   }
   const definedNames = new Set(defined.map(({ name }) => name))

@@ -37,12 +37,13 @@ const SCHEMA = `create extension age; create extension pg_stat_statements;
   create function signature(int) returns text immutable language sql return md5($1 || current_setting('app.jwt_secret'));
   create table signed (n int, signature text generated always as (signature(n)) stored); insert into signed values (1);
   create index on signed (signature(n + 1));
-  create materialized view days as select at::date::text as day, current_setting('app.settings.region') as region from notes`
-const ASK = `select day, region, signature = md5('1' || $$${SECRET}$$) as "isSigned" from public.days, public.signed`
-const ANSWER = [{ day: '2026-01-02', region: 'east', isSigned: true }]
+  create materialized view days as select at::date::text as day, current_setting('app.settings.region') as region,
+    current_setting('lc_monetary') as money from notes`
+const ASK = `select day, region, money, signature = md5('1' || $$${SECRET}$$) as "isSigned" from public.days, public.signed`
+const ANSWER = [{ day: '2026-01-02', region: 'east', money: 'C', isSigned: true }]
 
 describe.skipIf(!lookUpProgram('postgres-17-extensions'))('a source with its own libraries and settings', () => {
-  /** A server with default settings that logs every statement. */
+  /** A server without the source's settings that logs every statement. */
   let plain: Cluster
   let manifest: Manifest
   const driverOn = (server: Cluster, database: string, binDir = server.binDir) => driverOf({ binDir }, server.connection(database))
@@ -57,10 +58,11 @@ describe.skipIf(!lookUpProgram('postgres-17-extensions'))('a source with its own
       'app.max': '10',
       'app.only_checked': 'yes',
       timezone: 'Asia/Tokyo',
+      lc_monetary: 'C',
       work_mem: '1TB',
     }
     await openLogicalCases({ version: '17-extensions', settings, dbname: 'app' })
-    plain = await createCluster({ version: '17-extensions', settings: { log_statement: 'all' }, dbname: 'app' })
+    plain = await createCluster({ version: '17-extensions', settings: { log_statement: 'all', lc_monetary: 'POSIX' }, dbname: 'app' })
     await cluster.query(`alter system set app.jwt_secret = $$${SECRET}$$`)
     await cluster.query(`alter database app set app.settings.region = 'east'; select pg_reload_conf()`)
     const isReloaded = async () => (await cluster.query(`select where current_setting('app.jwt_secret', true) <> ''`)).length > 0
