@@ -121,6 +121,7 @@ async function verify(run: Run, { source, id }: PublishedPoint, depth: Verificat
     .step('verification', () => runChild('verifyRestore', 'verification', { source, recoveryPoint: id, depth }))
     .catch(tolerate(({ message }) => run.warn(`the verification failed: ${message}`)))
   if (result) run.warn(describeMissingRecord(result))
+  run.notes.push(...(result?.notes ?? []))
   return { ok: result?.ok ?? false, depth }
 }
 

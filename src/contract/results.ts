@@ -24,7 +24,7 @@ export interface BackupResult {
   warnings: string[]
   /** Data of the source that the backup does not contain. */
   omissions?: Omission[]
-  /** Advice from the checks that ran before the backup. Unlike warnings, notes do not change the run's outcome to `degraded`. */
+  /** Advice from the checks before the backup, and the notes of its verification. Unlike warnings, notes do not degrade the run. */
   notes?: string[]
   /** The result of the verification, if one was requested with the backup. */
   verification?: { ok: boolean; depth: string }

@@ -8,6 +8,7 @@ import { join } from 'node:path'
 import { isDeepStrictEqual } from 'node:util'
 import { afterAll, beforeAll, describe, expect, it } from 'vitest'
 import { lookUpProgram } from '../../scripts/toolbox/find.ts'
+import { omissionWarnings } from '../../src/core/omissions.ts'
 import type { VerificationCheck } from '../../src/core/records.ts'
 import { run } from '../../src/process/run.ts'
 import { contextFor, failures, nextRequest, takePoint } from '../conformance/driver.ts'
@@ -52,6 +53,7 @@ async function compareRestores(
   const [driver, live, dump] = [driverFor(name), cluster.connection(name), join(root, `${name}.dump`)]
   const manifest = await takePoint(driver, repository, nextRequest())
   expect(manifest.warnings ?? []).toEqual([])
+  expect(omissionWarnings(manifest.omissions)).toEqual(isLostByDump ? [expect.stringContaining(name)] : [])
   await runProgram('pg_dump', '--format=custom', `--file=${dump}`, name)
   const expected = await cluster.query(use, name)
   expect(expected).not.toEqual([])

@@ -97,7 +97,7 @@ export const SAMPLES = {
   pg_ivm: {
     versions: [18],
     isLostByDump: true,
-    create: `create extension pg_ivm; create table sales as select 1 as shop; select pgivm.create_immv('totals', 'select shop, count(*) from sales group by shop')`,
+    create: `create extension pg_ivm; commit; create table sales as select 1 as shop; select pgivm.create_immv('totals', 'select shop, count(*) from sales group by shop')`,
     use: 'insert into sales values (1); select count from totals',
   },
   pgq: {

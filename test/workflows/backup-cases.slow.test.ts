@@ -176,10 +176,13 @@ test('retries a failed discard until it succeeds', async () => {
   })
 })
 
-test('includes a successful verification in the result', async () => {
-  await stage.play(sourceFakes(), async () => {
+test('includes a successful verification and its notes in the result', async () => {
+  const notes = ['extension pgq (not checked)']
+  const verify = sourceFakes()['verifyPoint'] as (input: unknown) => Promise<object>
+  await stage.play(sourceFakes({ verifyPoint: async (input: unknown) => ({ ...(await verify(input)), notes }) }), async () => {
     expect(await (await start({ verify: 'restore' })).result()).toMatchObject({
       outcome: 'success',
+      notes,
       verification: { ok: true, depth: 'restore' },
     })
     expect(stage.ran.indexOf('publish')).toBeLessThan(stage.ran.indexOf('verifyPoint'))
