@@ -32,8 +32,13 @@ afterEach(async () => {
 it('syncs the journal of a RocksDB swap before the first rename, and each rename before the next step', async () => {
   for (const name of ['store', 'staged']) await mkdir(join(dir, name, 'contents'), { recursive: true })
   const staged = { path: join(dir, 'staged'), inode: String((await stat(join(dir, 'staged'))).ino) }
-  const job = { ...createSilentContext(), config: { path: join(dir, 'store') }, manifest: { id: 'p' }, requireConfirmed: async () => {} }
-  await inPlace.commit(job as ConfirmedJob<RocksdbSourceConfig>, staged)
+  const job = {
+    ...createSilentContext(),
+    config: { path: join(dir, 'store') },
+    manifest: { id: 'p', artifacts: [] },
+    requireConfirmed: async () => {},
+  }
+  await inPlace.commit(job as unknown as ConfirmedJob<RocksdbSourceConfig>, staged)
   expect(syncs).toEqual(['store.restore-under-way.new [store,staged]', '. [store,staged]', '. [staged]', '. [store]', '. [store]'])
 })
 
