@@ -151,6 +151,16 @@ describe('a restore in place of streams', () => {
     await expect(restore({ mode: 'upsert' })).rejects.toMatchObject({ code: 'INPUT_INVALID' })
   })
 
+  it('is refused for a stream that the source excludes by now, because the safety backup lacks it', async () => {
+    const withoutA = openLive({ streams: { exclude: ['A'] } })
+    await expect(restore({}, withoutA)).rejects.toMatchObject({ code: 'SOURCE_UNFIT', object: 'A' })
+    await restore({ parts: ['B'] }, withoutA)
+    expect([await texts('A'), await texts('B')]).toEqual([
+      ['1', '2', '3', '4', '5'],
+      ['1', '2'],
+    ])
+  })
+
   it('is refused if the subjects overlap with those of another stream', async () => {
     const { jsm } = nats
     await jsm.streams.delete('A')

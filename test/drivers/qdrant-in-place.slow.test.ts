@@ -64,6 +64,13 @@ describe('collections without aliases', () => {
     })
   })
 
+  it('are not overwritten if the source excludes them by now, because the safety backup lacks them', async () => {
+    const manifest = await stage.initialPoint()
+    await stage.configure({ collections: { include: [IMAGES] } })
+    await expect(restore(manifest)).rejects.toMatchObject({ code: 'SOURCE_UNFIT', object: DOCS })
+    await restore(manifest, { parts: [IMAGES] })
+  })
+
   it('a deleted collection is restored together with its aliases', async () => {
     await alias(LIVE, DOCS)
     before = await contents()

@@ -47,3 +47,22 @@ const SIGNS = { added: '+', changed: '~', removed: '-' } as const
 /** Formats the changes that a restore in place would make, one line each, prefixed with `+`, `~` or `-`. */
 export const formatChangeLines = ({ changes }: RestoreDiff): string[] =>
   changes.map(({ change, name, reason }) => `${SIGNS[change]} ${name}${reason === undefined ? '' : `  (${reason})`}`)
+
+/**
+ * Refuses to overwrite live data that the source's current settings exclude. Neither the confirmation nor the safety backup covers it.
+ *
+ * @param overwritten - The names of the existing streams or collections that the restore would replace.
+ * @param selected - The names that a backup includes.
+ * @throws SOURCE_UNFIT
+ */
+export function requireInSafetyBackup(overwritten: readonly string[], selected: readonly string[], setting: string): void {
+  const excluded = overwritten.filter((name) => !selected.includes(name))
+  if (excluded.length === 0) return
+  throw errors.sourceUnfit(
+    `Cannot replace ${excluded.join(', ')}: excluded by the setting ${setting}, so the safety backup lacks the data`,
+    {
+      object: excluded[0],
+      next: `change ${setting} of the source to include the data, or choose only the other parts with --part`,
+    },
+  )
+}

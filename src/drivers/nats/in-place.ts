@@ -3,6 +3,7 @@ import { tmpdir } from 'node:os'
 import { errors } from '../../core/errors.ts'
 import type { InPlace, LiveTarget } from '../driver.ts'
 import { requireChecksPassed } from '../kit/checks.ts'
+import { requireInSafetyBackup } from '../kit/confirm-in-place.ts'
 import { withServerDir } from '../kit/scratch-server.ts'
 import { type NatsRestoreJob, readStoredStream, selectStreamsToRestore, type StreamArtifacts } from './artifacts.ts'
 import { type JetStream, listStreams, type NatsJob, type StreamInfo, withLiveServer } from './client.ts'
@@ -64,6 +65,8 @@ async function checkPreconditions(job: Omit<NatsRestoreJob, 'dir'>, js: JetStrea
   const { replaced = [], others = [] } = Object.groupBy(live, ({ config }) => (names.includes(config.name) ? 'replaced' : 'others'))
   requireCanRead(streams, js.version, 'the server')
   requireMode(job.options.mode, replaced)
+  const nameOf = ({ config }: StreamInfo) => config.name
+  requireInSafetyBackup(replaced.map(nameOf), selectStreams(job.config, live).map(nameOf), 'streams')
   for (const stream of streams) requireNoOverlap(stream, others)
   await requireSafeFollowers(js, job.config, createLastSequenceLookup(job.manifest, names))
   const kept = others.filter(({ config }) => !config.name.startsWith(JOURNAL_STREAM_PREFIX))

@@ -4,6 +4,7 @@ import { createSilentContext } from '../../core/progress.ts'
 import type { StageResult } from '../driver.ts'
 import { readPart } from '../kit/manifest.ts'
 import { requireChecksPassed } from '../kit/checks.ts'
+import { requireInSafetyBackup } from '../kit/confirm-in-place.ts'
 import { planCopy } from './collection-copy.ts'
 import { openNodes, type QdrantNodes, type QdrantServer } from './client.ts'
 import {
@@ -18,6 +19,7 @@ import {
   listSnapshots,
   listUserAliases,
   removeTemporaryCollection,
+  selectCollections,
 } from './collections.ts'
 import {
   getRunTag,
@@ -93,6 +95,8 @@ async function planCollections(job: QdrantRestoreJob, nodes: QdrantNodes): Promi
     const staging = `${stagingPrefix(job)}${attempt}_${collection}`
     return { collection, staging, final: collection, aliases, kept: kept.filter((name) => name !== collection) }
   })
+  const overwritten = plan.flatMap(({ staging, final }) => (staging !== final && existing.includes(final) ? [final] : []))
+  requireInSafetyBackup(overwritten, selectCollections(job.config, existing, liveAliases), 'collections')
   // A collection may have been created after the precondition checks, and an alias cannot share a name with a collection.
   const taken = existing.find((name) => plan.some(({ staging, aliases }) => staging === name || aliases.includes(name)))
   if (taken === undefined) return plan
