@@ -218,8 +218,10 @@ export async function checkServerSettings(client: Client, binDir: string | undef
     if (binDir !== undefined && !(await findLibrary(binDir, name))) missing.push(name)
   const hidden = `the role may not read ${unreadable.join(', or ')}, so a restored instance may lack them`
   const absent = `the server preloads ${missing.join(', ')}, which the worker does not have in the installation of ${binDir}`
+  const advice = adviceCheck('server settings', false, hidden, `run in this database: ${grants}`)
   return [
-    ...(unreadable.length > 0 ? [adviceCheck('server settings', false, hidden, `run in this database: ${grants}`)] : []),
+    // The backup records this gap and its restores report it, so it is not repeated in the result of every backup.
+    ...(unreadable.length > 0 ? [{ ...advice, report: 'byBackup' as const }] : []),
     ...(missing.length > 0 ? [noteCheck('preloaded libraries', false, absent, 'install these libraries on the worker')] : []),
   ]
 }

@@ -73,7 +73,9 @@ describe('holdfast init', () => {
     const { checks } = await answer<{ checks: DoctorCheck[] }>(['doctor', ...checked, '--config', config])
     // The role is deliberately not a superuser, which is worth a hint but is no problem.
     expect(checks.filter(({ next }) => next).map(({ name }) => name)).toEqual([
+      'server settings',
       'role passwords',
+      'server settings',
       'role passwords',
       'restore login',
       'restore login',

@@ -71,7 +71,7 @@ beforeAll(async () => {
   await copyFile(findProgram('temporal'), join(home, 'bin/temporal'))
   cluster = await createCluster({ dbname: 'orders', settings: { log_connections: 'on' } })
   await cluster.query('create table invoices (id int primary key); insert into invoices select generate_series(1, 100)', 'orders')
-  await cluster.query(`create role backup login bypassrls password 'weak-word' in role pg_read_all_data`)
+  await cluster.query(`create role backup login bypassrls password 'weak-word' in role pg_read_all_data, pg_read_all_settings`)
   await cluster.query(`create role restore login superuser password 'strong-word'`)
   await writeFile(join(cluster.dataDir, 'pg_hba.conf'), HBA)
   await cluster.query('select pg_reload_conf()')
@@ -102,7 +102,7 @@ describe('the first run', { timeout: 400_000 }, () => {
   })
 
   it('doctor prints one line and exits with 0', async () => {
-    const output = expect.stringMatching(/^all \d+ checks passed; holdfast doctor --all shows 1 hint\n$/)
+    const output = expect.stringMatching(/^all \d+ checks passed; holdfast doctor --all shows 2 hints\n$/)
     expect(await start('doctor').ended).toEqual({ code: 0, output })
   })
 

@@ -104,7 +104,7 @@ function loginRefusedError(error: HoldfastError, params: ConnectionParams): Hold
   const address = describeConnection(formatConnection(params))
   const onSocket = params['host']?.startsWith('/')
   const port = params['port'] ?? '5432'
-  const role = `create role "${systemUser()}" login bypassrls in role pg_read_all_data`
+  const role = `create role "${systemUser()}" login bypassrls in role pg_read_all_data, pg_read_all_settings`
   const next = onSocket
     ? `create a role that may read everything, and run holdfast init again:\n  sudo -u postgres psql -p ${port} -c ${quoteShellArg(role)}\nor name another role: ${INIT_EXAMPLE}`
     : error.next
