@@ -35,7 +35,7 @@ function openNexus(user: string, ...edits: Edit[]) {
   return openLogicalSource({ ...source, binDir: cluster.binDir }, loginAs(user))
 }
 const failedChecks = async (...edits: Edit[]) =>
-  (await openNexus('backup', ...edits).preflight(contextFor())).checks.filter(({ ok, name }) => !ok && name !== 'role passwords')
+  (await openNexus('backup', ...edits).preflight(contextFor())).checks.filter(({ ok, report }) => !ok && report !== 'byBackup')
 
 async function restore(options: DriverRestoreOptions, ...edits: Edit[]) {
   const live = inPlaceOf(openNexus(cluster.user, ...edits))

@@ -197,7 +197,7 @@ describe('a failed dump', () => {
     expect(await stored(request.id)).toEqual([])
   })
 
-  it('leaves no artifact or session if pg_dump is killed', async () => {
+  it('leaves no part of the dump and no session if pg_dump is killed', async () => {
     await cluster.query(`create table bulk as select repeat('x', 1000) as a from generate_series(1, 3000)`, 'shop')
     const request = nextRequest()
     // The dump ends within the rows of this table, while an object for them is being written.
@@ -211,7 +211,8 @@ describe('a failed dump', () => {
         message: expect.stringContaining('SIGKILL'),
       })
       await until(async () => (await sessions()).length === 0, { timeoutMs: 60_000, label: 'the sessions to end' })
-      expect(await stored(request.id)).toEqual([])
+      // The settings are a separate, complete object. The workflow discards them.
+      expect((await stored(request.id)).filter((name) => !name.startsWith('settings'))).toEqual([])
     } finally {
       await rm(binDir, { recursive: true })
       await cluster.query('drop table bulk', 'shop')

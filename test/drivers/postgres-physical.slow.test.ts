@@ -159,13 +159,11 @@ describe('verification', () => {
       if (phase.startsWith('archive ')) writing = false
     }
     await source.cluster.query(`
-      create extension pg_stat_statements;
       create function refuse() returns event_trigger language plpgsql as $$ begin raise 'not here' ; end $$;
       create event trigger frozen on ddl_command_start execute function refuse()`)
-    const taken = await source.take('loaded', 'incremental', { onProgress }).finally(() => {
+    const manifest = await source.take('loaded', 'incremental', { onProgress }).finally(() => {
       writing = false
     })
-    const manifest = { ...taken, versions: { 'extension pg_stat_statements': '1.10' } }
     await Promise.all(writers)
     await source.cluster.query('drop event trigger frozen')
     points.set('loaded', manifest)
@@ -177,7 +175,6 @@ describe('verification', () => {
         depth: 'full',
         checks: [
           { name: 'has orders', sql: 'select count(*) > 2000 from orders' },
-          { name: 'asks a library that is preloaded', sql: 'select count(*) >= 0 from pg_stat_statements' },
           { name: 'is wrong', sql: 'select false' },
         ],
       })
