@@ -70,7 +70,7 @@ it.skipIf(!lookUpProgram('postgres-17'))('refuses programs of another major vers
 
 it('quotes pgBackRest, and does not suggest another target, if a WAL segment cannot be read', async () => {
   const archive = join(source.root, 'repo/archive', STANZA)
-  const wal = String(base.artifacts.at(-1)?.part.slice('wal/'.length))
+  const wal = String(base.artifacts.findLast(({ part }) => part.startsWith('wal/'))?.part.slice('wal/'.length))
   const file = join(archive, String((await readdir(archive, { recursive: true })).find((path) => path.includes(`${wal}-`))))
   await chmod(file, 0)
   onTestFinished(() => chmod(file, 0o640))
