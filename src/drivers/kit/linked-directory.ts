@@ -35,8 +35,8 @@ const DISCARDED = '.discarded'
 export async function swapLinkedDirectory(link: LinkedDirectory, keptDir: string): Promise<void> {
   const { target, staged, kept } = link
   const partial = `${kept}.partial`
-  // Throws before any change if a rollback has discarded the restored entries.
-  const restored = await readdir(staged)
+  // Throws before any change if a rollback has discarded the restored entries. A backup may also have the site's own subdirectories.
+  const restored = (await readdir(staged)).filter((name) => new RegExp(link.dataPattern).test(name))
   if (!(await pathExists(kept))) {
     await mkdir(partial, { recursive: true })
     await copyAttributes(await stat(target), partial)
