@@ -20,7 +20,7 @@ export interface BenchGroup {
 
 export const GROUPS: readonly BenchGroup[] = [
   {
-    parts: ['logical', 'readers', 'physical', 'verify'],
+    parts: ['logical', 'readers', 'physical', 'verify', 'load'],
     async run(bench, selected) {
       const [logical, readers, physical, verify] = ['logical', 'readers', 'physical', 'verify'].map((part) => selected.includes(part))
       const source = await startSource(bench)
@@ -28,7 +28,7 @@ export const GROUPS: readonly BenchGroup[] = [
       if (readers) await benchReaders(bench, source)
       if (physical) await benchPhysicalBackup(bench, source)
       if (physical || verify) await benchPhysicalRestore(bench, source, { restore: physical ?? false, verify: verify ?? false })
-      if (verify) await benchLogicalRestore(bench, source, { shape: 'four equal tables', verify })
+      if (selected.includes('load')) await benchLogicalRestore(bench, source, { shape: 'four equal tables', verify: true })
     },
   },
   { parts: ['tables'], run: benchTables },
