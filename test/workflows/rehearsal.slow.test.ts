@@ -1,11 +1,12 @@
 import { randomUUID } from 'node:crypto'
 import { once } from 'node:events'
 import { existsSync } from 'node:fs'
-import { readdir, readFile } from 'node:fs/promises'
+import { mkdir, readFile, readdir, symlink } from 'node:fs/promises'
 import { type AddressInfo, createServer } from 'node:net'
 import { join } from 'node:path'
 import type { WorkflowHandle } from '@temporalio/client'
 import { afterAll, afterEach, beforeAll, expect, test, vi } from 'vitest'
+import { findProgram } from '../../scripts/toolbox/find.ts'
 import { resolveSite } from '../../activities/failover/resolve-site.ts'
 import { readInstanceRecord } from '../../activities/restore/instance-records.ts'
 import { expireInstances } from '../../activities/restore/instances.ts'
@@ -126,7 +127,11 @@ test('refuses a group without a backup', async () => {
 })
 
 test('refuses a host without the DNS programs, and names the package', async () => {
-  vi.stubEnv('PATH', '/nonexistent')
+  // Holdfast starts every program through setpriv, including the check of PostgreSQL's version.
+  const bin = join(stack.pair.dir, 'bin-without-dns')
+  await mkdir(bin)
+  await symlink(findProgram('setpriv'), join(bin, 'setpriv'))
+  vi.stubEnv('PATH', bin)
   const report = await awaitReport(await startRehearsal())
   expect(report).toMatchObject({
     code: 'TOOL_MISSING',
