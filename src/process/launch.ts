@@ -4,7 +4,7 @@ import { existsSync, readdirSync, readFileSync } from 'node:fs'
 import { basename } from 'node:path'
 import { setTimeout as delay } from 'node:timers/promises'
 import { errors, type HoldfastError } from '../core/errors.ts'
-import { type Command, describeCommand, requireProgram } from './command.ts'
+import { type Command, describeCommand, findProgram, requireProgram } from './command.ts'
 import { createUsageProbe, sendSignal } from './procfs.ts'
 import { until } from './wait.ts'
 import { currentWatchdog, progressWatchdog } from './watchdog.ts'
@@ -93,7 +93,9 @@ function buildArgv(command: Command, user: OsUser | undefined, tied: boolean): [
   if (process.platform !== 'linux' || !(user || tied)) return [program, ...command.args]
   const userArgs = user ? ['--reuid', String(user.uid), '--regid', String(user.gid), '--init-groups'] : []
   const deathSignalArgs = tied ? ['--pdeathsig', 'TERM'] : []
-  return [requireProgram({ program: 'setpriv' }), ...userArgs, ...deathSignalArgs, '--', program, ...command.args]
+  const stdbuf = command.hasBulkOutput && findProgram({ program: 'stdbuf' })
+  const bufferArgs = stdbuf ? [stdbuf, '-o128K'] : []
+  return [requireProgram({ program: 'setpriv' }), ...userArgs, ...deathSignalArgs, '--', ...bufferArgs, program, ...command.args]
 }
 
 function buildEnvironment(command: Command, user: OsUser | undefined): NodeJS.ProcessEnv {

@@ -14,6 +14,12 @@ describe('run', () => {
     expect((await run({ ...command('cat'), stdin: 'given' })).stdout).toBe('given')
   })
 
+  it('enlarges the output buffer only for a program with bulk output', async () => {
+    const printBufferSize = shell('printf %s "$_STDBUF_O"')
+    expect((await run({ ...printBufferSize, hasBulkOutput: true })).stdout).toBe('131072')
+    expect((await run(printBufferSize)).stdout).toBe('')
+  })
+
   it('succeeds if the program does not read its input', async () => {
     expect((await run({ ...command('true'), stdin: Buffer.alloc(4_000_000) })).exitCode).toBe(0)
   })

@@ -165,8 +165,10 @@ export function storeGlobals(job: DumpJob): Promise<Artifact> {
  * Builds the pg_dump command for one part of a backup. The output always has the custom format, because only that format lets Holdfast
  * compute row counts and digests while streaming.
  */
-export const archiveCommand = (part: ArchivePart, options: PgDumpOptions, selection?: DumpSelection): Command =>
-  pgDumpCommand(options, ['--format=custom', ...ARGS_BY_PART[part]], selection)
+export const archiveCommand = (part: ArchivePart, options: PgDumpOptions, selection?: DumpSelection): Command => ({
+  ...pgDumpCommand(options, ['--format=custom', ...ARGS_BY_PART[part]], selection),
+  hasBulkOutput: true,
+})
 
 /**
  * Builds a pg_dump command for the given format and table selection. Compression is off, because zstd compresses the dump later with a
