@@ -5,29 +5,25 @@
 import { mkdir, rm } from 'node:fs/promises'
 import { tmpdir } from 'node:os'
 import { join } from 'node:path'
-import { setTimeout as delay } from 'node:timers/promises'
-import { errors, type HoldfastError, messageOf } from '../../core/errors.ts'
 import { createOmissions, excludedBy, type OmissionCollector } from '../../core/omissions.ts'
 import type { Artifact, Inventory } from '../../core/records.ts'
 import { buildRunName, terminateNamedSessions } from '../../postgres/backup-sessions.ts'
-import { type Client, describeConnection, queryColumn, queryRows, withClient } from '../../postgres/client.ts'
+import { type Client, closeSession, describeConnection, withClient } from '../../postgres/client.ts'
 import { EXTENSIONS } from '../../postgres/extensions.ts'
 import { resolveDumpPrograms } from '../../postgres/programs.ts'
 import { type RecordedSettings, readServerSettings, storeSettings } from '../../postgres/server-settings.ts'
 import { translateLockTimeout, withReaders } from '../../postgres/snapshot-readers.ts'
 import { runAllOrStop } from '../../process/concurrency.ts'
-import { asPolling } from '../../process/watchdog.ts'
 import type { BackupJob, BackupOutput } from '../job.ts'
 import { keepDirAlive, removeAbandonedDirs } from '../kit/scratch-dir.ts'
 import { listParts, type LogicalSourceConfig } from './config.ts'
 import { type DatabaseInfo, readDatabaseInfo, type RecordedSource, toRecordedDatabase } from './database-info.ts'
 import { mergeDumpStats } from './dump-stats.ts'
-import { recordDumpOmissions } from './dump/find-omissions.ts'
+import { listOmissionCandidates, recordDumpOmissions } from './dump/find-omissions.ts'
 import {
   type DumpJob,
   type DumpPart,
   isArchivePart,
-  listLockedTables,
   type RunningDump,
   startDirectoryDump,
   startDump,
@@ -36,6 +32,7 @@ import {
 import { translateDumpError } from './dump/pg-dump-errors.ts'
 import { addDescendants, resolveSelection } from './dump/resolve-selection.ts'
 import { findReusablePieces } from './dump/split-and-reuse-tables.ts'
+import { asTableRewrite, repeatedRewriteError, requireSnapshotTables } from './dump/table-locks.ts'
 
 /** Operations on the exported PostgreSQL snapshot of a running backup. The event store driver uses them to dump additional tables. */
 interface BackupSnapshot extends Pick<DumpJob, 'signal' | 'onWarning'> {
@@ -78,7 +75,8 @@ export async function backUpDatabase(job: BackupJob<LogicalSourceConfig>, extend
       try {
         await rm(folder, { recursive: true, force: true })
         await mkdir(folder, { recursive: true, mode: 0o700 })
-        return await backUpSnapshot({ ...job, applicationName, folder }, extend)
+        const backup = { ...job, applicationName, folder }
+        return await withClient(connection, { applicationName }, (monitor) => backUpSnapshot(backup, monitor, extend))
       } catch (error) {
         // A session that waits for a lock does not notice that its client has exited, so terminate it. Ignore a failure here, because the
         // original error is more useful.
@@ -100,20 +98,20 @@ export async function backUpDatabase(job: BackupJob<LogicalSourceConfig>, extend
  *
  * The exporting session must read only catalogs. Locking a table could deadlock: the session would queue behind a TRUNCATE, the TRUNCATE
  * would wait for pg_dump, and pg_dump stays paused until the session has finished its checks.
+ *
+ * @param monitor - A session outside the snapshot. It is closed once pg_dump has its locks, which frees a connection slot.
  */
 async function backUpSnapshot(
   backup: BackupJob<LogicalSourceConfig> & Pick<DumpJob, 'applicationName' | 'folder'>,
+  monitor: Client,
   extend?: BackupExtension,
 ): Promise<BackupOutput> {
   const { connection, config, applicationName } = backup
   const failed = new AbortController()
   const signal = AbortSignal.any([backup.signal, failed.signal])
   const omissions = createOmissions()
-  const { info, binDir, settings } = await withClient(connection, { applicationName }, async (client) => {
-    const { binDir } = await resolveDumpPrograms(config, client)
-    const found = await readDatabaseInfo(client)
-    return { info: found, binDir, settings: await readServerSettings(client, config.verify.checks, { withDatabase: true }) }
-  })
+  const { binDir } = await resolveDumpPrograms(config, monitor)
+  const info = await readDatabaseInfo(monitor)
 
   return withReaders(connection, { signal, applicationName }, async ({ clients: [reader], snapshot, time, lsn }) => {
     const warnings = new Set<string>()
@@ -127,14 +125,15 @@ async function backUpSnapshot(
     const job: DumpJob = { ...backup, signal, binDir, info, snapshot, selection: selection.dump, reusable, onWarning }
     const dumps = startDumps(job)
     const lockAndStoreExtras = async () => {
-      const locked = dumps.map((dump) => requireTablesUnchanged(reader, connection, dump))
-      await Promise.all([...locked, requireNoLockQueue(reader, applicationName, locked)])
-      await Promise.all(dumps.map((dump) => dump.release(true)))
-      return storeExtraParts(job, reader, omissions, settings, extend).catch((error: unknown) => {
+      const settings = await readServerSettings(monitor, config.verify.checks, { withDatabase: true })
+      await requireSnapshotTables(reader, monitor, applicationName, dumps)
+      await Promise.all([closeSession(monitor), ...dumps.map((dump) => dump.release(true))])
+      const stored = await storeExtraParts(job, reader, omissions, settings, extend).catch((error: unknown) => {
         // Do not retry with a new snapshot here. Artifacts are already stored, and only a new attempt gets new object names.
         const rewritten = asTableRewrite(error)
         throw rewritten ? repeatedRewriteError(rewritten, connection) : error
       })
+      return { ...stored, preloads: settings.preloads, candidates: await listOmissionCandidates(reader) }
     }
     // Await every task even after a failure. Otherwise its process could use the files of the next snapshot.
     const tasks = [lockAndStoreExtras, ...dumps.map((dump) => () => dump.finished)] as const
@@ -142,7 +141,15 @@ async function backUpSnapshot(
 
     const artifacts = [extras, ...dumped].flatMap((result) => result.artifacts)
     const stats = dumped.map((result) => result.stats)
-    const skipped = await recordDumpOmissions(omissions, { reader, config, selection, archives: stats, isReplica: info.replica })
+    const { candidates, preloads, inventory } = extras
+    const skipped = await recordDumpOmissions(omissions, {
+      reader,
+      config,
+      selection,
+      candidates,
+      archives: stats,
+      isReplica: info.replica,
+    })
     recordMissingParts(omissions, config, info)
     const unrestorable = skipped.length > 0 ? skipped : undefined
     const source: RecordedSource = { database: toRecordedDatabase(info), selection: selection.dump, unrestorable }
@@ -154,13 +161,13 @@ async function backUpSnapshot(
       warnings: [...warnings],
       omissions: omissions.list(),
       content: mergeDumpStats(stats, unrestorable),
-      inventory: extras.inventory,
+      inventory,
       consistency: {
         time,
         lsn,
         snapshot,
         ...source,
-        preloads: settings.preloads,
+        preloads,
         systemId: info.systemId ?? undefined,
         timeline: info.timeline ?? undefined,
       },
@@ -221,87 +228,10 @@ async function storeExtraParts(
     const partJob = { ...job, signal: AbortSignal.any([signal, failed.signal]), applicationName: `${applicationName} ${++count}` }
     const tables = part.selection?.tables
     const dump = startDump(partJob, tables ? { ...part, selection: { tables: await addDescendants(reader, tables) } } : part)
-    const release = () => requireTablesUnchanged(reader, connection, dump).then(() => dump.release(true))
+    const release = () => requireSnapshotTables(reader, connection, partJob.applicationName, [dump]).then(() => dump.release(true))
     const [{ artifacts }] = await runAllOrStop([() => dump.finished, release], () => stopDumps(partJob, failed, [dump]))
     return artifacts
   }
   const added = await extend?.({ read, store, omissions, signal, onWarning })
   return { artifacts: [...globals, ...(added?.artifacts ?? [])], inventory: added?.inventory }
-}
-
-/**
- * Signals that a table changed between the snapshot and pg_dump's lock, so a new snapshot is needed. TRUNCATE and table rewrites are not
- * MVCC-safe: an older snapshot sees the table as empty.
- */
-class TableRewrittenError extends Error {
-  readonly tables: string[]
-
-  constructor(tables: string[]) {
-    super(`${tables.join(', ')}: rewritten, renamed or dropped after the snapshot`)
-    this.tables = tables
-  }
-}
-
-/**
- * Waits until the dump has its locks, then throws `TableRewrittenError` if a table's file or name has changed since the snapshot. pg_dump
- * locks and reads tables by name, so after a rotation (`rename to log_old`, `create table log`) it would read the new, empty table.
- *
- * @param reader - A session that reads from the snapshot.
- */
-async function requireTablesUnchanged(reader: Client, connection: string, dump: RunningDump): Promise<void> {
-  const atSnapshot = await queryRows<{ oid: string; file: string | null; name: string | null }>(
-    reader,
-    `select o.oid::text as oid, nullif(c.relfilenode, 0)::text as file, ${TABLE_NAME_SQL} as name from unnest($1::oid[]) o (oid) ${CATALOG_JOINS}`,
-    await dump.locked(),
-  )
-  const changed = await queryColumn(
-    connection,
-    `select coalesce(o.name, ${TABLE_NAME_SQL}) from unnest($1::oid[], $2::oid[], $3::text[]) o (oid, file, name) ${CATALOG_JOINS}
-     where pg_catalog.pg_relation_filenode(o.oid) is distinct from o.file or ${TABLE_NAME_SQL} is distinct from o.name order by 1`,
-    ...(['oid', 'file', 'name'] as const).map((field) => atSnapshot.map((table) => table[field])),
-  )
-  if (changed.length > 0) throw new TableRewrittenError(changed)
-}
-
-const TABLE_NAME_SQL = `case when c.oid is not null then pg_catalog.format('%I.%I', n.nspname, c.relname) end`
-const CATALOG_JOINS = 'left join pg_catalog.pg_class c on c.oid = o.oid left join pg_catalog.pg_namespace n on n.oid = c.relnamespace'
-
-/**
- * Throws `TableRewrittenError` if one pg_dump process of the backup has locked all its tables while another still waits for a lock.
- *
- * Dumps do not block each other, so the second dump must be queued behind a statement such as TRUNCATE, which is waiting for the first
- * dump. If the backup continued, the application's queries on that table would be blocked until the first dump ends.
- */
-async function requireNoLockQueue(client: Client, applicationName: string, locked: readonly Promise<void>[]): Promise<void> {
-  if (locked.length < 2) return
-  let isSettled = false
-  void Promise.allSettled(locked).then(() => {
-    isSettled = true
-  })
-  await Promise.race(locked)
-  while (!isSettled) {
-    // `pg_stat_activity` is cached for the rest of a transaction unless the cache is cleared.
-    await asPolling(() => client.query('select pg_catalog.pg_stat_clear_snapshot()'))
-    const waiting = await asPolling(() => listLockedTables(client, applicationName, { isGranted: false }))
-    if (waiting.length > 0) throw new TableRewrittenError(waiting.map(({ name }) => name))
-    await delay(100)
-  }
-}
-
-/**
- * Converts an error to a `TableRewrittenError` if a table changed before pg_dump could lock the table. A dropped table or schema counts as
- * such a change. Returns undefined for any other error.
- */
-function asTableRewrite(error: unknown): TableRewrittenError | undefined {
-  if (error instanceof TableRewrittenError) return error
-  const dropped = /(?:relation|schema) "(.+)" does not exist[\s\S]*LOCK TABLE/.exec(messageOf(error))?.[1]
-  return dropped === undefined ? undefined : new TableRewrittenError([dropped])
-}
-
-function repeatedRewriteError({ tables }: TableRewrittenError, connection: string): HoldfastError {
-  const names = tables.slice(0, 5).join(', ')
-  return errors.sourceLocked(
-    `Cannot back up ${names} of ${describeConnection(connection)}: the table is repeatedly rewritten before pg_dump can lock it, so it would be empty in the backup`,
-    { object: names, next: 'back up while no TRUNCATE, VACUUM FULL or ALTER TABLE runs, or add the table to excludeTables of the source' },
-  )
 }

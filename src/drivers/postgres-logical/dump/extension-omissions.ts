@@ -57,7 +57,7 @@ const CHANGES_SQL = `with member as materialized (
     and not exists (select from pg_depend where (classid, objid, deptype) = (found.classid, found.objid, 'i') and classid = 'pg_type'::regclass)
   order by name`
 
-interface ExtensionObject {
+export interface ExtensionObject {
   extensionOid: number
   extension: string
   /** The OID of the member that the object is, or belongs to. */
@@ -72,6 +72,9 @@ interface ExtensionObject {
   name: string | null
 }
 
+/** Lists the tables of extensions, and the objects that changed after an extension's script ran. */
+export const listExtensionObjects = (reader: Client): Promise<ExtensionObject[]> => queryRows(reader, CHANGES_SQL)
+
 interface DumpContents {
   relations: readonly SourceRelation[]
   /** The objects that have an entry in the dump. */
@@ -85,10 +88,14 @@ interface DumpContents {
  *
  * @param reader - A session in a transaction on the dump's snapshot.
  */
-export async function findExtensionOmissions(reader: Client, { relations, dumped, rowCounts }: DumpContents) {
+export async function findExtensionOmissions(
+  reader: Client,
+  objects: readonly ExtensionObject[],
+  { relations, dumped, rowCounts }: DumpContents,
+) {
   const members = new Map(relations.filter(({ extension }) => extension !== null).map((relation) => [relation.oid, relation]))
   const omissions: { reason: OmissionReason; name: string }[] = []
-  for (const object of await queryRows<ExtensionObject>(reader, CHANGES_SQL)) {
+  for (const object of objects) {
     const { extensionOid, extension, change, key, filter, name } = object
     const table = members.get(object.member)
     const isRestored = extensionOid < FIRST_USER_OID || dumped.has(toObjectKey(CATALOGS.extension, extensionOid))

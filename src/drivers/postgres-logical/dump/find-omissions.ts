@@ -6,9 +6,19 @@ import { CATALOGS, collectReachable, FIRST_USER_OID, isInCatalog, type ObjectKey
 import { describeEntry } from '../../../postgres/dump-toc.ts'
 import { listUsedSettings } from '../../../postgres/table-selection.ts'
 import { listParts, type LogicalSourceConfig } from '../config.ts'
-import { findExtensionOmissions } from './extension-omissions.ts'
+import { findExtensionOmissions, listExtensionObjects } from './extension-omissions.ts'
 import type { DumpStats, ListedEntry } from './measure-archive.ts'
 import { isSelected, type ResolvedSelection, type SourceRelation } from './resolve-selection.ts'
+
+/** Lists the objects that a dump may lack. Reads only catalogs, so it can run while pg_dump does. */
+export async function listOmissionCandidates(reader: Client) {
+  return {
+    databaseObjects: await queryRows<{ key: ObjectKey; name: string }>(reader, DATABASE_OBJECTS_SQL),
+    hasLargeObjects: await queryValue<boolean>(reader, 'select exists (select from pg_largeobject_metadata)'),
+    hiddenUserMappings: await queryColumn(reader, HIDDEN_USER_MAPPINGS_SQL),
+    extensionObjects: await listExtensionObjects(reader),
+  }
+}
 
 /** The finished dumps of one snapshot. */
 export interface DumpedSnapshot {
@@ -16,6 +26,7 @@ export interface DumpedSnapshot {
   reader: Client
   config: LogicalSourceConfig
   selection: ResolvedSelection
+  candidates: Awaited<ReturnType<typeof listOmissionCandidates>>
   archives: readonly DumpStats[]
   isReplica: boolean
 }
@@ -26,7 +37,7 @@ export interface DumpedSnapshot {
  * @returns The entries of the dump that cannot be restored because of the selection, as `describeEntry` names them.
  */
 export async function recordDumpOmissions(omissions: OmissionCollector, snapshot: DumpedSnapshot): Promise<string[]> {
-  const { reader, config, selection, archives } = snapshot
+  const { reader, config, selection, candidates, archives } = snapshot
   const entries = archives.flatMap((archive) => archive.entries)
   const dumped = new Set(entries.map(({ catalog = 0, oid }) => toObjectKey(catalog, oid)))
   const withRows = new Set(entries.filter(({ kind }) => kind === 'TABLE DATA').map(({ oid }) => oid))
@@ -50,17 +61,16 @@ export async function recordDumpOmissions(omissions: OmissionCollector, snapshot
     if (reason) add(reason, relation.name)
   }
 
-  const missing = (await queryRows<{ key: ObjectKey; name: string }>(reader, DATABASE_OBJECTS_SQL)).filter(({ key }) => !dumped.has(key))
+  const missing = candidates.databaseObjects.filter(({ key }) => !dumped.has(key))
   for (const { key, name } of missing)
     add(isPartial ? configured : isInCatalog(key, CATALOGS.extension) ? NOT_DUMPED : SUPERUSER_ONLY, name)
-  if (hasRows && archives.every(({ largeObjects }) => largeObjects.count === 0))
-    if (await queryValue<boolean>(reader, 'select exists (select from pg_largeobject_metadata)'))
-      add(isPartial ? configured : NOT_DUMPED, 'large objects')
-  if (!isPartial) for (const name of await queryColumn(reader, HIDDEN_USER_MAPPINGS_SQL)) add(HIDDEN_OPTIONS, name)
+  if (hasRows && candidates.hasLargeObjects && archives.every(({ largeObjects }) => largeObjects.count === 0))
+    add(isPartial ? configured : NOT_DUMPED, 'large objects')
+  if (!isPartial) for (const name of candidates.hiddenUserMappings) add(HIDDEN_OPTIONS, name)
 
   const rowCounts = new Map(archives.flatMap(({ tables }) => Object.entries(tables).map(([name, { rows }]) => [name, rows] as const)))
-  const found = await findExtensionOmissions(reader, { relations: selection.relations, dumped, rowCounts: hasRows ? rowCounts : undefined })
-  for (const { reason, name } of found) add(reason, name)
+  const contents = { relations: selection.relations, dumped, rowCounts: hasRows ? rowCounts : undefined }
+  for (const { reason, name } of await findExtensionOmissions(reader, candidates.extensionObjects, contents)) add(reason, name)
 
   const unrestorable = archives.flatMap((archive) => findUnrestorableEntries(archive.entries, selection, dumped))
   const objects = unrestorable.filter(({ catalog }) => catalog).filter(({ kind }) => kind !== 'MATERIALIZED VIEW DATA')
