@@ -167,7 +167,8 @@ describe.skipIf(!lookUpProgram('postgres-18-extensions'))('a dump with extension
 it.skipIf(!lookUpProgram('postgres-18-extensions'))('a physical verification uses the extensions of every database', async () => {
   const physical = await createBasebackupSource({
     version: '18-extensions',
-    settings: { shared_preload_libraries: 'timescaledb', 'timescaledb.telemetry_level': 'off' },
+    // A background worker would connect to the database that serves as a template below.
+    settings: { shared_preload_libraries: 'timescaledb', 'timescaledb.telemetry_level': 'off', 'timescaledb.max_background_workers': '0' },
   })
   onTestFinished(() => physical.destroy())
   const { driver, artifacts } = physical

@@ -15,7 +15,8 @@ let stack: Stack
 const on = (...args: string[]) => ['--config', stack.configFile, ...args]
 const drill = (...args: string[]) => on('drill', 'run', '--scope', 'restore', ...args)
 const listScratch = () => readdir(join(stack.dir, 'scratch'))
-const countArchived = () => stack.pair.primary.query('select archived_count from pg_stat_archiver')
+// The archiver's own counter is updated a moment after a switch has completed, so it cannot serve as the baseline.
+const readCurrentSegment = () => stack.pair.primary.query('select pg_walfile_name(pg_current_wal_insert_lsn())')
 
 beforeAll(async () => {
   // startStack changes TMPDIR. Stubbing it first lets afterAll restore it.
@@ -66,7 +67,7 @@ test('restores a set with all its archived WAL, and does not make the live serve
   const backedUpAt = Date.now()
   await stack.pair.primary.query('insert into writes values (2)')
   await stack.client.workflow.execute('walSwitch', { taskQueue: 'holdfast', workflowId: 'switch', args: [{ source: 'shop' }] })
-  const archived = await countArchived()
+  const segment = await readCurrentSegment()
   const report = await answer<DrillReport>(drill('everything', '--scenario', 'corruption'))
   expect(report).toMatchObject({ verdict: 'passed', cleanup: { ok: true, detail: expect.stringContaining('2 scratch instances') } })
   const met = { rto: { met: true }, rpo: { met: true } }
@@ -74,13 +75,13 @@ test('restores a set with all its archived WAL, and does not make the live serve
   const [, restoredState = ''] = /restored state of (\S+)/.exec(report.recoveries[1]?.measurement.rpo.basis ?? '') ?? []
   expect(Date.parse(restoredState)).toBeGreaterThanOrEqual(backedUpAt)
   expect(report.skipped).toContainEqual(expect.stringMatching(/^shop: the contents were not compared/))
-  expect(await countArchived()).toEqual(archived)
+  expect(await readCurrentSegment()).toEqual(segment)
   expect(await listScratch()).toEqual([])
 })
 
 test('restores a random recovery set and a random moment, records the choice, and does not judge their age', async () => {
   await stack.client.workflow.execute('walSwitch', { taskQueue: 'holdfast', workflowId: 'switch', args: [{ source: 'shop' }] })
-  const archived = await countArchived()
+  const segment = await readCurrentSegment()
   const set = await answer<DrillReport>(drill('everything', '--from', 'random', '--scenario', 'server'))
   expect(set.summary).toMatch(/a random recovery set, \d{8}_\d{6}_everything/)
   expect(set.checks).toContainEqual(expect.objectContaining({ name: 'shop: restore point', ok: true }))
@@ -89,7 +90,7 @@ test('restores a random recovery set and a random moment, records the choice, an
   expect(moment.checks).toContainEqual(expect.objectContaining({ name: 'shop: replay stopped', ok: true }))
   for (const { measurement } of [...set.recoveries, ...moment.recoveries])
     expect(measurement.rpo).toEqual({ objectiveSeconds: 0, basis: 'the drill restored an earlier state on purpose' })
-  expect(await countArchived()).toEqual(archived)
+  expect(await readCurrentSegment()).toEqual(segment)
   expect(await listScratch()).toEqual([])
 })
 
