@@ -48,6 +48,8 @@ export async function backup(job: BackupJob<QdrantSourceConfig>): Promise<Backup
   for (const note of notes) if (note.kind === 'omission') omissions.add(note.reason, note.names)
   const warnings = notes.filter((note) => note.kind === 'warning').map(({ text }) => text)
   const snapshots = notes.filter((note) => note.kind === 'snapshot').filter(({ created }) => created)
+  // The notes arrive in the order of their random IDs.
+  snapshots.sort((a, b) => (a.shard ?? 0) - (b.shard ?? 0))
   const collections = notes.filter((note) => note.kind === 'collection').sort((a, b) => (a.collection < b.collection ? -1 : 1))
 
   const aliases = notes.find((note) => note.kind === 'aliases')?.aliases ?? []
