@@ -97,9 +97,13 @@ async function createRecoveryPoint(
   const { snapshot } = staged ? await run.step('snapshot', () => worker.snapshot({ source, id, kind }, summary)) : {}
 
   const transfer = staged ? 'upload' : 'dump'
-  const stored = await run.step(transfer, () => worker[transfer]({ source, id, kind, versions: preflight.versions, snapshot }, summary), {
-    describe: ({ storedBytes }) => `${formatBytes(storedBytes)} stored`,
-  })
+  const stored = await run.step(
+    transfer,
+    () => worker[transfer]({ source, id, kind, versions: preflight.versions, estimateBytes: preflight.estimateBytes, snapshot }, summary),
+    {
+      describe: ({ storedBytes }) => `${formatBytes(storedBytes)} stored`,
+    },
+  )
 
   const { attempt, digest, sizeBytes, storedBytes, omissions } = stored
   const manifest = { ...input, id, attempt, digest, preflightWarnings: preflight.warnings, workflowId, runId }

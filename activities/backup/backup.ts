@@ -1,6 +1,6 @@
 /** Activities that take a backup: preflight, snapshot and upload. Each may be retried while a stale attempt is still running. */
 import { Context } from '@temporalio/activity'
-import { selectBasePoint } from '../../src/repository/catalog/select-backup-base.ts'
+import { MIN_DELTA_SOURCE_BYTES, selectBasePoint, selectDeltas } from '../../src/repository/catalog/select-backup-base.ts'
 import { reservationKey } from '../../src/repository/catalog/layout.ts'
 import { type StagedBackup, writeStagedBackup } from '../../src/repository/catalog/pending-backup.ts'
 import { listRecipients } from '../../src/config/keys.ts'
@@ -16,6 +16,7 @@ import type { BackupDueResult } from '../../src/drivers/capabilities.ts'
 import type { SnapshotHandle } from '../../src/drivers/job.ts'
 import { loadDriver } from '../../src/drivers/registry.ts'
 import { writeCanary } from '../../src/failover/checks/canary.ts'
+import type { Deltas } from '../../src/repository/delta/chunk-writer.ts'
 import { type ArtifactSink, createArtifactSink } from '../../src/repository/stream/artifact-sink.ts'
 import { createArtifactSource } from '../../src/repository/stream/artifact-source.ts'
 import { measureTransfer } from '../runtime/estimate-completion.ts'
@@ -62,6 +63,8 @@ interface BackupStepInput extends BackupRef {
   kind: PointKind
   /** Versions of the server and the tools, from the preflight. */
   versions: Record<string, string>
+  /** The size of the source in bytes, from the preflight. */
+  estimateBytes?: number
   snapshot?: SnapshotHandle
 }
 
@@ -209,16 +212,20 @@ export async function checkQuota(services: Services, request: PlannedBackup): Pr
 }
 
 /** Takes a backup with the source's driver. If the driver supports it, the backup reuses objects of an earlier recovery point. */
-async function takeBackup(services: Services, context: AttemptContext, { source, id, kind, versions, snapshot }: BackupStepInput) {
+async function takeBackup(services: Services, context: AttemptContext, input: BackupStepInput) {
+  const { source, id, kind, versions, estimateBytes = 0, snapshot } = input
   const { encryption } = services.config
   const { attempt, checkpoint, saveCheckpoint, signal } = context
   const { store, catalog } = await openSourceRepository(services, source)
   const driver = await services.driver(source)
   const startedAt = new Date().toISOString()
-  return stageBackup(services, context, { source, id }, async (sink) => {
+  return stageBackup(services, context, { source, id }, async (createSink) => {
     const { isIncremental: incremental, sharedRole } = driver
     const planned = { source, id, kind, incremental, sharedRole, recipients: listRecipients(encryption) }
-    const { base, warning } = driver.sharesObjects ? await selectBasePoint(catalog, store, planned) : {}
+    const shared = driver.sharesObjects ? await selectBasePoint(catalog, store, planned) : {}
+    const chunked = driver.usesDeltas ? await selectDeltas(catalog, store, { ...planned, estimateBytes, signal }) : undefined
+    const { base, warning = chunked?.warning } = shared
+    const sink = createSink(chunked?.deltas)
     const recordedLabels = await listLabels(services, source)
     const artifacts = createArtifactSource({ store, identityFile: encryption.identityFile, findHeaders: catalog.headers(), signal })
     const previousCheckpoint = checkpoint && { checkpoint, source: artifacts }
@@ -227,7 +234,8 @@ async function takeBackup(services: Services, context: AttemptContext, { source,
       { id, kind, attempt, recordedLabels, saveCheckpoint, previousCheckpoint, base, baseSource: base && artifacts, snapshot },
       sink,
     )
-    return { ...output, warnings: warning ? [warning, ...output.warnings] : output.warnings, versions, startedAt }
+    const chunkIndex = incremental || output.sizeBytes >= MIN_DELTA_SOURCE_BYTES ? await sink.storeChunkIndex(output.artifacts) : undefined
+    return { ...output, chunkIndex, warnings: warning ? [warning, ...output.warnings] : output.warnings, versions, startedAt }
   })
 }
 
@@ -239,7 +247,7 @@ export async function stageBackup(
   services: Services,
   context: AttemptContext,
   { source, id }: BackupRef,
-  write: (sink: ArtifactSink) => Promise<StagedBackup>,
+  write: (createSink: (deltas?: Deltas) => ArtifactSink) => Promise<StagedBackup>,
 ) {
   const { store, catalog } = await openSourceRepository(services, source)
   const { attempt, signal, onProgress } = context
@@ -248,26 +256,28 @@ export async function stageBackup(
   const uploaded = new Map<string, number>()
   // The previous backup is the best estimate, because the compressed size is unknown in advance.
   const countUpload = measureTransfer(async () => (await catalog.listEarlierPoints(source, id)).sort(newestFirst)[0]?.storedBytes)
-  const sink = createArtifactSink({
-    store,
-    prefix: `holdfast/v1/${source}/${id}/data/`,
-    attempt,
-    recipients: listRecipients(services.config.encryption),
-    signal,
-    onProgress(progress) {
-      const { phase: part, bytes = 0 } = progress
-      countUpload(bytes - (uploaded.get(part) ?? 0))
-      uploaded.set(part, bytes)
-      onProgress(progress)
-    },
-    bandwidth,
-    compressionLevel: 'compressionLevel' in configured ? configured.compressionLevel : undefined,
-  })
+  const createSink = (deltas?: Deltas) =>
+    createArtifactSink({
+      store,
+      deltas,
+      prefix: `holdfast/v1/${source}/${id}/data/`,
+      attempt,
+      recipients: listRecipients(services.config.encryption),
+      signal,
+      onProgress(progress) {
+        const { phase: part, bytes = 0 } = progress
+        countUpload(bytes - (uploaded.get(part) ?? 0))
+        uploaded.set(part, bytes)
+        onProgress(progress)
+      },
+      bandwidth,
+      compressionLevel: 'compressionLevel' in configured ? configured.compressionLevel : undefined,
+    })
   const writeAndStage = async () => {
-    const staged = await write(sink)
+    const staged = await write(createSink)
     const digest = await writeStagedBackup(store, { source, id, attempt }, staged)
     const { sizeBytes, fileCount, warnings, omissions = [] } = staged
-    return { attempt, digest, sizeBytes, storedBytes: countStoredBytes(staged), fileCount, warnings, omissions }
+    return { attempt, digest, sizeBytes, storedBytes: countStoredBytes(id, staged), fileCount, warnings, omissions }
   }
   const onWait = (behind: string[]) => onProgress({ phase: `waiting for other backups to the repository ${configured.repository}`, behind })
   const staging = slots ? slots.run(writeAndStage, { ...getSlotRequest(Context.current()), onWait }) : writeAndStage()

@@ -70,7 +70,8 @@ export function createImportActivities(services: Services) {
       const importer = await getImporter(source, context.host)
       // A recovery point that only references a pgBackRest backup uses no space in the repository.
       if (!('stanza' in getSourceConfig(services.config, source))) await checkQuota(services, { source, kind, estimateBytes })
-      return stageBackup(services, context, { source, id }, async (sink) => {
+      return stageBackup(services, context, { source, id }, async (createSink) => {
+        const sink = createSink()
         const output = await importer.import(context, backup, id, sink)
         return { ...output, startedAt, completedAt, imported: { from, origin } }
       })

@@ -4,7 +4,7 @@ import { readStagedBackup, type StagedBackup } from '../../src/repository/catalo
 import { listRecipients } from '../../src/config/keys.ts'
 import { errors } from '../../src/core/errors.ts'
 import type { PointKind } from '../../src/core/ids.ts'
-import type { Artifact, Manifest, PointSummary, Shrink } from '../../src/core/records.ts'
+import { listStoredObjects, type Artifact, type Manifest, type PointSummary, type Shrink } from '../../src/core/records.ts'
 import { checkShrink, findUnacceptedShrink, parseShrinkThreshold } from '../../src/core/shrink.ts'
 import { VERSION } from '../../src/core/version.ts'
 import { isRetentionDue } from '../retention/prune-and-hold-points.ts'
@@ -83,11 +83,12 @@ export function createPublishActivities(services: Services) {
         tags: input.tags,
         holdfastVersion: VERSION,
         sizeBytes: staged.sizeBytes,
-        storedBytes: countStoredBytes(staged),
+        storedBytes: countStoredBytes(id, staged),
         fileCount: staged.fileCount,
         counts,
         ...guard,
         artifacts: staged.artifacts,
+        chunkIndex: staged.chunkIndex,
         reference: staged.reference,
         consistency: staged.consistency,
         content: staged.content,
@@ -114,9 +115,10 @@ export function createPublishActivities(services: Services) {
   }
 }
 
-/** Returns the stored size of a backup in bytes: the size that an engine such as pgBackRest reported, or else the sum of its artifacts. */
-export const countStoredBytes = ({ storedBytes, artifacts }: StagedBackup): number =>
-  storedBytes ?? artifacts.reduce((sum, artifact) => sum + artifact.storedBytes, 0)
+/** Returns the stored size of a backup in bytes: the size that an engine such as pgBackRest reported, or else the sum of its own objects. */
+export const countStoredBytes = (id: string, { storedBytes, artifacts, chunkIndex }: StagedBackup): number =>
+  storedBytes ??
+  artifacts.reduce((sum, own) => sum + (parsePointKey(own.key)?.id === id ? own.storedBytes : 0), chunkIndex?.storedBytes ?? 0)
 
 /**
  * Returns the item counts of a backup by unit, as reported by the driver. Adds the total number of rows if the backup has table statistics.
@@ -130,7 +132,7 @@ function countItems({ counts, content }: StagedBackup): Record<string, number> {
 
 /** Returns the ids of the other recovery points whose objects this backup reuses. */
 function listObjectOwners(id: string, artifacts: readonly Artifact[]): string[] {
-  const owners = new Set(artifacts.flatMap(({ key }) => parsePointKey(key)?.id ?? []))
+  const owners = new Set(listStoredObjects({ artifacts }).flatMap(({ key }) => parsePointKey(key)?.id ?? []))
   owners.delete(id)
   return [...owners].sort()
 }

@@ -25,15 +25,13 @@ export function defineRecord<const Type extends string, Shape extends z.ZodRawSh
 const blockSchema = z.object({ id: z.number().int().optional(), kind: z.number().int().optional(), bytes })
 export type DumpBlock = z.infer<typeof blockSchema>
 
-/** One stored object of a recovery point. */
-export const artifactSchema = z.looseObject({
+/** One object in the repository. */
+export const storedObjectSchema = z.object({
   /** Full key of the object in the repository. */
   key: z.string(),
-  /** The artifact's purpose for the driver, such as `database`, `globals`, `schema`, `directory-entry` or `passphrase`. */
-  role: z.string(),
-  /** The artifact's name, which is unique within the recovery point. */
+  /** The name of the artifact that was stored in this object, which is unique within its recovery point. */
   part: z.string(),
-  required: z.boolean(),
+  /** The size of the content after decryption and decompression. For a delta, the size of the rebuilt content. */
   plainBytes: bytes.optional(),
   storedBytes: bytes,
   /** BLAKE3 of the stored bytes, in hex. */
@@ -44,11 +42,28 @@ export const artifactSchema = z.looseObject({
   storeChecksum: z.object({ algorithm: z.enum(['crc32']), value: z.string() }).optional(),
   compression: z.enum(['zstd', 'none']),
   encryption: z.enum(['age', 'none']),
+})
+export type StoredObject = z.infer<typeof storedObjectSchema>
+
+/** One part of a recovery point, and the object that stores it. */
+export const artifactSchema = z.looseObject({
+  ...storedObjectSchema.shape,
+  /** The artifact's purpose for the driver, such as `database`, `globals`, `schema`, `directory-entry` or `passphrase`. */
+  role: z.string(),
+  required: z.boolean(),
+  /** Set if the object is a delta: the objects of the full backup that its instructions copy from. */
+  bases: z.array(storedObjectSchema).optional(),
   /** If a pg_dump archive is split over several objects, the pieces of archive entries (such as table data) in this object, in order. */
   blocks: z.array(blockSchema).optional(),
 })
-/** One stored object of a recovery point. */
+/** One part of a recovery point, and the object that stores it. */
 export type Artifact = z.infer<typeof artifactSchema>
+
+/** Lists each object that a restore of these artifacts reads, including the bases of deltas. */
+export function listStoredObjects({ artifacts }: { artifacts: readonly Artifact[] }): StoredObject[] {
+  const objects = [...artifacts, ...artifacts.flatMap(({ bases = [] }) => bases)]
+  return [...new Map(objects.map((object) => [object.key, object])).values()]
+}
 
 /** Row counts and digests of a PostgreSQL database at the consistency point of the backup. */
 const contentSchema = z.object({
@@ -172,6 +187,8 @@ export const manifestSchema = defineRecord('manifest', {
    */
   shrinkAcceptedUpTo: isoTime.optional(),
   artifacts: z.array(artifactSchema),
+  /** The index from which later backups compute their deltas. Only a full backup has one, and no restore needs it. */
+  chunkIndex: artifactSchema.optional(),
   reference: referenceSchema.optional(),
   consistency: z.looseObject({
     time: isoTime,

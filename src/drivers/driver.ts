@@ -45,6 +45,11 @@ export interface Driver<C> {
    * a driver that sets `isIncremental`, only incremental and differential backups reuse objects.
    */
   sharesObjects?: boolean
+  /**
+   * True if the driver stores its data with `storeChunked` or `openChunked`, so that a backup can be a delta of the last full backup. In a
+   * driver that sets `isIncremental`, only incremental and differential backups are deltas.
+   */
+  usesDeltas?: boolean
   /** If set, only artifacts with this role are reused, so an earlier backup without such artifacts is not offered as a base. */
   sharedRole?: string
   /** True if the driver starts servers in `job.dir`. Holdfast then stops all processes in that directory before removing the directory. */

@@ -59,6 +59,7 @@ export function openSource<C extends { driver: string }>(driver: Driver<C>, sour
     kind: source.config.driver,
     isIncremental: driver.isIncremental ?? false,
     sharesObjects: driver.sharesObjects ?? false,
+    usesDeltas: driver.usesDeltas ?? false,
     sharedRole: driver.sharedRole,
     /** The options that a restore to a new instance or a restore in place supports. */
     restoreOptions: [...new Set([...(driver.restoreOptions ?? []), ...(driver.inPlace?.restoreOptions ?? [])])],

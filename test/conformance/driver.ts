@@ -18,6 +18,7 @@ import { createArtifactSource } from '../../src/repository/stream/artifact-sourc
 import type { Store } from '../../src/repository/stores/store.ts'
 import { createMemoryStore, type MemoryStore } from '../support/memory-store.ts'
 import { type Identity, makeIdentity } from '../support/age.ts'
+import { addChunkIndex, openDeltas } from '../support/deltas.ts'
 import { manifestOf } from '../support/manifest.ts'
 
 /** A reversible change to a restored instance that verification must detect. `red` matches the names of the checks that must fail. */
@@ -82,7 +83,10 @@ export function contextFor(abortAt?: (progress: Progress, count: number) => bool
   }
 }
 
-/** Runs preflight and a backup, and returns the manifest without publishing it. */
+/**
+ * Runs preflight and a backup, and returns the manifest without publishing it. If the driver uses deltas, the backup is a delta of
+ * `request.base`, or else a full backup with a chunk index.
+ */
 export async function takePoint(
   driver: Source,
   { store, identity }: { store: Store; identity: Identity },
@@ -98,6 +102,7 @@ export async function takePoint(
     signal: context.signal,
     onProgress: (progress) => context.onProgress(progress),
     firstPartBytes: 256 * 1024,
+    deltas: driver.usesDeltas ? await openDeltas(store, request.base) : undefined,
   })
   const capture = async (): Promise<BackupOutput> => {
     const snapshot = await driver.snapshots?.create(context, request)
@@ -105,7 +110,7 @@ export async function takePoint(
   }
   // Like the workflow, remove the snapshot after every outcome, including cancellation.
   const captured = await capture().finally(() => driver.snapshots?.remove(contextFor(), request.id))
-  return manifestOf(driver.kind, request, captured, versions)
+  return addChunkIndex(sink, manifestOf(driver.kind, request, captured, versions))
 }
 
 export const failures = (checks: VerificationCheck[]): VerificationCheck[] => checks.filter(({ ok }) => !ok)

@@ -114,7 +114,17 @@ describe('a hot snapshot', () => {
     const original = await readFile(file, 'utf8')
     onTestFinished(() => writeFile(file, original))
     await writeFile(file, original.replace('value 7', 'valve 7'))
-    const sink = { store: never, storeFile: never, storeStream: never, storeBytes: never }
+    const sink = {
+      store: never,
+      storeFile: never,
+      storeStream: never,
+      storeBytes: never,
+      storeChunked: never,
+      storeChunkIndex: never,
+      openChunked: () => {
+        throw new Error('nothing may be stored')
+      },
+    }
     await expect(driver.backup(context, { ...request, ...(snapshot && { snapshot }) }, sink)).rejects.toMatchObject({ code: 'INTEGRITY' })
     await driver.snapshots?.remove(context, request.id)
     expect(await source.leftovers()).toEqual([])

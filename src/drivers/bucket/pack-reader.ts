@@ -10,7 +10,7 @@ import type { Artifact, Manifest } from '../../core/records.ts'
 import { forEachConcurrently } from '../../process/concurrency.ts'
 import { pathExists } from '../../repository/stores/missing-files.ts'
 import type { RestoreJob } from '../job.ts'
-import { ByteReader } from '../kit/byte-reader.ts'
+import { ByteReader } from '../../process/byte-reader.ts'
 import {
   type BucketObjectInfo,
   corruptPointError,

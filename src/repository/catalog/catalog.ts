@@ -14,6 +14,7 @@ import { compareReplicas, replicateAnnotations, replicatePoint } from './replica
 import type { CachingContext } from './memory-cache.ts'
 import { pollCatalog } from './poll.ts'
 import { publishBackup } from './publish-backup.ts'
+import { requireSigner } from './signed-records.ts'
 
 /** Operations on the recovery points, recovery sets and audit log of one repository. */
 export type Catalog = ReturnType<typeof createCatalog>
@@ -35,6 +36,8 @@ export function createCatalog(context: CachingContext) {
      */
     checkRepositoryId: async (maxAgeMs?: number) => context.store.checkId?.(maxAgeMs),
 
+    /** Returns the secret of the chunk indexes. */
+    getIndexSecret: () => requireSigner(context).deriveSecret('holdfast v1 chunk index'),
     reserveId: bind(reserveId),
     publishManifest: bind(publishManifest),
     publishBackup: bind(publishBackup),

@@ -70,6 +70,6 @@ export async function deleteAttemptLeftovers(context: CachingContext, source: st
 
 /** Returns the data and staging objects of a published recovery point that its manifest does not list. */
 function selectLeftovers(manifest: Manifest, objects: PointObject[]): PointObject[] {
-  const listed = new Set(manifest.artifacts.map(({ key }) => key))
+  const listed = new Set([manifest.chunkIndex?.key, ...manifest.artifacts.map(({ key }) => key)])
   return objects.filter(({ id, key, kind }) => id === manifest.id && (kind === 'data' || kind === 'other') && !listed.has(key))
 }

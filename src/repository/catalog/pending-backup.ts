@@ -60,6 +60,7 @@ export type StagedBackup = BackupOutput & {
   /** The completion time of an imported backup. Absent for other backups, which use the time when their manifest is published. */
   completedAt?: string
   imported?: Manifest['imported']
+  chunkIndex?: Manifest['chunkIndex']
 }
 
 type BackupAttempt = { source: string; id: string; attempt: number }

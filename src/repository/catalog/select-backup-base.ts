@@ -3,6 +3,9 @@ import type { PointKind } from '../../core/ids.ts'
 import { newestFirst } from '../../core/select-point.ts'
 import type { Manifest, PointSummary } from '../../core/records.ts'
 import { isArchiveClass } from '../../core/storage-classes.ts'
+import { hasErrorCode } from '../../core/errors.ts'
+import { chooseChunkBytes, IndexBuilder, loadChunkIndex } from '../delta/chunk-index.ts'
+import type { Deltas } from '../delta/chunk-writer.ts'
 import type { StoreReader } from '../stores/store.ts'
 import type { Catalog } from './catalog.ts'
 import { mapConcurrently } from '../../process/concurrency.ts'
@@ -62,6 +65,28 @@ export async function selectBasePoint(catalog: Catalog, store: StoreReader, back
   const isLocked = objects.some((object) => object?.retainUntil !== undefined)
   const hasSameRecipients = base.encryption.recipients.toSorted().join() === recipients.toSorted().join()
   return hasSameRecipients && !isLocked ? { base } : {}
+}
+
+/** A source of less than this size in bytes is always stored whole, unless its driver has incremental backups. */
+export const MIN_DELTA_SOURCE_BYTES = 1024 * 1024
+
+/** Returns the chunk index of the last full backup if the new backup can be a delta of it, and otherwise a builder for a new index. */
+export async function selectDeltas(
+  catalog: Catalog,
+  store: StoreReader,
+  backup: NewBackup & { estimateBytes: number; signal: AbortSignal },
+): Promise<{ deltas: Deltas; warning?: string }> {
+  const secret = catalog.getIndexSecret()
+  const full = new IndexBuilder(secret, chooseChunkBytes(backup.estimateBytes))
+  if (backup.incremental && backup.kind !== 'incremental' && backup.kind !== 'differential') return { deltas: full }
+  const { base, warning } = await selectBasePoint(catalog, store, { ...backup, incremental: false })
+  if (!base?.chunkIndex) return { deltas: full, warning }
+  try {
+    return { deltas: await loadChunkIndex(store, { ...base, chunkIndex: base.chunkIndex }, secret, backup.signal) }
+  } catch (error) {
+    if (!hasErrorCode(error, 'INTEGRITY', 'KEY_WRONG')) throw error
+    return { deltas: full, warning: `this is a full backup, because the chunk index of ${base.id} is unusable: ${error.message}` }
+  }
 }
 
 /** Returns the newest recovery point as the base for an incremental backup. Returns undefined if that recovery point may be damaged. */

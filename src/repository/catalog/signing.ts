@@ -1,5 +1,5 @@
 /** Computes the canonical JSON, digests and Ed25519 signatures of records. A signature covers every field except `signature`. */
-import { createPrivateKey, createPublicKey, generateKeyPairSync, type KeyObject, sign, verify } from 'node:crypto'
+import { createPrivateKey, createPublicKey, generateKeyPairSync, hkdfSync, type KeyObject, sign, verify } from 'node:crypto'
 import { blake3 } from '@napi-rs/blake-hash'
 import canonicalize from 'canonicalize'
 import { errors, type HoldfastError, messageOf } from '../../core/errors.ts'
@@ -10,6 +10,8 @@ export interface Signer {
   readonly keyId: string
   /** Returns the record with a new signature, replacing any existing one. Deterministic. */
   sign<T extends object>(record: T): T & { signature: Signature }
+  /** Derives 32 secret bytes from the private key. Every worker that publishes backups has that key, and no repository contains it. */
+  deriveSecret(purpose: string): Buffer
 }
 
 /** Checks record signatures against the configured public keys. */
@@ -35,6 +37,7 @@ export function createSigner({ keyId, privateKeyPem, file }: KeyLabel & { privat
   const key = parsePrivateKey(privateKeyPem, { keyId, file })
   return {
     keyId,
+    deriveSecret: (purpose) => Buffer.from(hkdfSync('sha256', key.export({ type: 'pkcs8', format: 'der' }), '', purpose, 32)),
     sign(record) {
       const unsigned = withoutSignature(record)
       const value = sign(null, canonicalBytes(unsigned), key).toString('base64')

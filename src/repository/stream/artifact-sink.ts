@@ -1,11 +1,14 @@
 /** Writes artifacts to a repository: pipes the data through zstd and age using kernel pipes, and uploads the output. */
-import { Readable } from 'node:stream'
+import { addAbortSignal, Readable } from 'node:stream'
 import { blake3, Blake3Hasher } from '@napi-rs/blake-hash'
-import { HoldfastError } from '../../core/errors.ts'
+import { errors, HoldfastError, messageOf } from '../../core/errors.ts'
 import type { Artifact } from '../../core/records.ts'
 import type { Progress } from '../../core/progress.ts'
 import { startChain } from '../../process/pipeline.ts'
 import type { Command } from '../../process/command.ts'
+import { IndexBuilder } from '../delta/chunk-index.ts'
+import { ChunkWriter, type Deltas } from '../delta/chunk-writer.ts'
+import type { ChunkedPart } from '../delta/segment-uploader.ts'
 import type { Store } from '../stores/store.ts'
 import { progressWatchdog } from '../../process/watchdog.ts'
 import { type BandwidthLimiter, uploadStream } from './multipart-upload.ts'
@@ -22,6 +25,12 @@ export interface ArtifactSink {
   /** Stores a stream and records its content digest. If the stream fails, nothing is stored. */
   storeStream(part: PartDescription & { stream: Readable }): Promise<Artifact>
   storeBytes(part: PartDescription & { bytes: Buffer }): Promise<Artifact>
+  /** Like `storeStream`, but a delta backup stores only the chunks that its full backup lacks. */
+  storeChunked(part: Omit<ChunkedPart, 'segmentBytes'> & { stream: Readable }): Promise<Artifact>
+  /** Like `storeChunked`, for a driver that chooses the chunk boundaries, reuses items or splits the stream into several artifacts. */
+  openChunked(part: ChunkedPart): ChunkWriter
+  /** Stores the chunk index of a full backup with these artifacts. Returns undefined if this backup builds no index, or it is empty. */
+  storeChunkIndex(artifacts: readonly Artifact[]): Promise<Artifact | undefined>
 }
 
 export interface SinkOptions {
@@ -39,52 +48,58 @@ export interface SinkOptions {
   bandwidth?: BandwidthLimiter
   /** Overrides the size of the first upload part, in bytes. */
   firstPartBytes?: number
+  /** Without this option, chunked streams are stored whole and are not indexed. */
+  deltas?: Deltas
 }
 
 type PartDescription = Pick<Artifact, 'part' | 'role' | 'required'>
-type StoreRequest = PartDescription & { stages: Command[]; stdin?: Readable; file?: string; onStderr?(text: string): void }
+interface StoreRequest extends PartDescription, Partial<Pick<Artifact, 'compression' | 'encryption'>> {
+  stages: Command[]
+  stdin?: Readable
+  file?: string
+  isDelta?: boolean
+  onStderr?(text: string): void
+}
 
 /**
  * Creates a writer that compresses, encrypts and uploads each part of a backup below `options.prefix`. A part becomes visible in the
  * repository only if all programs in its pipeline succeed.
  */
 export function createArtifactSink(options: SinkOptions): ArtifactSink {
-  const encryption = options.recipients.length > 0 ? 'age' : 'none'
-  const suffix = `${options.attempt > 1 ? `.${options.attempt}` : ''}.zst${encryption === 'age' ? '.age' : ''}`
-
-  async function store({ part, role, required, stages, stdin, file, onStderr }: StoreRequest): Promise<Artifact> {
-    const key = `${options.prefix}${part}${suffix}`
-    const { signal, bandwidth, firstPartBytes } = options
-    const chain = startChain([...stages, ...buildEncodeCommands(options, file)], { signal, stdin })
-    try {
-      // The stream ends only after every program has exited with status 0, so a killed dump never completes an upload.
-      const stored = await uploadStream(options.store, key, chain.stdout, {
-        signal,
-        bandwidth,
-        firstPartBytes,
-        onStored: (progress) => options.onProgress?.({ phase: part, ...progress }),
-      })
-      await chain.done
-      for (const { stderr } of chain.ended().slice(0, stages.length)) if (stderr.trim() !== '') onStderr?.(stderr)
-      return {
-        key,
-        role,
-        part,
-        required,
-        storedBytes: stored.size,
-        blake3: stored.blake3,
-        compression: 'zstd',
-        encryption,
-        storeChecksum: { algorithm: 'crc32', value: stored.crc32 },
-      }
-    } catch (error) {
-      await chain.stop()
-      throw error
-    }
-  }
+  const store = (request: StoreRequest) => storeObject(options, request)
+  const openChunked = (chunked: ChunkedPart) =>
+    new ChunkWriter(
+      chunked,
+      ({ part, stream, isCompressed, isDelta }) => {
+        const { role, required } = chunked
+        return store({ part, role, required, stages: [], stdin: stream, isDelta, compression: isCompressed ? 'zstd' : 'none' })
+      },
+      options.deltas,
+    )
 
   return {
     store,
+    openChunked,
+    async storeChunked({ stream, ...part }) {
+      const writer = openChunked(part)
+      try {
+        for await (const chunk of addAbortSignal(options.signal ?? new AbortController().signal, stream) as AsyncIterable<Buffer>) {
+          writer.write(chunk)
+          await writer.drain()
+        }
+        return (await writer.end())[0] as Artifact
+      } catch (error) {
+        await writer.abort(error)
+        if (error instanceof HoldfastError) throw error
+        const fail = options.signal?.aborted ? errors.cancelled : errors.processFailed
+        throw fail(`Cannot read ${part.part}: ${messageOf(error)}`, { object: part.part, cause: error })
+      }
+    },
+    async storeChunkIndex(artifacts) {
+      const encoded = options.deltas instanceof IndexBuilder ? options.deltas.encode(artifacts) : undefined
+      const part = { part: 'chunk-index', role: 'chunk-index', required: false }
+      return encoded && store({ ...part, stages: [], stdin: Readable.from(encoded), compression: 'none', encryption: 'none' })
+    },
     storeFile: (part) => store({ ...part, stages: [] }),
     async storeStream({ stream, ...part }) {
       const hasher = new Blake3Hasher()
@@ -118,14 +133,58 @@ export function createArtifactSink(options: SinkOptions): ArtifactSink {
   }
 }
 
+async function storeObject(options: SinkOptions, request: StoreRequest): Promise<Artifact> {
+  const { part, role, required, stages, stdin, file, isDelta, onStderr } = request
+  const { compression = 'zstd', encryption = options.recipients.length > 0 ? 'age' : 'none' } = request
+  const suffixes = [
+    options.attempt > 1 && options.attempt,
+    isDelta && 'delta',
+    compression === 'zstd' && 'zst',
+    encryption === 'age' && 'age',
+  ]
+  const key = `${options.prefix}${[part, ...suffixes.filter(Boolean)].join('.')}`
+  const { signal, bandwidth, firstPartBytes } = options
+  const commands = [...stages, ...buildEncodeCommands(options, { compression, encryption }, file)]
+  const chain = commands.length > 0 ? startChain(commands, { signal, stdin }) : undefined
+  try {
+    // The stream ends only after every program has exited with status 0, so a killed dump never completes an upload.
+    const stored = await uploadStream(options.store, key, chain?.stdout ?? (stdin as Readable), {
+      signal,
+      bandwidth,
+      firstPartBytes,
+      onStored: (progress) => options.onProgress?.({ phase: part, ...progress }),
+    })
+    await chain?.done
+    for (const { stderr } of chain?.ended().slice(0, stages.length) ?? []) if (stderr.trim() !== '') onStderr?.(stderr)
+    return {
+      key,
+      role,
+      part,
+      required,
+      storedBytes: stored.size,
+      blake3: stored.blake3,
+      compression,
+      encryption,
+      storeChecksum: { algorithm: 'crc32', value: stored.crc32 },
+    }
+  } catch (error) {
+    await chain?.stop()
+    throw error
+  }
+}
+
 /**
  * Returns the zstd and age commands that compress and encrypt an artifact. zstd reads `file` if given, and otherwise its standard input.
  * zstd adds frame checksums by default.
  */
-function buildEncodeCommands({ recipients, compressionLevel = 3 }: SinkOptions, file?: string): Command[] {
+function buildEncodeCommands(
+  { recipients, compressionLevel = 3 }: SinkOptions,
+  { compression, encryption }: Pick<Artifact, 'compression' | 'encryption'>,
+  file?: string,
+): Command[] {
   const zstd: Command = { program: 'zstd', args: ['-q', `-${compressionLevel}`, '-T1', '-c', ...(file ? ['-f', '--', file] : [])] }
   const age: Command = { program: 'age', args: ['-e', ...recipients.flatMap((recipient) => ['-r', recipient])] }
-  return [zstd, ...(recipients.length > 0 ? [age] : [])]
+  return [...(compression === 'zstd' ? [zstd] : []), ...(encryption === 'age' ? [age] : [])]
 }
 
 /**

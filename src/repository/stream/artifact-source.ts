@@ -3,22 +3,24 @@ import { constants } from 'node:fs'
 import { access, rename, rm } from 'node:fs/promises'
 import { Readable } from 'node:stream'
 import { errors, HoldfastError, messageOf, hasErrorCode } from '../../core/errors.ts'
-import type { Artifact } from '../../core/records.ts'
+import type { Artifact, StoredObject } from '../../core/records.ts'
 import { type Chain, startChain } from '../../process/pipeline.ts'
 import type { Command } from '../../process/command.ts'
 import type { Exit } from '../../process/launch.ts'
 import { describeExit } from '../../process/output.ts'
+import { type ByteRange, readContent } from '../delta/instructions.ts'
 import type { StoreReader } from '../stores/store.ts'
 import { downloadArtifact, requireStoredObject, type DownloadOptions } from './download.ts'
 import { type RotatedHeaderLookup, substituteDecryptableHeader, WRONG_KEY_PATTERN } from './key-rotation.ts'
 
-/** Downloads, decrypts and decompresses artifacts. A read fails at its end if the BLAKE3 does not match. */
+/** Downloads, decrypts and decompresses artifacts, and rebuilds deltas from their bases. A read fails at its end if the BLAKE3 does not match. */
 export interface ArtifactSource {
   /** Pipes the artifact's content to a command's stdin. Resolves after all programs have exited with 0 and the digest has matched. */
   feed(artifact: Artifact, into: Command): Promise<void>
   /** Writes the artifact's decrypted and decompressed content to a new file. */
   toFile(artifact: Artifact, path: string): Promise<void>
-  read(artifact: Artifact): Promise<Readable>
+  /** Streams the content. With `ranges`, streams only those bytes; see `readContent`. */
+  read(artifact: Artifact, ranges?: readonly ByteRange[]): Promise<Readable>
 }
 
 /** The store and decryption settings for reading artifacts. */
@@ -52,7 +54,7 @@ export function createArtifactSource(options: ArtifactSourceOptions): ArtifactSo
         await rm(partial, { force: true })
       }
     },
-    read: async (artifact) => Readable.from(await startReadPipeline(options, artifact, []), { objectMode: false }),
+    read: async (artifact, ranges) => Readable.from(await startContentPipeline(options, artifact, [], ranges), { objectMode: false }),
   }
 }
 
@@ -62,12 +64,32 @@ export function createArtifactSource(options: ArtifactSourceOptions): ArtifactSo
  */
 async function pipeToCommands(options: ArtifactSourceOptions, artifact: Artifact, into: Command[]): Promise<string> {
   const output: Buffer[] = []
-  for await (const chunk of await startReadPipeline(options, artifact, into)) if (output.length < 64) output.push(chunk)
+  for await (const chunk of await startContentPipeline(options, artifact, into)) if (output.length < 64) output.push(chunk)
   return Buffer.concat(output).toString('utf8')
 }
 
-/** Downloads an artifact and pipes it through decryption, decompression and the commands `into`. Returns the output of the last program. */
-async function startReadPipeline(options: ArtifactSourceOptions, artifact: Artifact, into: Command[]): Promise<AsyncIterable<Buffer>> {
+/** Pipes the content of an artifact through the commands `into`, and returns their output. Only deltas and ranges pass through this process. */
+async function startContentPipeline(options: ArtifactSourceOptions, artifact: Artifact, into: Command[], ranges?: readonly ByteRange[]) {
+  if (!artifact.bases && !ranges) return startReadPipeline(options, artifact, into)
+  // Report a missing key at once, as for any other artifact.
+  await buildDecodeCommands(options, artifact)
+  const content = readContent(artifact, (object) => startReadPipeline(options, object, []), ranges)
+  if (into.length === 0) return content
+  return (async function* (): AsyncGenerator<Buffer> {
+    const chain = startChain(into, { stdin: Readable.from(content, { objectMode: false }), signal: options.signal })
+    try {
+      yield* chain.stdout
+    } catch (error) {
+      if (!hasErrorCode(error, 'PROCESS_FAILED')) throw error
+      throw error.cause instanceof HoldfastError ? error.cause : classifyStageErrors(artifact, error)
+    } finally {
+      await chain.stop()
+    }
+  })()
+}
+
+/** Downloads an object and pipes it through decryption, decompression and the commands `into`. Returns the output of the last program. */
+async function startReadPipeline(options: ArtifactSourceOptions, artifact: StoredObject, into: Command[]): Promise<AsyncIterable<Buffer>> {
   const stages = [...(await buildDecodeCommands(options, artifact)), ...into]
   await requireStoredObject(options.store, artifact)
   const source = downloadArtifact(options.store, artifact, options)
@@ -98,7 +120,7 @@ async function startReadPipeline(options: ArtifactSourceOptions, artifact: Artif
   }
 }
 
-async function buildDecodeCommands({ identityFile }: ArtifactSourceOptions, artifact: Artifact): Promise<Command[]> {
+async function buildDecodeCommands({ identityFile }: ArtifactSourceOptions, artifact: StoredObject): Promise<Command[]> {
   const zstd: Command[] = artifact.compression === 'zstd' ? [{ program: 'zstd', args: ['-q', '-d', '-c'] }] : []
   if (artifact.encryption === 'none') return zstd
   if (!identityFile) throw errors.keyMissing(`Cannot decrypt ${artifact.key}: no age identity is configured`, { object: artifact.key })
@@ -115,14 +137,14 @@ const MAX_RECHECK_BYTES = 256 * 1024 * 1024
  * Returns the root cause of a pipeline failure. Checks for corruption first, because corruption can also appear as a wrong key or a bad
  * dump.
  */
-async function diagnoseFailure(options: ArtifactSourceOptions, artifact: Artifact, error: unknown): Promise<unknown> {
+async function diagnoseFailure(options: ArtifactSourceOptions, artifact: StoredObject, error: unknown): Promise<unknown> {
   if (!hasErrorCode(error, 'PROCESS_FAILED')) return error
   if (error.cause instanceof HoldfastError) return error.cause
   const damage = artifact.storedBytes <= MAX_RECHECK_BYTES ? await findCorruption(options, artifact) : undefined
   return damage ?? classifyStageErrors(artifact, error)
 }
 
-async function findCorruption(options: ArtifactSourceOptions, artifact: Artifact): Promise<unknown> {
+async function findCorruption(options: ArtifactSourceOptions, artifact: StoredObject): Promise<unknown> {
   const download = downloadArtifact(options.store, artifact, { signal: options.signal })
   try {
     for await (const chunk of download.stream) void chunk
@@ -150,7 +172,7 @@ const DAMAGED_PAYLOAD = /failed to decrypt and authenticate payload/
  * Converts the error messages of age, zstd and dd to a specific Holdfast error. All programs of the pipeline are inspected, because one
  * failure makes the adjacent programs fail too, in arbitrary order.
  */
-function classifyStageErrors(artifact: Artifact, error: HoldfastError): HoldfastError {
+function classifyStageErrors(artifact: StoredObject, error: HoldfastError): HoldfastError {
   const stages = (error.details['stages'] ?? []) as StageExit[]
   const allStderr = stages.map(({ stderr }) => stderr).join('\n')
   const context = { object: artifact.key, cause: error }

@@ -3,7 +3,7 @@ import { Readable } from 'node:stream'
 import { setTimeout as delay } from 'node:timers/promises'
 import { Blake3Hasher } from '@napi-rs/blake-hash'
 import { errors, HoldfastError, messageOf } from '../../core/errors.ts'
-import type { Artifact } from '../../core/records.ts'
+import type { StoredObject } from '../../core/records.ts'
 import type { StoreReader } from '../stores/store.ts'
 
 export interface DownloadOptions {
@@ -25,7 +25,7 @@ export interface ArtifactDownload {
  *
  * @throws INTEGRITY if the object is missing or differs.
  */
-export async function requireStoredObject(store: StoreReader, artifact: Artifact): Promise<void> {
+export async function requireStoredObject(store: StoreReader, artifact: StoredObject): Promise<void> {
   const info = await store.head(artifact.key)
   if (!info) throw damagedArtifactError(artifact, `${artifact.key} is missing from the repository`)
   if (info.size !== artifact.storedBytes)
@@ -39,7 +39,7 @@ export async function requireStoredObject(store: StoreReader, artifact: Artifact
  * Streams the stored bytes of an artifact. The last chunk is withheld until the size and BLAKE3 digest match; otherwise the stream fails
  * with INTEGRITY.
  */
-export function downloadArtifact(store: StoreReader, artifact: Artifact, options: DownloadOptions = {}): ArtifactDownload {
+export function downloadArtifact(store: StoreReader, artifact: StoredObject, options: DownloadOptions = {}): ArtifactDownload {
   let problem: HoldfastError | undefined
   async function* verified(): AsyncGenerator<Buffer> {
     const hasher = new Blake3Hasher()
@@ -67,7 +67,11 @@ export function downloadArtifact(store: StoreReader, artifact: Artifact, options
 }
 
 /** Yields the object's bytes and resumes from the current offset after a retryable error. */
-async function* readWithResume(store: StoreReader, artifact: Artifact, { signal, resumes = 8 }: DownloadOptions): AsyncGenerator<Buffer> {
+async function* readWithResume(
+  store: StoreReader,
+  artifact: StoredObject,
+  { signal, resumes = 8 }: DownloadOptions,
+): AsyncGenerator<Buffer> {
   let at = 0
   for (let failures = 0; ; ) {
     try {
@@ -92,6 +96,6 @@ async function* readWithResume(store: StoreReader, artifact: Artifact, { signal,
   }
 }
 
-function damagedArtifactError(artifact: Artifact, message: string): HoldfastError {
+function damagedArtifactError(artifact: StoredObject, message: string): HoldfastError {
   return errors.integrity(message, { object: artifact.key, details: { isDamaged: true } })
 }

@@ -22,7 +22,7 @@ import { readKeyFile } from '../../config/keys.ts'
 import { abbreviateRecipient } from '../../core/format.ts'
 import { errors, isIntegrityError } from '../../core/errors.ts'
 import type { StoreReader } from '../stores/store.ts'
-import type { Artifact } from '../../core/records.ts'
+import type { StoredObject } from '../../core/records.ts'
 import { run } from '../../process/run.ts'
 
 const VERSION_LINE = 'age-encryption.org/v1\n'
@@ -230,7 +230,7 @@ function decodeBech32Key(text: string, prefix: string): Buffer | undefined {
  * Finds the age headers that key rotations added for an artifact. Returns one loader function per rotation, newest first. A loader returns
  * undefined if its rotation has no header for the artifact.
  */
-export type RotatedHeaderLookup = (artifact: Pick<Artifact, 'key'>) => Promise<readonly (() => Promise<string | undefined>)[]>
+export type RotatedHeaderLookup = (artifact: Pick<StoredObject, 'key'>) => Promise<readonly (() => Promise<string | undefined>)[]>
 
 /** Matches the errors that age prints for an identity that is malformed or matches no recipient. */
 export const WRONG_KEY_PATTERN =

@@ -20,7 +20,7 @@ import { forEachConcurrently, mapOrdered } from '../../../process/concurrency.ts
 import { parsePointKey } from '../../../repository/catalog/layout.ts'
 import type { ArtifactSource } from '../../../repository/stream/artifact-source.ts'
 import type { BackupJob } from '../../job.ts'
-import { ByteReader } from '../../kit/byte-reader.ts'
+import { ByteReader } from '../../../process/byte-reader.ts'
 import { parseLines } from '../../kit/sorted-index.ts'
 import type { SplitSizes } from '../config.ts'
 import type { ArchiveVisitor } from './measure-archive.ts'

@@ -1,0 +1,115 @@
+/**
+ * Defines the content of a delta object, and rebuilds the original bytes from it. FORMAT.md specifies the format.
+ *
+ * A delta is a sequence of instructions. Each copies a range from an object of the full backup, and then inserts the bytes that follow it.
+ */
+import { Blake3Hasher } from '@napi-rs/blake-hash'
+import { errors } from '../../core/errors.ts'
+import type { Artifact, StoredObject } from '../../core/records.ts'
+import { ByteReader } from '../../process/byte-reader.ts'
+
+export interface Instruction {
+  /** The position of the copied object in the artifact's `bases`. */
+  base: number
+  offset: number
+  copyBytes: number
+  insertBytes: number
+}
+
+export const INSTRUCTION_BYTES = 24
+
+export function writeInstruction(to: Buffer, at: number, { base, offset, copyBytes, insertBytes }: Instruction): void {
+  to.writeUInt32LE(base, at)
+  to.writeBigUInt64LE(BigInt(offset), at + 4)
+  to.writeBigUInt64LE(BigInt(copyBytes), at + 12)
+  to.writeUInt32LE(insertBytes, at + 20)
+}
+
+const parseInstruction = (from: Buffer): Instruction => ({
+  base: from.readUInt32LE(0),
+  offset: Number(from.readBigUInt64LE(4)),
+  copyBytes: Number(from.readBigUInt64LE(12)),
+  insertBytes: from.readUInt32LE(20),
+})
+
+/** The bytes from `start` up to but excluding `end`. */
+export interface ByteRange {
+  start: number
+  end: number
+}
+
+/** Yields the decrypted and decompressed content of one stored object, and fails at the end if its digest does not match. */
+export type ObjectReader = (object: StoredObject) => Promise<AsyncIterable<Buffer>>
+
+/** Reads ranges of one object at a time, and starts again if a range lies before the previous one. */
+function createRangeReader(readObject: ObjectReader) {
+  let open: { key: string; chunks: AsyncIterator<Buffer>; reader: ByteReader } | undefined
+  const rangeReader = {
+    async *read(object: StoredObject, offset: number, length: number): AsyncGenerator<Buffer> {
+      if (open?.key !== object.key || open.reader.position > offset) {
+        await rangeReader.finish()
+        const chunks = (await readObject(object))[Symbol.asyncIterator]()
+        const truncated = () => errors.integrity(`${object.key} is shorter than its manifest says`, { object: object.key })
+        open = { key: object.key, chunks, reader: new ByteReader({ [Symbol.asyncIterator]: () => chunks }, truncated) }
+      }
+      const { reader } = open
+      while (reader.position < offset) await reader.takeAtMost(offset - reader.position)
+      while (reader.position < offset + length) yield await reader.takeAtMost(offset + length - reader.position)
+    },
+    /** Reads the current object to its end, because its digest is checked there. */
+    async finish(): Promise<void> {
+      while (open && !(await open.chunks.next()).done);
+      open = undefined
+    },
+    close: async (): Promise<unknown> => open?.chunks.return?.(),
+  }
+  return rangeReader
+}
+
+/**
+ * Yields the content of an artifact, which may be a delta.
+ *
+ * @param ranges - Ascending ranges that do not overlap. If given, only these bytes are yielded, and bases outside them are not downloaded.
+ * @throws INTEGRITY if an object is damaged, or the result does not have the recorded digest.
+ */
+export async function* readContent(artifact: Artifact, readObject: ObjectReader, ranges?: readonly ByteRange[]): AsyncGenerator<Buffer> {
+  const [own, bases] = [createRangeReader(readObject), createRangeReader(readObject)]
+  const { key, plainBytes = 0, contentBlake3 } = artifact
+  const wanted = ranges ?? [{ start: 0, end: plainBytes }]
+  const hasher = ranges || contentBlake3 === undefined ? undefined : new Blake3Hasher()
+  let [position, next] = [0, 0]
+
+  /** Yields the wanted parts of the next `length` bytes of the content, which are at `offset` in `object`. */
+  async function* emit(reader: typeof own, object: StoredObject | undefined, offset: number, length: number): AsyncGenerator<Buffer> {
+    const start = position
+    position += length
+    for (let range = wanted[next]; length > 0 && range && range.start < position; range = wanted[++next]) {
+      if (!object) throw errors.integrity(`${key} copies from an object that its manifest does not list`, { object: key })
+      const from = Math.max(range.start, start)
+      for await (const chunk of reader.read(object, offset + from - start, Math.min(range.end, position) - from)) {
+        hasher?.update(chunk)
+        yield chunk
+      }
+      if (range.end > position) return
+    }
+  }
+
+  try {
+    if (!artifact.bases) yield* emit(own, artifact, 0, plainBytes)
+    for (let at = 0; position < plainBytes && next < wanted.length; ) {
+      const header = Buffer.concat(await Array.fromAsync(own.read(artifact, at, INSTRUCTION_BYTES)))
+      const { base, offset, copyBytes, insertBytes } = parseInstruction(header)
+      yield* emit(bases, artifact.bases?.[base], offset, copyBytes)
+      yield* emit(own, artifact, at + INSTRUCTION_BYTES, insertBytes)
+      at += INSTRUCTION_BYTES + insertBytes
+    }
+    await Promise.all([own.finish(), bases.finish()])
+    if (hasher && hasher.digest('hex') !== contentBlake3)
+      throw errors.integrity(`${key} and its base do not give the content that was backed up`, {
+        object: key,
+        details: { isDamaged: true },
+      })
+  } finally {
+    await Promise.all([own.close(), bases.close()])
+  }
+}
