@@ -1,5 +1,6 @@
 /** Runs the commands in FORMAT.md verbatim, using only the repository and the keys, without Holdfast. */
 import { execFile } from 'node:child_process'
+import { randomBytes } from 'node:crypto'
 import { copyFile, mkdir, mkdtemp, readdir, readFile, rm, truncate, writeFile } from 'node:fs/promises'
 import { tmpdir } from 'node:os'
 import { join } from 'node:path'
@@ -10,6 +11,7 @@ import { createCluster } from '../../../scripts/toolbox/postgres.ts'
 import { canonicalBytes } from '../../../src/repository/catalog/signing.ts'
 import { dataPrefix, manifestKey, parsePointKey } from '../../../src/repository/catalog/layout.ts'
 import {
+  type Manifest,
   manifestSchema,
   verificationRecordSchema,
   holdSchema,
@@ -28,7 +30,8 @@ import { pushWal } from '../../../src/repository/wal/push.ts'
 import { walRecordSchema } from '../../../src/repository/wal/layout.ts'
 import { makeIdentity } from '../../support/age.ts'
 import { createArchive, segmentBytes } from '../../support/archive.ts'
-import { addPoint, signer, SIGNING } from '../../support/catalog.ts'
+import { addPoint, manifestOf, signer, SIGNING } from '../../support/catalog.ts'
+import { addChunkIndex, openDeltas } from '../../support/deltas.ts'
 import { commandOf } from '../../support/format.ts'
 
 const FORMAT = join(import.meta.dirname, '../../../src/repository/catalog/FORMAT.md')
@@ -99,6 +102,34 @@ describe('FORMAT.md', () => {
     } finally {
       await cluster.destroy()
     }
+  })
+
+  it('has a command that rebuilds deltas and joins segments', async () => {
+    const root = join(dir, 'deltas')
+    await mkdir(root)
+    const [store, identity] = [await createFolderStore(root), await makeIdentity(root)]
+    const take = async (id: string, parts: Record<string, Buffer>, base?: Manifest) => {
+      const options = { store, prefix: dataPrefix('orders', id), attempt: 1, recipients: [identity.recipient] }
+      const sink = createArtifactSink({ ...options, deltas: await openDeltas(store, base) })
+      const stored = Object.entries(parts).map(([part, bytes]) => {
+        const writer = sink.openChunked({ part, role: 'data', required: true, segmentBytes: 200_000 })
+        writer.write(bytes)
+        return writer.end()
+      })
+      return addChunkIndex(sink, manifestOf('orders', id, (await Promise.all(stored)).flat()))
+    }
+    const [noise, text, kept] = [randomBytes(600_000), Buffer.from(randomBytes(300_000).toString('hex')), randomBytes(1000)]
+    const full = await take('20251017_214530_manual', { changed: Buffer.concat([noise, text]), kept })
+    const changed = Buffer.concat([noise.subarray(5000), randomBytes(300_000), text.subarray(0, 500_000), Buffer.from('the end')])
+    const delta = await take(ID, { changed, 'folder/kept': kept }, full)
+    expect(delta.storedBytes).toBeLessThan(400_000)
+
+    const cwd = join(root, 'holdfast/v1/orders', ID)
+    await writeFile(join(cwd, 'manifest.json'), JSON.stringify(delta))
+    await copyFile(identity.file, join(cwd, 'identity.txt'))
+    await exec('bash', ['-eu', '-c', await commandOf('unpack')], { cwd })
+    expect((await readFile(join(cwd, 'plain/changed'))).equals(changed)).toBe(true)
+    expect(await readFile(join(cwd, 'plain/folder/kept'))).toEqual(kept)
   })
 
   it('has a command that extracts an archived WAL file, and exits with 1 if missing and 200 if truncated', async () => {
