@@ -13,6 +13,8 @@ export interface Bench {
   /** Size of the long stream in the memory benchmark, in bytes. */
   stream: number
   rounds: number
+  /** The path of an installed `holdfast` command to measure. By default, benchmarks of whole commands install the checkout. */
+  command?: string
   cores: number
   add(row: BenchRow): void
 }

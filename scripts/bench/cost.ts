@@ -1,20 +1,16 @@
 /** Measures the installed package: its start-up time, the backup of a tiny database, its memory at rest, and its requests to S3. */
 import { globSync } from 'node:fs'
-import { readFile, writeFile } from 'node:fs/promises'
 import { join } from 'node:path'
 import { setTimeout as delay } from 'node:timers/promises'
-import { listPids, readStatus } from '../../src/process/procfs.ts'
 import { run } from '../../src/process/run.ts'
-import { createSigner, generateSigningKey } from '../../src/repository/catalog/signing.ts'
-import { installHoldfast } from '../package/install.ts'
 import { createCluster } from '../toolbox/postgres.ts'
 import type { Bench } from './bench.ts'
-import { type Installation, type InstalledPackage, startInstallation } from './installation.ts'
+import { createKeys, type Installation, type InstalledPackage, installPackage, startInstallation } from './installation.ts'
 import { DATABASE } from './names.ts'
+import { listProcessTree, readResidentMb } from './processes.ts'
 import { measureInRounds } from './rounds.ts'
 import { buildComparisonRow, median, round } from './rows.ts'
 import { benchS3Requests } from './s3-requests.ts'
-import { createAgeIdentity } from './source.ts'
 
 /** These commands are short, so they are measured more often than other benchmarks. */
 const SAMPLES_PER_ROUND = 3
@@ -23,23 +19,14 @@ const TINY_BACKUP_GOAL_FACTOR = 6.3
 const REST_MS = 90_000
 
 export async function benchCost(bench: Bench): Promise<void> {
-  const { dir, say, signal, cleanup } = bench
-  say('packing Holdfast and installing it into an empty prefix')
-  const prefix = join(dir, 'prefix')
-  const holdfast = await installHoldfast(prefix, { signal })
-  await benchVersion(bench, holdfast, globSync(join(prefix, 'lib/node_modules/holdfast/node_modules/node-linux-*/bin/node'))[0])
+  const { dir, say, cleanup } = bench
+  const holdfast = await installPackage(bench)
+  await benchVersion(bench, holdfast, globSync(join(holdfast, '../../lib/node_modules/holdfast/node_modules/node-linux-*/bin/node'))[0])
 
   const cluster = await createCluster({ dbname: DATABASE })
   cleanup.add(() => cluster.destroy())
   await cluster.query('create table orders as select generate_series(1, 100) id', DATABASE)
-  const { identityFile, recipient } = await createAgeIdentity(dir)
-  const signing = { keyId: 'bench', ...generateSigningKey() }
-  const privateKeyFile = join(dir, 'signing.pem')
-  await writeFile(privateKeyFile, signing.privateKeyPem, { mode: 0o600 })
-  const keys = {
-    encryption: { recipients: [recipient], identityFile },
-    signing: { keyId: signing.keyId, privateKeyFile, publicKeys: { [signing.keyId]: signing.publicKey } },
-  }
+  const { keys, signer } = await createKeys(dir)
   const installed: InstalledPackage = { holdfast, connection: cluster.connection(DATABASE), keys }
 
   say('starting holdfast up with a folder repository')
@@ -47,7 +34,7 @@ export async function benchCost(bench: Bench): Promise<void> {
   await benchTinyBackup(bench, installed, small, cluster.binDir)
   await benchMemoryAtRest(bench, small)
   await small.stop({ graceMs: 60_000 })
-  await benchS3Requests(bench, installed, createSigner(signing))
+  await benchS3Requests(bench, installed, signer)
 }
 
 async function benchVersion(bench: Bench, holdfast: string, node = process.execPath): Promise<void> {
@@ -92,7 +79,7 @@ async function benchMemoryAtRest({ say, signal, add }: Bench, { pid, pageUrl }: 
   say(`leaving holdfast up at rest for ${REST_MS / 1000} s`)
   await (await fetch(pageUrl, { signal })).text()
   await delay(REST_MS, undefined, { signal })
-  const processes = await measureProcessTree(pid)
+  const processes = (await listProcessTree(pid)).map((member) => ({ ...member, mb: readResidentMb(member.pid, 'VmRSS') }))
   add({
     name: 'resident memory of everything that holdfast up runs, at rest, in MB',
     against: `none; measured ${REST_MS / 1000} s after the last backup`,
@@ -100,18 +87,5 @@ async function benchMemoryAtRest({ say, signal, add }: Bench, { pid, pageUrl }: 
     value: processes.reduce((sum, { mb }) => sum + mb, 0),
     goal: 450,
     goalText: '450',
-  })
-}
-
-/** Returns the resident memory of a process and of each of its descendants. */
-async function measureProcessTree(root: number): Promise<{ name: string; mb: number }[]> {
-  const statuses = await Promise.all((await listPids()).map(async (pid) => ({ pid, status: await readStatus(pid) })))
-  const tree = [root]
-  for (const parent of tree)
-    for (const { pid, status } of statuses) if (typeof status === 'object' && status.parent === parent) tree.push(pid)
-  const texts = await Promise.all(tree.map((pid) => readFile(`/proc/${pid}/status`, 'utf8').catch(() => '')))
-  return texts.flatMap((text) => {
-    const [, name = '', kibibytes] = /^Name:\s*(\S+).*^VmRSS:\s*(\d+)/ms.exec(text) ?? []
-    return kibibytes ? [{ name, mb: Math.round((Number(kibibytes) * 1024) / 1e6) }] : []
   })
 }

@@ -6,6 +6,7 @@ import { benchLogical } from './logical.ts'
 import { benchMemory } from './memory.ts'
 import { benchPhysicalBackup } from './physical.ts'
 import { benchReaders } from './readers.ts'
+import { benchRestic } from './restic.ts'
 import { benchLogicalRestore, benchPhysicalRestore } from './restores.ts'
 import { benchRocksdb } from './rocksdb.ts'
 import { startSource } from './source.ts'
@@ -31,6 +32,7 @@ export const GROUPS: readonly BenchGroup[] = [
       if (selected.includes('load')) await benchLogicalRestore(bench, source, { shape: 'four equal tables', verify: true })
     },
   },
+  { parts: ['restic'], run: benchRestic },
   { parts: ['tables'], run: benchTables },
   {
     parts: ['large'],

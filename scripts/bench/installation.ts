@@ -1,12 +1,15 @@
-/** Runs `holdfast up` from the installed package, for the benchmarks of start-up time, memory and S3 requests. */
+/** Installs the package and runs its servers, for the benchmarks that measure whole commands. */
 import { mkdir, readFile, writeFile } from 'node:fs/promises'
 import { join } from 'node:path'
 import { stringify } from 'yaml'
 import { type Daemon, run, startDaemon } from '../../src/process/run.ts'
 import { until } from '../../src/process/wait.ts'
+import { createSigner, generateSigningKey } from '../../src/repository/catalog/signing.ts'
+import { installHoldfast } from '../package/install.ts'
 import { freePort } from '../toolbox/ports.ts'
 import { initRepositories } from '../toolbox/repositories.ts'
 import type { Bench } from './bench.ts'
+import { createAgeIdentity } from './source.ts'
 
 /** The resources that the installations of one benchmark run share. */
 export interface InstalledPackage {
@@ -18,8 +21,16 @@ export interface InstalledPackage {
   keys: { encryption: { recipients: string[]; identityFile: string }; signing: object }
 }
 
-export interface Installation extends Daemon {
+/** A running `holdfast up`. */
+export interface RunningHoldfast extends Daemon {
   pageUrl: string
+  /** Runs a command with the installation's configuration, and returns its JSON result. Throws unless the exit code is 0. */
+  run<Result>(...args: string[]): Promise<Result>
+  /** Waits until `isComplete` accepts the log. Throws if the process exits first. */
+  waitForLog(label: string, isComplete: (log: string) => boolean): Promise<unknown>
+}
+
+export interface Installation extends RunningHoldfast {
   backUp(source: TinySource): Promise<unknown>
 }
 
@@ -33,39 +44,85 @@ export type TinySource = 'tiny' | 'pruned'
  * @param otherSources - The names of further sources. They must have recovery points, or they would get a first backup.
  */
 export async function startInstallation(
-  { dir: benchDir, cleanup, signal }: Bench,
+  bench: Bench,
   { holdfast, connection, keys }: InstalledPackage,
   { name, repository, otherSources = [] }: { name: string; repository: object; otherSources?: string[] },
 ): Promise<Installation> {
-  const dir = join(benchDir, name)
-  await mkdir(dir)
-  const [configFile, logFile, port] = [join(dir, 'holdfast.yaml'), join(dir, 'up.log'), await freePort()]
-  const pageUrl = `http://127.0.0.1:${port}`
+  const port = await freePort()
   const source = (keepLast: number) => ({ driver: 'postgres-logical', connection, repository: 'hot', retention: { keepLast } })
   const config = {
-    temporal: { address: `127.0.0.1:${await freePort()}` },
     repositories: { hot: repository },
     ...keys,
-    notifications: { heartbeat: `${pageUrl}/healthz`, allowPrivateAddresses: true },
+    notifications: { heartbeat: `http://127.0.0.1:${port}/healthz`, allowPrivateAddresses: true },
     sources: { tiny: source(1000), pruned: source(1), ...Object.fromEntries(otherSources.map((other) => [other, source(1000)])) },
   }
-  await writeFile(configFile, stringify(config))
+  const running = await startHoldfastUp(bench, holdfast, { name, config, port })
+  await running.waitForLog('the first backups of holdfast up', (log) => {
+    if (/cannot take|NOT verified/.test(log)) throw new Error(`holdfast up failed:\n${log}`)
+    return log.match(/the first backup is verified/g)?.length === 2
+  })
+  const backUp = (tiny: TinySource) => running.run('backup', tiny)
+  for (const tiny of ['tiny', 'pruned'] as const) await backUp(tiny)
+  return { ...running, backUp }
+}
+
+/**
+ * Writes the configuration into the subdirectory `name`, initializes its repositories, starts `holdfast up` and waits until it is ready.
+ *
+ * @param holdfast - The path of the `holdfast` command.
+ */
+export async function startHoldfastUp(
+  { dir: benchDir, cleanup, signal }: Bench,
+  holdfast: string,
+  options: { name: string; config: object; port?: number; args?: string[] },
+): Promise<RunningHoldfast> {
+  const { name, config, port = await freePort(), args = [] } = options
+  const dir = join(benchDir, name)
+  await mkdir(dir)
+  const [configFile, logFile] = [join(dir, 'holdfast.yaml'), join(dir, 'up.log')]
+  await writeFile(configFile, stringify({ temporal: { address: `127.0.0.1:${await freePort()}` }, ...config }))
   await initRepositories(configFile)
 
-  const command = (...args: string[]) => ({ program: holdfast, args: ['--config', configFile, ...args] })
-  const daemon = await startDaemon(command('up', '--port', String(port)), { logFile })
+  const command = (...words: string[]) => ({ program: holdfast, args: ['--config', configFile, ...words] })
+  const daemon = await startDaemon(command('up', '--port', String(port), ...args), { logFile })
   cleanup.add(() => daemon.stop({ graceMs: 60_000 }))
   let hasExited = false
   void daemon.exited.then(() => {
     hasExited = true
   })
-  const isReady = async () => {
-    const log = await readFile(logFile, 'utf8')
-    if (hasExited || /cannot take|NOT verified/.test(log)) throw new Error(`holdfast up failed:\n${log}`)
-    return log.match(/the first backup is verified/g)?.length === 2
+  const waitForLog: RunningHoldfast['waitForLog'] = (label, isComplete) => {
+    const check = async () => {
+      const log = await readFile(logFile, 'utf8')
+      if (hasExited) throw new Error(`holdfast up exited:\n${log}`)
+      return isComplete(log)
+    }
+    return until(check, { timeoutMs: 900_000, everyMs: 500, label, signal })
   }
-  await until(isReady, { timeoutMs: 900_000, everyMs: 500, label: 'the first backups of holdfast up', signal })
-  const backUp = (tiny: TinySource) => run(command('backup', tiny), { signal })
-  for (const tiny of ['tiny', 'pruned'] as const) await backUp(tiny)
-  return { ...daemon, pageUrl, backUp }
+  await waitForLog('the start of holdfast up', (log) => log.includes(' is up with '))
+  return {
+    ...daemon,
+    pageUrl: `http://127.0.0.1:${port}`,
+    run: async (...words) => JSON.parse((await run(command('--json', ...words), { signal })).stdout),
+    waitForLog,
+  }
+}
+
+/** Packs Holdfast and installs it in the benchmark's directory, unless `--command` was given. Returns the path of the `holdfast` command. */
+export async function installPackage({ dir, say, signal, command }: Bench): Promise<string> {
+  if (command) return command
+  say('packing Holdfast and installing it into an empty prefix')
+  return installHoldfast(join(dir, 'prefix'), { signal })
+}
+
+/** Generates an age identity and a signing key in `dir`. `keys` has the sections `encryption` and `signing` of the configuration. */
+export async function createKeys(dir: string) {
+  const { identityFile, recipient } = await createAgeIdentity(dir)
+  const signing = { keyId: 'bench', ...generateSigningKey() }
+  const privateKeyFile = join(dir, 'signing.pem')
+  await writeFile(privateKeyFile, signing.privateKeyPem, { mode: 0o600 })
+  const keys: InstalledPackage['keys'] = {
+    encryption: { recipients: [recipient], identityFile },
+    signing: { keyId: signing.keyId, privateKeyFile, publicKeys: { [signing.keyId]: signing.publicKey } },
+  }
+  return { keys, signer: createSigner(signing) }
 }

@@ -1,7 +1,7 @@
 /** `npm run bench`: compares Holdfast with the underlying tools, measuring both in the same run. */
 import { chmod, mkdtemp, rm, writeFile } from 'node:fs/promises'
 import { availableParallelism, tmpdir } from 'node:os'
-import { join } from 'node:path'
+import { join, resolve } from 'node:path'
 import { parseArgs } from 'node:util'
 import { messageOf } from '../../src/core/errors.ts'
 import { formatErrorChain } from '../error-chain.ts'
@@ -13,7 +13,7 @@ import { GROUPS, PARTS } from './groups.ts'
 import { type BenchRow, formatResults } from './rows.ts'
 import { parseBenchSize } from './size.ts'
 
-const USAGE = `npm run bench [-- --json FILE] [--size 1GB] [--stream 2GB] [--rounds 3] [--only ${PARTS.join(',')}]`
+const USAGE = `npm run bench [-- --json FILE] [--size 1GB] [--stream 2GB] [--rounds 3] [--command PATH] [--only ${PARTS.join(',')}]`
 const started = Date.now()
 const say = (line: string) => void process.stdout.write(`${((Date.now() - started) / 1000).toFixed(0).padStart(5)} s  ${line}\n`)
 
@@ -26,6 +26,7 @@ async function main(): Promise<number> {
       size: { type: 'string', default: '1GB' },
       stream: { type: 'string' },
       rounds: { type: 'string', default: '3' },
+      command: { type: 'string' },
       only: { type: 'string', default: PARTS.join(',') },
       help: { type: 'boolean', default: false },
     },
@@ -40,7 +41,11 @@ async function main(): Promise<number> {
   const abort = new AbortController()
   for (const signal of ['SIGINT', 'SIGTERM', 'SIGHUP'] as const) process.on(signal, () => abort.abort(new Error(`stopped by ${signal}`)))
   const rows: BenchRow[] = []
-  const failed = await runGroups({ size, stream, rounds, signal: abort.signal }, only, rows)
+  const failed = await runGroups(
+    { size, stream, rounds, command: values.command && resolve(values.command), signal: abort.signal },
+    only,
+    rows,
+  )
   process.stdout.write(`\n${formatResults(rows)}\n`)
   if (values.json) await writeFile(values.json, `${JSON.stringify({ rows }, null, 2)}\n`)
   return abort.signal.aborted ? 130 : failed ? 1 : 0
@@ -51,7 +56,7 @@ function defaultStreamBytes(size = 0): number {
   return Math.min(Math.max(2 * size, 5e8), 5e9)
 }
 
-type BenchSettings = Pick<Bench, 'size' | 'stream' | 'rounds' | 'signal'>
+type BenchSettings = Pick<Bench, 'size' | 'stream' | 'rounds' | 'command' | 'signal'>
 
 /**
  * Runs the benchmarks named in `only`, and appends their results to `rows`. Each group of benchmarks starts its own servers, and a failure

@@ -3,6 +3,7 @@
  * machine affects all variants alike.
  */
 import { readFileSync } from 'node:fs'
+import { readCpuSeconds, TICKS_PER_SECOND } from './processes.ts'
 import { median, round } from './rows.ts'
 
 export interface Variant {
@@ -91,17 +92,9 @@ function append(into: Record<string, number[]>, name: string, value: number): vo
   into[name] = [...(into[name] ?? []), value]
 }
 
-const TICKS_PER_SECOND = 100
-
 /** Returns the total CPU seconds of the given PIDs and their exited children. A PostgreSQL session is counted only after it has closed. */
 export function cpuSeconds(processes: readonly string[]): number {
-  const ticks = processes.map((value) => {
-    const fields = readFileSync(`/proc/${value}/stat`, 'utf8')
-      .replace(/^.*\) /s, '')
-      .split(' ')
-    return [11, 12, 13, 14].reduce((sum, at) => sum + Number(fields[at]), 0)
-  })
-  return ticks.reduce((sum, value) => sum + value, 0) / TICKS_PER_SECOND
+  return processes.map((pid) => readCpuSeconds(pid)).reduce((sum, { own, children }) => sum + own + children, 0)
 }
 
 function readMachineCpuSeconds(): number {

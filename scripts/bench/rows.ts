@@ -3,7 +3,7 @@
 export interface BenchRow {
   name: string
   against: string
-  /** Holdfast's median time divided by the baseline's median time. Absent if the row reports an absolute `value`. */
+  /** Holdfast's median time or bytes divided by the baseline's median. Absent if the row reports an absolute `value`. */
   ratio?: number
   /** An absolute result, such as MB or a number of events. */
   value?: number
@@ -21,6 +21,9 @@ export interface BenchRow {
   seconds?: number
   againstSeconds?: number
   spread?: [number, number]
+  /** Median bytes of Holdfast and of the baseline, if the row compares bytes instead of seconds. */
+  bytes?: number
+  againstBytes?: number
 }
 
 export interface BenchGoal {
@@ -48,6 +51,17 @@ export function buildComparisonRow(
   }
 }
 
+/** Like `buildComparisonRow`, for sizes in bytes. */
+export function buildBytesRow(
+  names: { name: string; against: string; limit: string },
+  measured: readonly number[],
+  baseline: readonly number[],
+  factor: number,
+): BenchRow {
+  const { seconds: bytes, againstSeconds: againstBytes, ...row } = buildComparisonRow(names, measured, baseline, { factor })
+  return { ...row, bytes, againstBytes }
+}
+
 export function median(values: readonly number[]): number {
   const sorted = [...values].sort((a, b) => a - b)
   const middle = sorted.length / 2
@@ -63,16 +77,19 @@ export function round(value: number, digits: number): number {
 /** Formats the results for the terminal. Each has three lines: the measurement, the baseline and the bottleneck. */
 export function formatResults(rows: readonly BenchRow[]): string {
   const lines = rows.flatMap((row) => [
-    `${statusSymbol(row)} ${row.name}: ${formatMeasurement(row)}   goal ${row.goalText}${row.ratio !== undefined && row.goalText !== String(row.goal) ? ` (${row.goal}× in this run)` : ''}`,
+    `${isGoalMet(row) ? '✔' : '✘'} ${row.name}: ${formatMeasurement(row)}   goal ${row.goalText}${row.ratio !== undefined && row.goalText !== String(row.goal) ? ` (${row.goal}× in this run)` : ''}`,
     `    baseline:   ${row.against}`,
     `    bottleneck: ${row.limit}`,
   ])
   return lines.join('\n')
 }
 
-function formatMeasurement({ ratio, value, seconds, againstSeconds, spread }: BenchRow): string {
-  if (ratio === undefined) return String(value)
-  return `${ratio}×   ${seconds} s against ${againstSeconds} s, rounds ${spread?.[0]} to ${spread?.[1]}`
+function formatMeasurement({ ratio, value, seconds, againstSeconds, bytes, againstBytes = 0, spread }: BenchRow): string {
+  if (ratio === undefined) return String(value ?? 'not measured')
+  const [measured, baseline] =
+    bytes === undefined ? [`${seconds} s`, `${againstSeconds} s`] : [bytes, againstBytes].map((size) => `${round(size / 1e6, 3)} MB`)
+  return `${ratio}×   ${measured} against ${baseline}, rounds ${spread?.[0]} to ${spread?.[1]}`
 }
 
-const statusSymbol = ({ ratio, value, goal }: BenchRow) => ((ratio ?? value ?? Number.POSITIVE_INFINITY) <= goal ? '✔' : '✘')
+/** A row without a measurement misses its goal. */
+export const isGoalMet = ({ ratio, value, goal }: BenchRow): boolean => (ratio ?? value ?? Number.POSITIVE_INFINITY) <= goal

@@ -70,3 +70,10 @@ export const OPTIONAL_PINNED = {
     },
   },
 } satisfies Record<string, ToolboxOrigins>
+
+/** Programs that only `npm run bench` needs. */
+export const BENCH_PINNED = {
+  restic: {
+    conda: { name: 'restic==0.18.1', sha256: '1e2d4fe6361205cc1e40282284fe616f504999368f5bed1a5791b670a63f451c' },
+  },
+} satisfies Record<string, ToolboxOrigins>

@@ -1,7 +1,7 @@
 /** The list of external programs that the project runs, and the origin of each. */
 import { existsSync, readFileSync } from 'node:fs'
 import { BACKUP_PACKAGES } from '../../src/programs/required-programs.ts'
-import { OPTIONAL_PINNED, QUICKSTART_PINNED, type ToolboxOrigins } from './pinned-programs.ts'
+import { BENCH_PINNED, OPTIONAL_PINNED, QUICKSTART_PINNED, type ToolboxOrigins } from './pinned-programs.ts'
 
 /** The PostgreSQL major version of each Debian release. */
 const POSTGRES_BY_RELEASE: Readonly<Record<string, number>> = { bookworm: 15, trixie: 17, forky: 18 }
@@ -185,8 +185,17 @@ export const OPTIONAL: readonly ToolboxProgram[] = [
   ...EXTENSION_SERVERS,
 ]
 
+/** The programs that a benchmark installs when it is selected. No test needs them. */
+export const BENCH_PROGRAMS: readonly ToolboxProgram[] = pinnedPrograms(BENCH_PINNED)
+
 /** Every external program that `npm run toolbox` can install. */
-export const PROGRAMS: readonly ToolboxProgram[] = [...QUICKSTART_PROGRAMS, ...ENGINES, ...OPTIONAL, ...releasePrograms(MATRIX_RELEASES)]
+export const PROGRAMS: readonly ToolboxProgram[] = [
+  ...QUICKSTART_PROGRAMS,
+  ...ENGINES,
+  ...OPTIONAL,
+  ...BENCH_PROGRAMS,
+  ...releasePrograms(MATRIX_RELEASES),
+]
 
 function debianPrograms(packages: Readonly<Record<string, readonly string[]>>): ToolboxProgram[] {
   return Object.entries(packages).flatMap(([pkg, names]) =>
