@@ -10,7 +10,7 @@ export interface Bench {
   cleanup: { add(action: () => Promise<void>): void }
   /** Size of the database, in bytes. */
   size: number
-  /** Size of the long stream in the memory benchmark, in bytes. */
+  /** Size of the stream and the dump in the memory benchmarks, in bytes. It also determines their number of files. */
   stream: number
   rounds: number
   /** The path of an installed `holdfast` command to measure. By default, benchmarks of whole commands install the checkout. */

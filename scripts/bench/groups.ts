@@ -3,7 +3,7 @@ import type { Bench } from './bench.ts'
 import { benchCost } from './cost.ts'
 import { benchEvents } from './events.ts'
 import { benchLogical } from './logical.ts'
-import { benchMemory } from './memory.ts'
+import { benchMemory, MEMORY_PARTS } from './memory.ts'
 import { benchPhysicalBackup } from './physical.ts'
 import { benchReaders } from './readers.ts'
 import { benchRestic } from './restic.ts'
@@ -38,7 +38,7 @@ export const GROUPS: readonly BenchGroup[] = [
     parts: ['large'],
     run: async (bench) => benchLogicalRestore(bench, await startSource(bench, 1), { shape: 'one large table', verify: false }),
   },
-  { parts: ['memory'], run: benchMemory },
+  { parts: MEMORY_PARTS, run: benchMemory },
   { parts: ['status'], run: benchStatus },
   { parts: ['cost'], run: benchCost },
   { parts: ['rocksdb'], run: benchRocksdb },

@@ -2,6 +2,7 @@
 import { mkdir, readFile, writeFile } from 'node:fs/promises'
 import { join } from 'node:path'
 import { stringify } from 'yaml'
+import { type Command, describeCommand } from '../../src/process/command.ts'
 import { type Daemon, run, startDaemon } from '../../src/process/run.ts'
 import { until } from '../../src/process/wait.ts'
 import { createSigner, generateSigningKey } from '../../src/repository/catalog/signing.ts'
@@ -21,13 +22,22 @@ export interface InstalledPackage {
   keys: { encryption: { recipients: string[]; identityFile: string }; signing: object }
 }
 
-/** A running `holdfast up`. */
-export interface RunningHoldfast extends Daemon {
-  pageUrl: string
-  /** Runs a command with the installation's configuration, and returns its JSON result. Throws unless the exit code is 0. */
+/** The installed command, with a configuration. */
+export interface ConfiguredHoldfast {
+  /** Runs a command, and returns its JSON result. Throws unless the exit code is 0. */
   run<Result>(...args: string[]): Promise<Result>
-  /** Waits until `isComplete` accepts the log. Throws if the process exits first. */
+  /** Starts a long-running command such as `worker`, and waits until its output contains `readyText`. */
+  start(args: string[], readyText: string): Promise<HoldfastServer>
+}
+
+interface HoldfastServer extends Daemon {
+  /** Waits until `isComplete` accepts the output so far. Throws if the process exits first. */
   waitForLog(label: string, isComplete: (log: string) => boolean): Promise<unknown>
+}
+
+/** A running `holdfast up`. */
+export interface RunningHoldfast extends HoldfastServer, Pick<ConfiguredHoldfast, 'run'> {
+  pageUrl: string
 }
 
 export interface Installation extends RunningHoldfast {
@@ -66,45 +76,57 @@ export async function startInstallation(
   return { ...running, backUp }
 }
 
-/**
- * Writes the configuration into the subdirectory `name`, initializes its repositories, starts `holdfast up` and waits until it is ready.
- *
- * @param holdfast - The path of the `holdfast` command.
- */
+/** Like `configureHoldfast`, and then starts `holdfast up` with the web UI on `port` and the further arguments `args`. */
 export async function startHoldfastUp(
-  { dir: benchDir, cleanup, signal }: Bench,
+  bench: Bench,
   holdfast: string,
   options: { name: string; config: object; port?: number; args?: string[] },
 ): Promise<RunningHoldfast> {
   const { name, config, port = await freePort(), args = [] } = options
-  const dir = join(benchDir, name)
-  await mkdir(dir)
-  const [configFile, logFile] = [join(dir, 'holdfast.yaml'), join(dir, 'up.log')]
-  await writeFile(configFile, stringify({ temporal: { address: `127.0.0.1:${await freePort()}` }, ...config }))
-  await initRepositories(configFile)
+  const temporal = { address: `127.0.0.1:${await freePort()}` }
+  const { run, start } = await configureHoldfast(bench, holdfast, name, { temporal, ...config })
+  return { ...(await start(['up', '--port', String(port), ...args], ' is up with ')), run, pageUrl: `http://127.0.0.1:${port}` }
+}
 
-  const command = (...words: string[]) => ({ program: holdfast, args: ['--config', configFile, ...words] })
-  const daemon = await startDaemon(command('up', '--port', String(port), ...args), { logFile })
+/**
+ * Writes the configuration into the subdirectory `name`, and initializes its repositories.
+ *
+ * @param holdfast - The path of the `holdfast` command.
+ */
+export async function configureHoldfast(bench: Bench, holdfast: string, name: string, config: object): Promise<ConfiguredHoldfast> {
+  const dir = join(bench.dir, name)
+  await mkdir(dir)
+  const configFile = join(dir, 'holdfast.yaml')
+  await writeFile(configFile, stringify(config))
+  await initRepositories(configFile)
+  const command = (args: string[]) => ({ program: holdfast, args: ['--config', configFile, ...args] })
+  let servers = 0
+  return {
+    run: async (...args) => JSON.parse((await run(command(['--json', ...args]), { signal: bench.signal })).stdout),
+    async start(args, readyText) {
+      const server = await startServer(bench, command(args), join(dir, `${args[0]}-${++servers}.log`))
+      await server.waitForLog(`the start of holdfast ${args[0]}`, (log) => log.includes(readyText))
+      return server
+    },
+  }
+}
+
+async function startServer({ cleanup, signal }: Bench, command: Command, logFile: string): Promise<HoldfastServer> {
+  const daemon = await startDaemon(command, { logFile })
   cleanup.add(() => daemon.stop({ graceMs: 60_000 }))
   let hasExited = false
   void daemon.exited.then(() => {
     hasExited = true
   })
-  const waitForLog: RunningHoldfast['waitForLog'] = (label, isComplete) => {
+  const waitForLog: HoldfastServer['waitForLog'] = (label, isComplete) => {
     const check = async () => {
       const log = await readFile(logFile, 'utf8')
-      if (hasExited) throw new Error(`holdfast up exited:\n${log}`)
+      if (hasExited) throw new Error(`${describeCommand(command)} exited:\n${log}`)
       return isComplete(log)
     }
     return until(check, { timeoutMs: 900_000, everyMs: 500, label, signal })
   }
-  await waitForLog('the start of holdfast up', (log) => log.includes(' is up with '))
-  return {
-    ...daemon,
-    pageUrl: `http://127.0.0.1:${port}`,
-    run: async (...words) => JSON.parse((await run(command('--json', ...words), { signal })).stdout),
-    waitForLog,
-  }
+  return { ...daemon, waitForLog }
 }
 
 /** Packs Holdfast and installs it in the benchmark's directory, unless `--command` was given. Returns the path of the `holdfast` command. */

@@ -1,97 +1,110 @@
-/** Measures the resident memory of a worker during an upload. It should be small and independent of the stream's length. */
-import { mkdir, writeFile } from 'node:fs/promises'
+/** Measures the resident memory of an installed worker during full and delta backups to S3. It should not depend on the source's size. */
+import { writeFile } from 'node:fs/promises'
 import { join } from 'node:path'
-import { fileURLToPath } from 'node:url'
-import { stringify } from 'yaml'
-import { generateSigningKey } from '../../src/repository/catalog/signing.ts'
-import { run } from '../../src/process/run.ts'
-import { readNodeFlags } from '../node-flags.mjs'
+import { setTimeout as delay } from 'node:timers/promises'
+import type { BackupResult } from '../../src/contract/results.ts'
+import { createPostgresDir } from '../toolbox/postgres.ts'
 import { startS3 } from '../toolbox/s3.ts'
 import { startTemporal } from '../toolbox/temporal.ts'
 import type { Bench } from './bench.ts'
+import { type ConfiguredHoldfast, configureHoldfast, createKeys, installPackage } from './installation.ts'
+import { createDatabaseWorkload, createFilesWorkload, createStreamWorkload, type MemoryWorkload } from './memory-workloads.ts'
 import { BUCKET } from './names.ts'
-import { createAgeIdentity } from './source.ts'
-import { initRepositories } from '../toolbox/repositories.ts'
+import { listProcessTree, readResidentMb } from './processes.ts'
 
-/** The production worker's entry file. The measured process uses the Node flags from this file's shebang line. */
-const ENTRY = fileURLToPath(new URL('../../workers/holdfast.ts', import.meta.url))
-const WORKER = fileURLToPath(new URL('./memory-worker.ts', import.meta.url))
-const MAX_RESIDENT_MB = 200
-const SHORT_STREAM_BYTES = 100e6
+const WORKLOADS = { memory: createStreamWorkload, 'memory-dump': createDatabaseWorkload, 'memory-files': createFilesWorkload }
+/** Adds a full verification of the delta to the other selected parts. */
+const VERIFY_PART = 'memory-verify'
+export const MEMORY_PARTS = [...Object.keys(WORKLOADS), VERIFY_PART]
 
-interface MemoryUsage {
-  ready: number
-  peak: number
-  seconds: number
-}
+const MAX_RESIDENT_MB = 250
+const SAMPLE_MS = 250
 
-export async function benchMemory(bench: Bench): Promise<void> {
-  const configFile = await startServersAndWriteConfig(bench)
-  const measure = async (roles: string, bytes: number): Promise<MemoryUsage> => {
-    bench.signal.throwIfAborted()
-    const { stdout } = await run(
-      { program: process.execPath, args: [...readNodeFlags(ENTRY), WORKER, configFile, roles, String(bytes)] },
-      { signal: bench.signal },
-    )
-    const usage = JSON.parse(stdout.trim().split('\n').at(-1) ?? '') as MemoryUsage
-    bench.say(`${roles}, ${formatSize(bytes)}: ${usage.peak} MB peak, ${usage.ready} MB after start-up, in ${usage.seconds} s`)
-    return usage
+export async function benchMemory(bench: Bench, selected: readonly string[]): Promise<void> {
+  const workloads = new Map<string, MemoryWorkload>()
+  for (const [part, create] of Object.entries(WORKLOADS)) if (selected.includes(part)) workloads.set(part, await create(bench))
+  if (workloads.size === 0) throw new Error(`${VERIFY_PART} needs one of the parts ${Object.keys(WORKLOADS).join(', ')}`)
+  const holdfast = await setUpInstallation(bench, workloads)
+  const startWorker = (roles: string) => holdfast.start(['worker', '--roles', roles], 'is connected to')
+  const backUp = async (source: string, kind = 'manual') => {
+    const { sizeBytes, storedBytes } = await holdfast.run<BackupResult>('backup', source, '--kind', kind)
+    return `${Math.round(storedBytes / 1e6)} MB stored of ${Math.round(sizeBytes / 1e6)} MB`
   }
-  const short = await measure('data', SHORT_STREAM_BYTES)
-  const long = await measure('data', bench.stream)
-  const all = await measure('control,data', bench.stream)
-  const row = (label: string, usage: MemoryUsage, limit: string) =>
-    bench.add({
-      name: `peak resident memory of a worker in MB, ${label}`,
-      against: 'no baseline; peak RSS of the worker process while it compresses, encrypts and uploads random data',
-      value: usage.peak,
-      goal: MAX_RESIDENT_MB,
-      goalText: `${MAX_RESIDENT_MB} MB`,
-      limit,
-    })
-  const base = (usage: MemoryUsage) => `${usage.ready} MB were resident before the stream: Node, the libraries and Temporal's core`
-  row(`role data, ${formatSize(SHORT_STREAM_BYTES)}`, short, `${base(short)}; four parts of 8 MiB in flight`)
-  row(
-    `role data, ${formatSize(bench.stream)}`,
-    long,
-    `${base(long)}; ${formatSigned(long.peak - short.peak)} MB compared with ${formatSize(SHORT_STREAM_BYTES)}; ${long.seconds} s`,
-  )
-  row(`roles control and data, ${formatSize(bench.stream)}`, all, `${base(all)}; plus the V8 isolate that runs workflows`)
+
+  const control = await startWorker('control')
+  for (const [source, { label, change }] of workloads) {
+    const worker = await startWorker('data')
+    await measurePeak(bench, worker.pid, `full backup of ${label}`, () => backUp(source))
+    await change()
+    await measurePeak(bench, worker.pid, `delta backup of ${label}`, () => backUp(source))
+    if (selected.includes(VERIFY_PART))
+      await measurePeak(bench, worker.pid, `verification of the delta of ${label}`, () =>
+        holdfast.run('verify', source).then(() => 'passed'),
+      )
+    await worker.stop()
+  }
+  await control.stop()
+  const stream = workloads.get('memory')
+  if (!stream) return
+  const { pid } = await startWorker('control,data')
+  await measurePeak(bench, pid, `also with the role control, full backup of ${stream.label}`, () => backUp('memory', 'full'))
 }
 
-async function startServersAndWriteConfig({ dir, cleanup, say }: Bench): Promise<string> {
+/** Runs `operation`, and adds a row with the peak resident memory of the worker. The operation returns a description of its outcome. */
+async function measurePeak({ say, add }: Bench, pid: number, name: string, operation: () => Promise<string>): Promise<void> {
+  const worker = [readResidentMb(pid, 'VmRSS')]
+  let [children, isRunning] = [0, true]
+  // Resets the kernel's peak counter.
+  await writeFile(`/proc/${pid}/clear_refs`, '5')
+  const sample = async () => {
+    for (; isRunning; await delay(SAMPLE_MS)) {
+      const [own = 0, ...others] = (await listProcessTree(pid)).map((member) => readResidentMb(member.pid, 'VmRSS'))
+      worker.push(own)
+      children = Math.max(children, ...others)
+    }
+  }
+  const from = performance.now()
+  const finished = operation().finally(() => {
+    isRunning = false
+  })
+  const [outcome] = await Promise.all([finished, sample()])
+  const [peak, seconds] = [readResidentMb(pid, 'VmHWM'), Math.round((performance.now() - from) / 1000)]
+  const quarter = worker.length / 4
+  const peaks = [0, 1, 2, 3].map((at) => Math.max(...worker.slice(Math.floor(at * quarter), Math.ceil((at + 1) * quarter))))
+  const limit = `${worker[0]} MB before; by quarter of the run ${peaks.join(', ')} MB; largest child process ${children} MB; ${outcome} in ${seconds} s`
+  say(`${name}: ${peak} MB; ${limit}`)
+  add({
+    name: `peak resident memory of a data worker in MB, ${name}`,
+    against: 'no baseline; the peak that the kernel reports for the worker process',
+    value: peak,
+    goal: MAX_RESIDENT_MB,
+    goalText: `${MAX_RESIDENT_MB} MB`,
+    limit,
+  })
+}
+
+/** Starts the S3 server and Temporal, and configures one source for each workload. */
+async function setUpInstallation(bench: Bench, workloads: Map<string, MemoryWorkload>): Promise<ConfiguredHoldfast> {
+  const { dir, cleanup, say } = bench
+  const command = await installPackage(bench)
   say('starting the S3 server and Temporal')
   const s3 = await startS3({ dir: join(dir, 's3') })
   cleanup.add(() => s3.stop())
   await s3.createBucket(BUCKET)
   const temporal = await startTemporal()
   cleanup.add(() => temporal.stop())
-  const keys = join(dir, 'keys')
-  await mkdir(keys, { mode: 0o700 })
-  const file = async (fileName: string, text: string) => {
-    await writeFile(join(keys, fileName), text, { mode: 0o600 })
-    return join(keys, fileName)
+  const secret = async (name: string, text: string) => {
+    await writeFile(join(dir, name), text, { mode: 0o600 })
+    return `\${file:${join(dir, name)}}`
   }
-  const { identityFile, recipient } = await createAgeIdentity(keys)
-  const signing = generateSigningKey()
-  const secret = async (fileName: string, text: string) => `\${file:${await file(fileName, text)}}`
-  const config = {
+  const credentials = { accessKeyId: await secret('access', s3.accessKeyId), secretAccessKey: await secret('secret', s3.secretAccessKey) }
+  const common = { repository: 'hot', scratchDir: await createPostgresDir(join(dir, 'scratch'), 0o755) }
+  const holdfast = await configureHoldfast(bench, command, 'holdfast', {
     temporal: { address: temporal.address },
-    repositories: {
-      hot: {
-        ...{ type: 's3', bucket: BUCKET, endpoint: s3.endpoint, caFile: s3.caFile },
-        accessKeyId: await secret('access', s3.accessKeyId),
-        secretAccessKey: await secret('secret', s3.secretAccessKey),
-      },
-    },
-    encryption: { recipients: [recipient], identityFile },
-    signing: { keyId: 'bench', privateKeyFile: await file('signing.pem', signing.privateKeyPem), publicKeys: { bench: signing.publicKey } },
-    sources: {},
-  }
-  const configFile = join(dir, 'holdfast.yaml')
-  await writeFile(configFile, stringify(config))
-  return initRepositories(configFile)
+    repositories: { hot: { type: 's3', bucket: BUCKET, endpoint: s3.endpoint, caFile: s3.caFile, ...credentials } },
+    ...(await createKeys(dir)).keys,
+    sources: Object.fromEntries([...workloads].map(([name, { source }]) => [name, { ...common, ...source }])),
+  })
+  await holdfast.run('apply')
+  return holdfast
 }
-
-const formatSize = (bytes: number) => (bytes >= 1e9 ? `${bytes / 1e9} GB` : `${Math.round(bytes / 1e6)} MB`)
-const formatSigned = (value: number) => (value > 0 ? `+${value}` : String(value))

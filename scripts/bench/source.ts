@@ -1,11 +1,12 @@
 /** The fixture for the backup and restore benchmarks: a database of the requested size, its pgBackRest stanza and a bucket. */
+import { randomBytes } from 'node:crypto'
 import { mkdir } from 'node:fs/promises'
 import { join } from 'node:path'
 import { logicalSource } from '../../src/config/schema.ts'
 import { resolveSecret } from '../../src/config/secrets.ts'
 import { formatPointId, type PointKind } from '../../src/core/ids.ts'
 import type { DriverContext } from '../../src/core/progress.ts'
-import type { Manifest } from '../../src/core/records.ts'
+import type { Artifact, Manifest } from '../../src/core/records.ts'
 import { VERSION } from '../../src/core/version.ts'
 import { driver as logicalDriver } from '../../src/drivers/postgres-logical/driver.ts'
 import { pgbackrestSource } from '../../src/drivers/postgres-physical/config.ts'
@@ -13,6 +14,8 @@ import { driver as physicalDriver } from '../../src/drivers/postgres-physical/dr
 import type { DriverDefinition } from '../../src/drivers/driver.ts'
 import { openSource, type Source } from '../../src/drivers/source.ts'
 import { run } from '../../src/process/run.ts'
+import { parsePointKey } from '../../src/repository/catalog/layout.ts'
+import { chooseChunkBytes, IndexBuilder, loadChunkIndex } from '../../src/repository/delta/chunk-index.ts'
 import { createRetryingStore } from '../../src/repository/stores/retrying.ts'
 import { createS3Store } from '../../src/repository/stores/s3.ts'
 import type { Store } from '../../src/repository/stores/store.ts'
@@ -89,8 +92,8 @@ export async function startSource(bench: Bench, tables = 4): Promise<BenchSource
     physicalBarrier: openBenchSource(physicalDriver, pgbackrestSource.parse({ ...physical, barrier: true }), cluster.connection(DATABASE)),
     artifacts: createArtifactSource({ store, identityFile, signal }),
     take: (driver, kind = 'manual', base) => takeBackup(backupTarget, driver, kind, base),
-    async forget({ artifacts }) {
-      for (const { key } of artifacts) await store.delete(key)
+    async forget(manifest) {
+      for (const { key } of listOwnObjects(manifest)) await store.delete(key)
     },
     servers: () => [cluster.pid, s3.pid].filter((pid) => pid !== undefined),
   }
@@ -144,7 +147,14 @@ async function enableArchiving(cluster: Cluster, s3: S3Server, dir: string): Pro
 }
 
 let backupCount = 0
+const INDEX_SECRET = randomBytes(32)
 
+/** Lists the objects that a backup has stored, without those of its base. */
+function listOwnObjects({ id, artifacts, chunkIndex }: Pick<Manifest, 'id' | 'artifacts' | 'chunkIndex'>): Artifact[] {
+  return [...artifacts, ...(chunkIndex ? [chunkIndex] : [])].filter(({ key }) => parsePointKey(key)?.id === id)
+}
+
+/** Takes a full backup with its chunk index, or a delta of `base`. */
 export async function takeBackup(
   { store, recipient, context }: Pick<BenchSource, 'store' | 'recipient' | 'context'>,
   driver: Source,
@@ -153,24 +163,24 @@ export async function takeBackup(
 ): Promise<Manifest> {
   const id = formatPointId(new Date(Date.now() + 1000 * ++backupCount), kind)
   const startedAt = new Date().toISOString()
-  const { versions } = await driver.preflight(context)
-  const sink = createArtifactSink({
-    store,
-    prefix: `holdfast/v1/bench/${id}/data/`,
-    attempt: 1,
-    recipients: [recipient],
-    signal: context.signal,
-  })
-  const request = { id, kind, attempt: 1, ...(base && { base }) }
+  const { versions, estimateBytes = 0 } = await driver.preflight(context)
+  const deltas = base?.chunkIndex
+    ? await loadChunkIndex(store, { ...base, chunkIndex: base.chunkIndex }, INDEX_SECRET)
+    : new IndexBuilder(INDEX_SECRET, chooseChunkBytes(estimateBytes))
+  const prefix = `holdfast/v1/bench/${id}/data/`
+  const sink = createArtifactSink({ store, prefix, attempt: 1, recipients: [recipient], signal: context.signal, deltas })
+  const request = { id, kind, attempt: 1 }
   const snapshot = await driver.snapshots?.create(context, request)
   const result = await driver.backup(context, { ...request, ...(snapshot && { snapshot }) }, sink)
+  const chunkIndex = await sink.storeChunkIndex(result.artifacts)
   await driver.snapshots?.remove(context, id)
-  const { artifacts, storedBytes = artifacts.reduce((sum, artifact) => sum + artifact.storedBytes, 0), ...rest } = result
+  const { storedBytes = listOwnObjects({ id, chunkIndex, ...result }).reduce((sum, object) => sum + object.storedBytes, 0), ...rest } =
+    result
   return {
     ...{ format: 'holdfast/v1', type: 'manifest', source: 'bench', id, driver: driver.kind, kind },
     ...{ createdAt: startedAt, completedAt: new Date().toISOString(), holdfastVersion: VERSION, workflowId: 'bench', runId: 'bench' },
     ...rest,
-    artifacts,
+    chunkIndex,
     storedBytes,
     versions,
     ...{ tags: [], parents: [], encryption: { recipients: [recipient] } },

@@ -30,7 +30,7 @@ export async function benchTables(bench: Bench): Promise<void> {
     }),
   )
   bench.add({
-    ...{ name: `${name}, bytes stored`, against: 'the stored bytes of one table', limit: 'roles and definitions are stored each time' },
+    ...{ name: `${name}, bytes stored`, against: 'the stored bytes of one table', limit: 'every row of that table has changed' },
     ...{ value: round(next.storedBytes / (base.storedBytes / TABLES), 2), goal: 1.2, goalText: '1.2' },
   })
 
