@@ -21,8 +21,8 @@ export function defineRecord<const Type extends string, Shape extends z.ZodRawSh
   return z.looseObject({ format: z.literal('holdfast/v1'), type: z.literal(type), ...shape, signature: signatureSchema.optional() })
 }
 
-/** The data of one entry in a pg_dump archive. A block without `id` continues the entry from the previous object. */
-const blockSchema = z.object({ id: z.number().int().optional(), kind: z.number().int().optional(), bytes })
+/** The data of one entry in a pg_dump archive: its dump ID, pg_dump's block type, and its length in the stored stream. */
+const blockSchema = z.tuple([z.number().int(), z.number().int(), bytes])
 export type DumpBlock = z.infer<typeof blockSchema>
 
 /** One object in the repository. */
@@ -53,7 +53,7 @@ export const artifactSchema = z.looseObject({
   required: z.boolean(),
   /** Set if the object is a delta: the objects of the full backup that its instructions copy from. */
   bases: z.array(storedObjectSchema).optional(),
-  /** If a pg_dump archive is split over several objects, the pieces of archive entries (such as table data) in this object, in order. */
+  /** For the first segment of a stream of pg_dump data, the archive entries (such as tables) in the whole stream, in order. */
   blocks: z.array(blockSchema).optional(),
 })
 /** One part of a recovery point, and the object that stores it. */

@@ -7,7 +7,7 @@ import { quoteShellArg } from '../core/shell.ts'
 import { listRecordedExtensions } from '../postgres/extensions.ts'
 import type { ArtifactSource } from '../repository/stream/artifact-source.ts'
 import type { Progress } from '../core/progress.ts'
-import { createArchiveFile, findSplitArchive } from '../drivers/postgres-logical/dump/split-and-reuse-tables.ts'
+import { createArchiveFile, findSplitArchive } from '../drivers/postgres-logical/dump/split-archive.ts'
 
 export interface OfflineTarget {
   /** The target directory, which the restore creates. */

@@ -7,7 +7,7 @@ import { type PassThrough, Readable } from 'node:stream'
 import { ZipFile } from 'yazl'
 import { omissionLines } from '../core/omissions.ts'
 import type { Manifest } from '../core/records.ts'
-import { findSplitArchive, streamArchive } from '../drivers/postgres-logical/dump/split-and-reuse-tables.ts'
+import { findSplitArchive, streamArchive } from '../drivers/postgres-logical/dump/split-archive.ts'
 import type { ArtifactSource } from '../repository/stream/artifact-source.ts'
 import { listManualSteps, resolveArtifactPath } from './plain-files.ts'
 

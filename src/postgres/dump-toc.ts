@@ -83,6 +83,10 @@ class UnknownArchiveError extends Error {}
 /** Size of an integer in a pg_dump archive: a sign byte followed by four bytes. */
 export const NUMBER_BYTES = 5
 
+/** The first byte of a data block in the custom format. */
+export const BLOCK_TABLE_DATA = 1
+export const BLOCK_LARGE_OBJECTS = 3
+
 /** A callback that modifies the SQL of an archive entry in place. The length of the SQL cannot change. */
 type PatchSql = (sql: Buffer, kind: string) => void
 

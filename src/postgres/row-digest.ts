@@ -12,6 +12,8 @@ const END_OF_DATA = 0x2e5c
 /** Streaming row count and digest of COPY text. Input after the end-of-data marker is ignored. */
 export class RowDigest {
   rows = 0
+  /** One half of the hash of the last complete row, as a signed 32-bit integer. */
+  lastRowHash = 0
   #sumOne = 0
   #sumTwo = 0
   // Hash state of the current row, and the bytes of its incomplete word.
@@ -56,6 +58,7 @@ export class RowDigest {
     let sumOne = this.#sumOne | 0
     let sumTwo = this.#sumTwo | 0
     let rows = 0
+    let rowHash = this.lastRowHash | 0
     let at = from | 0
     // The word that contains a row's newline may extend past `to`, but not past the end of the view.
     const last = view.byteLength - 4
@@ -80,7 +83,8 @@ export class RowDigest {
         two = mixTwo(two, rest)
       }
       rows += 1
-      sumOne = (sumOne + finalizeHash(one)) | 0
+      rowHash = finalizeHash(one)
+      sumOne = (sumOne + rowHash) | 0
       sumTwo = (sumTwo + finalizeHash(two)) | 0
       one = 1
       two = 2
@@ -91,6 +95,7 @@ export class RowDigest {
     this.#sumOne = sumOne
     this.#sumTwo = sumTwo
     this.rows += rows
+    this.lastRowHash = rowHash
     return at
   }
 
@@ -112,7 +117,8 @@ export class RowDigest {
     }
     if (byte !== NEWLINE) return
     this.rows += 1
-    this.#sumOne = (this.#sumOne + finalizeHash(this.#one)) | 0
+    this.lastRowHash = finalizeHash(this.#one)
+    this.#sumOne = (this.#sumOne + this.lastRowHash) | 0
     this.#sumTwo = (this.#sumTwo + finalizeHash(this.#two)) | 0
     this.#one = 1
     this.#two = 2

@@ -7,6 +7,7 @@ import type { Artifact, Manifest } from '../core/records.ts'
 import type { BackupJob, RestoreJob } from '../drivers/job.ts'
 import { readPart } from '../drivers/kit/manifest.ts'
 import { type Client, queryColumn, queryRow, queryRows } from './client.ts'
+import { FIRST_USER_OID } from './dependencies.ts'
 import { EXTENSIONS, listRecordedExtensions } from './extensions.ts'
 
 /** Values by setting name, in the syntax of postgresql.conf and without quotes. */
@@ -48,11 +49,11 @@ const SETTING_CALL = String.raw`current_setting\s*\(\s*'+([\w$.]+)'`
  * reads stored expressions as node trees, because `pg_get_expr` would lock their tables. `bytes` is a text datum with its 4-byte header.
  */
 const USED_NAMES_SQL = String.raw`select found[1] as name, null as bytes from pg_proc, regexp_matches(prosrc, $1, 'gi') found
-    where oid >= 16384 and prosrc ilike '%current_setting%'
+    where oid >= ${FIRST_USER_OID} and prosrc ilike '%current_setting%'
   union select null, found[1] from (
     select conbin::text from pg_constraint union all select adbin::text from pg_attrdef
-    union all select concat(indexprs, indpred) from pg_index union all select ev_action::text from pg_rewrite where oid >= 16384
-    union all select concat(polqual, polwithcheck) from pg_policy union all select prosqlbody::text from pg_proc where oid >= 16384
+    union all select concat(indexprs, indpred) from pg_index union all select ev_action::text from pg_rewrite where oid >= ${FIRST_USER_OID}
+    union all select concat(polqual, polwithcheck) from pg_policy union all select prosqlbody::text from pg_proc where oid >= ${FIRST_USER_OID}
   ) stored (tree), regexp_matches(tree, ':funcid (?:2077|3294) [^{]*\{CONST [^[}]*\[ ([0-9 ]+) \]', 'g') found
   where tree like '%:funcid 2077 %' or tree like '%:funcid 3294 %'`
 

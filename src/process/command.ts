@@ -21,7 +21,7 @@ export interface Command {
   /** The program's input. Stdin is closed after this data is written. */
   stdin?: string | Buffer
   /**
-   * If true, a C program writes its standard output in blocks of 128 KiB instead of 4 KiB, which saves CPU time in the program and in its
+   * If true, a C program writes its standard output in blocks of 64 KiB instead of 4 KiB, which saves CPU time in the program and in its
    * reader. Ignored if `stdbuf` is not installed.
    */
   hasBulkOutput?: boolean

@@ -94,7 +94,7 @@ function buildArgv(command: Command, user: OsUser | undefined, tied: boolean): [
   const userArgs = user ? ['--reuid', String(user.uid), '--regid', String(user.gid), '--init-groups'] : []
   const deathSignalArgs = tied ? ['--pdeathsig', 'TERM'] : []
   const stdbuf = command.hasBulkOutput && findProgram({ program: 'stdbuf' })
-  const bufferArgs = stdbuf ? [stdbuf, '-o128K'] : []
+  const bufferArgs = stdbuf ? [stdbuf, '-o64K'] : []
   return [requireProgram({ program: 'setpriv' }), ...userArgs, ...deathSignalArgs, '--', ...bufferArgs, program, ...command.args]
 }
 

@@ -13,6 +13,8 @@ import { cancelledError, type CapturedOutput, drainStreams, formatStderrTail, ke
 export interface ChainOptions {
   /** Input of the first program. An error on this stream fails the chain. The default is the first command's own `stdin`. */
   stdin?: Readable
+  /** A file descriptor that receives the output of the last program, instead of `Chain.stdout`. */
+  stdoutFd?: number
   signal?: AbortSignal
   /** Time between SIGTERM and SIGKILL when the chain is stopped. The default is 10 s. */
   graceMs?: number
@@ -58,7 +60,7 @@ export function startChain(commands: Command[], options: ChainOptions = {}): Cha
   const commandLine = commands.map(describeCommand).join(' | ')
   if (options.signal?.aborted) throw cancelledError(commandLine, options.signal)
   for (const command of commands) requireProgram(command)
-  const stages = startAll(commands, options.stdin !== undefined)
+  const stages = startAll(commands, options)
   const stdout = new PassThrough()
   const stop = async () => {
     await Promise.all(stages.map((stage) => terminate(stage, { graceMs: options.graceMs })))
@@ -76,10 +78,11 @@ export function startChain(commands: Command[], options: ChainOptions = {}): Cha
  * Starts all programs of a pipeline synchronously, and closes this process's end of each connecting pipe immediately. Otherwise Node could
  * consume bytes meant for the next program, or a program could keep writing after its reader has exited.
  */
-function startAll(commands: Command[], hasInput: boolean): Stage[] {
+function startAll(commands: Command[], { stdin, stdoutFd }: ChainOptions): Stage[] {
   const stages: Stage[] = []
   try {
-    for (const command of commands) stages.push(startStage(command, stages.at(-1), hasInput))
+    for (const [index, command] of commands.entries())
+      stages.push(startStage(command, stages.at(-1), stdin !== undefined, index === commands.length - 1 ? stdoutFd : undefined))
     return stages
   } catch (error) {
     for (const stage of stages) {
@@ -90,9 +93,9 @@ function startAll(commands: Command[], hasInput: boolean): Stage[] {
   }
 }
 
-function startStage(command: Command, previous: Stage | undefined, hasInput: boolean): Stage {
+function startStage(command: Command, previous: Stage | undefined, hasInput: boolean, stdoutFd?: number): Stage {
   const firstInput = hasInput || command.stdin !== undefined ? 'pipe' : 'ignore'
-  const launched = launch(command, [previous ? previous.child.stdout : firstInput, 'pipe', 'pipe'])
+  const launched = launch(command, [previous ? previous.child.stdout : firstInput, stdoutFd ?? 'pipe', 'pipe'])
   previous?.child.stdout?.destroy()
   if (!launched.child.stderr) throw new Error('a pipeline stage has no stderr pipe')
   const stage: Stage = { ...launched, stderr: keepTail(launched.child.stderr, STDERR_BYTES) }

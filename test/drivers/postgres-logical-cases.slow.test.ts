@@ -105,21 +105,22 @@ describe('backup of a busy server', () => {
   it('holds table locks in only one session and locks no index', async () => {
     await cluster.query(`create table wide as select repeat('x', 1000) as a from generate_series(1, 4000)`, 'shop')
     onTestFinished(async () => void (await cluster.query('drop table wide', 'shop')))
-    const driver = driverOf({ parts: ['database'] }, undefined, { splitSizes: { own: 100_000, object: 500_000 } })
+    const driver = driverOf({ parts: ['database'] })
     let locks: Promise<unknown> | undefined
-    // No piece is stored until the locks are read. At most four pieces wait on disk, so pg_dump is blocked within the table.
+    // The dump is not read further until the locks are read, so pg_dump is blocked within the table.
     const capture: Source['backup'] = (context, request, sink) =>
       driver.backup(context, request, {
         ...sink,
-        async storeFile(file) {
-          locks ??= cluster.query(
+        openChunked(part) {
+          locks = cluster.query(
             `select count(distinct l.pid)::int as holders, count(*) filter (where c.relkind = 'i')::int as indexes
              from pg_locks l join pg_stat_activity a using (pid) join pg_class c on c.oid = l.relation
              where a.application_name like 'holdfast%' and l.relation >= 16384`,
             'shop',
           )
-          await locks
-          return sink.storeFile(file)
+          const writer = sink.openChunked(part)
+          const drain = writer.drain.bind(writer)
+          return Object.assign(writer, { drain: () => Promise.resolve(locks).then(drain) })
         },
       })
     await takePoint({ ...driver, backup: capture }, repository, nextRequest())

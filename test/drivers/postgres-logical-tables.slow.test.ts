@@ -1,15 +1,14 @@
-/** Tests dumps that are stored in pieces: full restores, and restores of one table that do not read the other tables. */
+/** Tests dumps that are stored in segments: full restores, deltas, and restores of one table that do not read the other tables. */
 import { copyFile, mkdir, rm, writeFile } from 'node:fs/promises'
 import { dirname, join } from 'node:path'
 import { afterAll, beforeAll, describe, expect, it } from 'vitest'
-import { formatPointId } from '../../src/core/ids.ts'
-import type { Artifact, Manifest } from '../../src/core/records.ts'
-import { findReusablePieces } from '../../src/drivers/postgres-logical/dump/split-and-reuse-tables.ts'
+import { listStoredObjects, type Manifest, type StoredObject } from '../../src/core/records.ts'
+import { findSplitArchive } from '../../src/drivers/postgres-logical/dump/split-archive.ts'
 import { formatConnection, queryValue } from '../../src/postgres/client.ts'
 import { scratchSocketDir } from '../../src/postgres/isolated-instance.ts'
 import { run } from '../../src/process/run.ts'
-import { readObject } from '../../src/repository/stores/store.ts'
-import type { ArtifactSource } from '../../src/repository/stream/artifact-source.ts'
+import { readObject, type Store } from '../../src/repository/stores/store.ts'
+import { type ArtifactSource, createArtifactSource } from '../../src/repository/stream/artifact-source.ts'
 import { contextFor, failures, nextRequest, takePoint } from '../conformance/driver.ts'
 import { commandOf } from '../support/format.ts'
 import {
@@ -27,7 +26,7 @@ import {
 import { connect } from '../support/session.ts'
 
 const driver = () => driverOf({}, undefined, { splitSizes: { own: 50_000, object: 250_000 } })
-/** Recovery point of `shop` after `beforeAll`. Its id has today's date, so that later recovery points can reuse its objects. */
+/** A full backup of `shop` after `beforeAll`. */
 let base: Manifest
 
 beforeAll(async () => {
@@ -43,26 +42,30 @@ beforeAll(async () => {
      select lo_from_bytea(4713, convert_to(repeat('in two objects', 20000), 'utf8'))`,
     'shop',
   )
-  base = await takePoint(driver(), repository, { ...nextRequest(), id: formatPointId(new Date(), 'manual') })
+  base = await takePoint(driver(), repository, nextRequest())
 })
 afterAll(closeLogicalCases)
 
-/** Returns an artifact source that records which parts are read. */
-function createRecordingSource(): { read: Set<string>; from: ArtifactSource } {
-  const read = new Set<string>()
-  const from = source()
-  const noted =
-    <T extends unknown[], R>(use: (artifact: Artifact, ...rest: T) => R) =>
-    (artifact: Artifact, ...rest: T) => {
-      read.add(artifact.part)
-      return use(artifact, ...rest)
-    }
-  return { read, from: { feed: noted(from.feed), toFile: noted(from.toFile), read: noted(from.read) } }
+/** Returns an artifact source that records the objects that it downloads for a recovery point. */
+function createRecordingSource(manifest: Manifest) {
+  const read = new Set<StoredObject>()
+  const objects = listStoredObjects(manifest)
+  const get: Store['get'] = (key, ...rest) => {
+    for (const object of objects) if (object.key === key) read.add(object)
+    return repository.store.get(key, ...rest)
+  }
+  return { read, from: createArtifactSource({ store: { ...repository.store, get }, identityFile: repository.identity.file }) }
 }
+
+const listParts = (objects: Iterable<StoredObject>) => [...objects].map(({ part }) => part)
+const countDataBytes = (objects: Iterable<StoredObject>) =>
+  [...objects].reduce((sum, { part, plainBytes = 0 }) => sum + (part.startsWith('database/data') ? plainBytes : 0), 0)
+/** The size of the table `notes` as COPY text, with the end-of-data marker. */
+const NOTES_BYTES = 1_070_898
 
 async function restoreTables(manifest: Manifest, parts: string[], ask: string) {
   const dir = join(root, `tables-${parts.join('-').replaceAll(/\W/g, '')}`)
-  const { read, from } = createRecordingSource()
+  const { read, from } = createRecordingSource(manifest)
   try {
     const { target, warnings } = await driver().restore(contextFor(), manifest, from, { dir, options: { tables: parts } })
     const client = await connect(target.connection)
@@ -74,13 +77,13 @@ async function restoreTables(manifest: Manifest, parts: string[], ask: string) {
   }
 }
 
-describe('a dump stored in pieces', () => {
+describe('a dump stored in segments', () => {
   it('restores completely, with large tables split across objects and small tables sharing an object', async () => {
     const { checks, warnings, manifest, rows } = await restoreAndAsk(driver(), base, 'select count(*)::int as notes from notes')
     expect([failures(checks), warnings, rows]).toEqual([[], [], [{ notes: 8000 }]])
-    const pieces = manifest.artifacts.filter(({ role }) => role === 'archive-data')
-    expect(pieces.some(({ blocks = [] }) => blocks.length > 3)).toBe(true)
-    expect(pieces.filter(({ blocks = [] }) => blocks[0]?.id === undefined).length).toBeGreaterThan(2)
+    const { data = [], blocks = [] } = findSplitArchive(manifest) ?? {}
+    expect(data.length).toBeGreaterThan(4)
+    expect(data.length).toBeLessThan(blocks.length)
   })
 
   it('loads the first rows of a large table before it downloads the last, and fails if the last object is damaged', async () => {
@@ -92,10 +95,10 @@ describe('a dump stored in pieces', () => {
     const last = manifest.artifacts.findLast(({ role }) => role === 'archive-data')
     const scratch = formatConnection({ host: scratchSocketDir(dir), port: '5432', user: cluster.user, dbname: 'streamed' })
     const from = source()
-    const read: ArtifactSource['read'] = async (artifact) => {
-      if (artifact.key !== last?.key) return from.read(artifact)
+    const read: ArtifactSource['read'] = async (artifact, ranges) => {
+      if (artifact.key !== last?.key) return from.read(artifact, ranges)
       await expect.poll(() => queryValue(scratch, `select bytes_processed > 0 from pg_stat_progress_copy`)).toBe(true)
-      return from.read({ ...artifact, blake3: '0'.repeat(64) })
+      return from.read({ ...artifact, blake3: '0'.repeat(64) }, ranges)
     }
     const restore = streamed.restore(contextFor(), manifest, { ...from, read }, { dir })
     await expect(restore.finally(() => streamed.destroy({ dir }))).rejects.toMatchObject({ code: 'INTEGRITY', object: last?.key })
@@ -118,42 +121,42 @@ describe('a dump stored in pieces', () => {
       (select count(*)::int from pg_policies where tablename = 'notes') as policies`
     const { read, warnings, rows } = await restoreTables(base, ['public.notes'], ask)
     expect([warnings, rows]).toEqual([undefined, [{ notes: 8000, remarks: 0, granted: true, policies: 1 }]])
-    const blocks = base.artifacts.flatMap(({ part, blocks = [] }) => (read.has(part) ? blocks : []))
-    expect(blocks.filter(({ id }) => id !== undefined)).toHaveLength(1)
+    expect(countDataBytes(read)).toBe(NOTES_BYTES)
   })
 
   it('reads only the data file of the selected table from a dump in directory format', async () => {
     const manifest = await takePoint(driverOf({ format: 'directory' }), repository, nextRequest())
     const { read, rows } = await restoreTables(manifest, ['notes'], 'select count(*)::int from notes')
-    expect([rows, [...read]]).toEqual([[{ count: 8000 }], ['settings', 'globals', 'directory/toc.dat', expect.stringMatching(/\d\.dat$/)]])
-  })
-
-  it('reuses the stored pieces of unchanged tables for up to a week', async () => {
-    await cluster.query('insert into remarks values (101, 101)', 'shop')
-    const keysOf = (manifest: Manifest) => manifest.artifacts.filter(({ role }) => role === 'archive-data').map(({ key }) => key)
-    const next = await takePoint(driver(), repository, { ...nextRequest(), base })
-    const shared = keysOf(next).filter((key) => keysOf(base).includes(key))
-    expect(shared.length).toBeGreaterThan(3)
-    expect(shared.length).toBeLessThan(keysOf(next).length)
-    expect(next.storedBytes).toBeLessThan(base.storedBytes / 4)
-    const { rows } = await restoreTables(
-      next,
-      ['notes', 'remarks'],
-      'select (select count(*)::int from notes) as notes, (select count(*)::int from remarks) as remarks',
-    )
-    expect(rows).toEqual([{ notes: 8000, remarks: 101 }])
-    expect([findReusablePieces(next, new Date()).size > 0, findReusablePieces(next, new Date(Date.now() + 8 * 86_400_000)).size]).toEqual([
-      true,
-      0,
+    expect([rows, listParts(read)]).toEqual([
+      [{ count: 8000 }],
+      ['settings', 'globals', 'directory/toc.dat', expect.stringMatching(/\d\.dat$/)],
     ])
   })
 
-  it('can be restored with standard tools only, including reused pieces', async () => {
-    const request = { ...nextRequest(), id: formatPointId(new Date(), 'full'), base }
-    const manifest = await takePoint(driver(), repository, request)
+  it('stores only the chunks around changed rows, even if a new table shifts the dump IDs', async () => {
+    await cluster.query(
+      `create table added as select 1 as n; delete from notes where id between 101 and 180; update notes set note = 'changed' where id % 4000 = 3000;
+       select lo_put(4713, 100000, 'changed')`,
+      'shop',
+    )
+    const delta = await takePoint(driver(), repository, { ...nextRequest(), base })
+    const storedData = ({ artifacts }: Manifest) =>
+      artifacts.reduce((sum, { role, storedBytes }) => sum + (role === 'archive-data' ? storedBytes : 0), 0)
+    expect(storedData(delta)).toBeLessThan(storedData(base) / 10)
+    const { checks, rows } = await restoreAndAsk(driver(), delta, `select count(*)::int from notes where note = 'changed'`)
+    expect([failures(checks), rows]).toEqual([[], [{ count: 2 }]])
+
+    const { read } = await restoreTables(delta, ['notes'], 'select 1')
+    expect(countDataBytes([...read].filter(({ key }) => key.includes(base.id)))).toBe(NOTES_BYTES)
+  })
+
+  it('can be restored with standard tools only, also from a delta', async () => {
+    await cluster.query(`insert into notes values (8001, 'by hand')`, 'shop')
+    const manifest = await takePoint(driver(), repository, { ...nextRequest(), base })
+    expect(manifest.parents).toEqual([base.id])
     const dir = join(root, 'by-hand')
     const cwd = join(dir, manifest.id)
-    for (const { key } of manifest.artifacts) {
+    for (const { key } of listStoredObjects(manifest)) {
       const file = join(dir, key.replace('holdfast/v1/orders/', ''))
       await mkdir(dirname(file), { recursive: true })
       await writeFile(file, await readObject(repository.store, key))
@@ -162,8 +165,14 @@ describe('a dump stored in pieces', () => {
     await copyFile(repository.identity.file, join(cwd, 'identity.txt'))
     await createDatabase('by_hand')
     const env = { DATABASE: cluster.connection('by_hand') }
-    await run({ program: 'bash', args: ['-eu', '-o', 'pipefail', '-c', await commandOf('pieces')], cwd, env })
-    expect(await cluster.query('select count(*)::int as notes from notes', 'by_hand')).toEqual([{ notes: 8000 }])
+    await run({
+      program: 'bash',
+      args: ['-eu', '-o', 'pipefail', '-c', (await commandOf('unpack')) + (await commandOf('pieces'))],
+      cwd,
+      env,
+    })
+    const ask = `select md5(string_agg(note, ',' order by id)) as notes, md5(lo_get(4713)) as object from notes`
+    expect(await cluster.query(ask, 'by_hand')).toEqual(await cluster.query(ask, 'shop'))
     await rm(dir, { recursive: true })
   })
 

@@ -12,7 +12,6 @@ import type { PointKind } from '../../src/core/ids.ts'
 import type { Manifest } from '../../src/core/records.ts'
 import { planRetention } from '../../src/core/retention-policy.ts'
 import type { BackupRequest } from '../../src/drivers/job.ts'
-import { findReusablePieces } from '../../src/drivers/postgres-logical/dump/split-and-reuse-tables.ts'
 import { createMemoryStore } from '../support/memory-store.ts'
 import type { ObjectInfo, Store } from '../../src/repository/stores/store.ts'
 import { inActivity } from '../support/activity.ts'
@@ -23,7 +22,7 @@ const orders = logicalSource.parse({ driver: 'postgres-logical', connection: '${
 afterEach(() => void vi.useRealTimers())
 
 async function storeTables(store: Store, tables: string[], { id, base }: BackupRequest) {
-  const stored = findReusablePieces(base, new Date())
+  const stored = new Map(base?.artifacts.map((artifact) => [artifact.contentBlake3, artifact]))
   const artifacts = tables.map(async (table) => {
     const contentBlake3 = blake3Hex(Buffer.from(table))
     return stored.get(contentBlake3) ?? { ...(await putArtifact(store, source, id, table)), role: 'archive-data', contentBlake3 }

@@ -31,7 +31,6 @@ import {
 } from './dump/pg-dump.ts'
 import { translateDumpError } from './dump/pg-dump-errors.ts'
 import { addDescendants, resolveSelection } from './dump/resolve-selection.ts'
-import { findReusablePieces } from './dump/split-and-reuse-tables.ts'
 import { asTableRewrite, repeatedRewriteError, requireSnapshotTables } from './dump/table-locks.ts'
 
 /** Operations on the exported PostgreSQL snapshot of a running backup. The event store driver uses them to dump additional tables. */
@@ -121,8 +120,7 @@ async function backUpSnapshot(
       if (!Object.keys(info.extensions).some((name) => EXTENSIONS[name]?.harmlessDumpWarning?.test(warning))) warnings.add(warning)
     }
     const selection = await resolveSelection(reader, config)
-    const reusable = findReusablePieces(backup.request.base, new Date())
-    const job: DumpJob = { ...backup, signal, binDir, info, snapshot, selection: selection.dump, reusable, onWarning }
+    const job: DumpJob = { ...backup, signal, binDir, info, snapshot, selection: selection.dump, onWarning }
     const dumps = startDumps(job)
     const lockAndStoreExtras = async () => {
       const settings = await readServerSettings(monitor, config.verify.checks, { withDatabase: true })
@@ -156,7 +154,6 @@ async function backUpSnapshot(
     return {
       artifacts,
       sizeBytes: Math.max(0, ...stats.map(({ bytes }) => bytes)),
-      storedBytes: artifacts.reduce((sum, { contentBlake3 = '', storedBytes }) => sum + (reusable.has(contentBlake3) ? 0 : storedBytes), 0),
       fileCount: artifacts.length,
       warnings: [...warnings],
       omissions: omissions.list(),

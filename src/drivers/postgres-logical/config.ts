@@ -156,9 +156,12 @@ export type EventStoreConfig = LogicalSourceConfig & { events: EventsConfig }
 export interface SplitSizes {
   /** Minimum size in bytes at which a table is stored in its own repository objects. */
   own: number
-  /** Maximum size in bytes of one repository object of a large table. */
+  /** Size in bytes, before compression, after which a large table continues in the next repository object. */
   object: number
 }
+
+export const getSplitSizes = ({ splitSizes }: Pick<LogicalSourceConfig, 'splitSizes'>): SplitSizes =>
+  splitSizes ?? { own: 4 * 1024 ** 2, object: 64 * 1024 ** 2 }
 
 type PartName = (typeof DUMP_PARTS | typeof EVENT_PARTS)[number]
 

@@ -5,7 +5,6 @@ import { destroyInstance } from '../../postgres/isolated-instance.ts'
 import type { Driver } from '../driver.ts'
 import { backUpDatabase } from './backup.ts'
 import type { EventsConfig, EventStoreConfig, LogicalSourceConfig } from './config.ts'
-import { DATA_ROLE } from './dump/split-and-reuse-tables.ts'
 import { backUpEventStore } from './event-store/backup.ts'
 import { eventStoreInPlace } from './event-store/in-place.ts'
 import { preflightEventStore } from './event-store/preflight.ts'
@@ -21,6 +20,7 @@ import { withOtherDumps } from './verify-other-dumps.ts'
 const PROGRAMS = ['postgres', 'pg_ctl', 'pg_amcheck', 'pg_dump', 'pg_dumpall', 'pg_restore', 'psql', 'initdb', 'vacuumdb']
 
 const common = {
+  usesDeltas: true,
   // Without `binDir`, the programs depend on the version of the server.
   programs: ({ binDir }) => (binDir ? PROGRAMS.map((name) => ({ program: join(binDir, name), purpose: 'backs up and verifies' })) : []),
   mark: ({ connection }, label) => markWalPosition(connection, label),
@@ -29,8 +29,6 @@ const common = {
 
 const databaseDriver: Driver<LogicalSourceConfig> = {
   ...common,
-  sharesObjects: true,
-  sharedRole: DATA_ROLE,
   restoreOptions: ['tables'],
   preflight: preflightDatabase,
   backup: backUpDatabase,

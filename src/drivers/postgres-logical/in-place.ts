@@ -28,7 +28,7 @@ import {
   dropSlots,
   swapDatabaseNames,
 } from './database-swap.ts'
-import { findSplitArchive } from './dump/split-and-reuse-tables.ts'
+import { findSplitArchive } from './dump/split-archive.ts'
 import { requirePreloadedLibraries, selectSessionSettings } from './live-settings.ts'
 import { listOmittedExtensions, runExtensionSteps } from './load/extension-steps.ts'
 import type { LoadJob } from './load/load-job.ts'

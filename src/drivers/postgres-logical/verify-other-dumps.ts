@@ -10,7 +10,7 @@ import type { ArtifactSource } from '../../repository/stream/artifact-source.ts'
 import type { VerifyJob } from '../job.ts'
 import type { LogicalSourceConfig } from './config.ts'
 import { findRestoreBinDir } from './database-info.ts'
-import { findSplitArchive } from './dump/split-and-reuse-tables.ts'
+import { findSplitArchive } from './dump/split-archive.ts'
 import { restoreDatabase } from './restore.ts'
 import { checkContent, checkExtensionsWork } from './verify.ts'
 

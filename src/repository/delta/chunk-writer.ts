@@ -107,6 +107,17 @@ export class ChunkWriter {
     this.#flushIfFull()
   }
 
+  /**
+   * Ends the current chunk and segment, so that the bytes before and after this point can be downloaded separately. A delta backup keeps a
+   * small segment open, because it is cheap to download.
+   */
+  endSegment(): void {
+    this.cut()
+    if (this.#base && this.#uploader.isSmall(this.#filled)) return
+    if (this.position > this.#flushed.position || (this.#entries?.count ?? 0) > this.#flushed.entries) this.#nextBlock()
+    this.#uploader.close()
+  }
+
   /** Ends the item that began after the previous item. Without an identity, later backups can find only its chunks. */
   endItem(identity?: string): void {
     const digest = identity === undefined ? undefined : this.#digests?.item(identity)
@@ -218,7 +229,10 @@ export class ChunkWriter {
   /** Keeps room in the block for a chunk of the maximum size. Call this method only between chunks. */
   #flushIfFull(): void {
     this.#gear.resetHash()
-    if (this.#filled + INSTRUCTION_BYTES < this.#maxChunkBytes) return
+    if (this.#filled + INSTRUCTION_BYTES >= this.#maxChunkBytes) this.#nextBlock()
+  }
+
+  #nextBlock(): void {
     this.#flush(false)
     this.#block = Buffer.allocUnsafeSlow(this.#block.length)
     this.#filled = 0

@@ -62,7 +62,7 @@ export class SegmentUploader {
     const { segmentBytes, compress = segmentBytes ? 'auto' : true } = this.#options
     if (isLast && block.plainBytes === 0 && block.entries === 0 && this.#results.length > 0) return
     // An uncompressed segment ends early if the data becomes compressible. Compressing a few incompressible blocks costs only time.
-    if (segmentBytes && compress === 'auto' && this.#open?.isCompressed === false && isCompressible(block.bytes)) this.#close()
+    if (segmentBytes && compress === 'auto' && this.#open?.isCompressed === false && isCompressible(block.bytes)) this.close()
     if (isLast && !this.#open && this.#addWithoutDelta(block)) return
     const segment = this.#open ?? this.#start(compress === 'auto' ? isCompressible(block.bytes) : compress, block.instructions.length > 0)
     for (const { object, at, ...instruction } of block.instructions) {
@@ -73,7 +73,7 @@ export class SegmentUploader {
     segment.bytes += block.bytes.length
     segment.plainBytes += block.plainBytes
     segment.entries += block.entries
-    if (segmentBytes && segment.bytes >= segmentBytes * Math.ceil(this.#results.length / 500)) this.#close()
+    if (segmentBytes && segment.bytes >= segmentBytes * Math.ceil(this.#results.length / 500)) this.close()
   }
 
   /** Handles a whole segment that needs no delta, because it copies nothing or is one object of the base. Returns false otherwise. */
@@ -108,7 +108,13 @@ export class SegmentUploader {
     return segment
   }
 
-  #close(): void {
+  /** Returns true if the open segment, with `moreBytes` added, has less than a sixteenth of its maximum size. */
+  isSmall(moreBytes: number): boolean {
+    return (this.#open?.bytes ?? 0) + moreBytes < (this.#options.segmentBytes ?? 0) / 16
+  }
+
+  /** Completes the open segment. The next block starts a new one. */
+  close(): void {
     this.#open?.stream.end()
     this.#open = undefined
   }
@@ -121,7 +127,7 @@ export class SegmentUploader {
   }
 
   async end(): Promise<{ artifact: Artifact; entries: number }[]> {
-    this.#close()
+    this.close()
     await Promise.all(this.#running.values())
     this.#failed.signal.throwIfAborted()
     return Promise.all(this.#results)

@@ -3,12 +3,6 @@ import fc from 'fast-check'
 import { expect, it } from 'vitest'
 import { readRowBatches } from '../../../src/drivers/postgres-logical/load/large-tables.ts'
 
-const cut = (text: string, bytes: number): string[] => text.match(new RegExp(`.{1,${bytes}}`, 'gs')) ?? []
-
-/** Encodes COPY text as a data block of pg_dump, in pieces of `pieceBytes`. */
-const encodeBlock = (text: string, pieceBytes: number): string =>
-  [...cut(text, pieceBytes), ''].map((piece) => `\0${String.fromCharCode(piece.length)}\0\0\0${piece}`).join('')
-
 async function batchesOf(block: AsyncIterable<Buffer>, batchBytes: number): Promise<string[]> {
   return (await Array.fromAsync(readRowBatches(block, batchBytes))).map(String)
 }
@@ -16,24 +10,24 @@ async function batchesOf(block: AsyncIterable<Buffer>, batchBytes: number): Prom
 const streamOf = (block: string, chunkBytes: number) =>
   Readable.from((block.match(new RegExp(`[^]{1,${chunkBytes}}`, 'g')) ?? []).map((text) => Buffer.from(text)))
 
-it('puts each row whole into exactly one batch, for any piece boundaries, chunk boundaries and row contents', async () => {
+it('puts each row whole into exactly one batch, for any chunk boundaries and row contents', async () => {
   const row = fc.constantFrom('\n', 'a\n', '\\\\.\n', '\\N\n', `${'long'.repeat(30)}\n`)
   const size = fc.integer({ min: 1, max: 80 })
   await fc.assert(
-    fc.asyncProperty(fc.array(row), size, size, size, async (rows, pieceBytes, chunkBytes, batchBytes) => {
-      const batches = await batchesOf(streamOf(encodeBlock(`${rows.join('')}\\.\n\n\n`, pieceBytes), chunkBytes), batchBytes)
+    fc.asyncProperty(fc.array(row), size, size, async (rows, chunkBytes, batchBytes) => {
+      const batches = await batchesOf(streamOf(`${rows.join('')}\\.\n\n\n`, chunkBytes), batchBytes)
       expect(batches.flatMap((batch) => batch.match(/.*\n|.+/g) ?? [])).toEqual(rows)
     }),
   )
 })
 
 it('throws if the COPY data ends without its terminator', async () => {
-  await expect(batchesOf(streamOf(encodeBlock('a\n', 8), 8), 8)).rejects.toThrow('ends in the middle of table data')
+  await expect(batchesOf(streamOf('a\n', 8), 8)).rejects.toThrow('ends in the middle of table data')
 })
 
 it('throws if the download fails after the terminator, where its digest is checked', async () => {
   async function* damaged() {
-    yield Buffer.from(encodeBlock('a\n\\.\n\n\n', 8))
+    yield Buffer.from('a\n\\.\n\n\n')
     throw new Error('wrong digest')
   }
   await expect(batchesOf(damaged(), 1)).rejects.toThrow('wrong digest')

@@ -3,7 +3,15 @@ import { hash } from 'node:crypto'
 import { closeSync, openSync, readFileSync, readSync } from 'node:fs'
 import { join } from 'node:path'
 import { Blake3Hasher } from '@napi-rs/blake-hash'
-import { createTocParser, NUMBER_BYTES, parseCopyTarget, type TocEntry } from '../../../postgres/dump-toc.ts'
+import { errors } from '../../../core/errors.ts'
+import {
+  BLOCK_LARGE_OBJECTS,
+  BLOCK_TABLE_DATA,
+  createTocParser,
+  NUMBER_BYTES,
+  parseCopyTarget,
+  type TocEntry,
+} from '../../../postgres/dump-toc.ts'
 import { RowDigest } from '../../../postgres/row-digest.ts'
 import { normaliseArrayCasts } from '../../../postgres/schema-hash.ts'
 import { blankAttverOptions } from '../../../postgres/sql.ts'
@@ -32,39 +40,104 @@ export interface DumpStats {
   bytes: number
 }
 
-export class TruncatedArchiveError extends Error {}
-
 /** The element that the parser expects next. */
 type ParserState = 'block' | 'entry' | 'rows' | 'object' | 'content'
 
-const BLOCK_TABLE_DATA = 1
-const BLOCK_LARGE_OBJECTS = 3
-
-/** Receives the raw bytes of the archive, section by section. Buffers are reused, so a visitor must copy the bytes that it keeps. */
+/** Receives the data of an archive. The visitor may overwrite input that it has received, and must copy the bytes that it keeps. */
 export interface ArchiveVisitor {
-  contents(bytes: Buffer): void
   /** Called when the data of an archive entry, such as a table, begins. `kind` is pg_dump's block type, and `id` is the entry's dump ID. */
   begin(kind: number, id: number): void
-  data(bytes: Buffer): void
+  /**
+   * Receives a row of COPY text, or the part of it that is in this input chunk, from `from` up to but excluding `to`.
+   *
+   * @param rowBytes - The length of the whole row.
+   * @param hash - The row's unsigned 32-bit hash, or -1 if the row continues in the next input chunk.
+   */
+  row(chunk: Buffer, from: number, to: number, rowBytes: number, hash: number): void
+  /** Receives large objects in pg_dump's encoding, with their OIDs and length prefixes. */
+  objects(bytes: Buffer): void
+  /** Called at the end of each input chunk, before its memory is reused. */
+  pause(): void
   end(): void
 }
 
+/** A pg_dump archive in the custom format, of which only the table of contents was read so far. */
+export interface ArchiveReader {
+  /** The header and the table of contents, with unsupported column options removed. */
+  contents: Buffer
+  entries: readonly TocEntry[]
+  /**
+   * Parses the rest of the archive, and yields each input chunk after the visitor has received it. Call it only once.
+   *
+   * @throws PROCESS_FAILED if the archive is truncated.
+   */
+  read(visitor?: ArchiveVisitor): AsyncGenerator<Buffer>
+  /** Returns the statistics. Call it after `read` has finished. */
+  measure(): DumpStats
+}
+
 /**
- * Creates a streaming reader for a pg_dump archive in the custom format.
+ * Reads the table of contents of an archive. pg_dump writes it after it has locked all dumped tables.
  *
- * @param onContents - Receives the table of contents before any table data is read. pg_dump has already locked all dumped tables when this
- *   callback runs.
+ * @param input - The output of pg_dump. Its chunks may share one buffer.
+ * @throws PROCESS_FAILED if the archive is truncated or compressed.
  */
-export function createArchiveReader(onContents: (entries: readonly TocEntry[]) => void = () => {}, visitor?: ArchiveVisitor) {
-  const head = createTocParser(blankAttverOptions)
-  const objects = createLargeObjectDigest()
-  const tables = new Map<number, RowDigest>()
-  let isInToc = true
-  let bytes = 0
+export async function openArchive(input: AsyncIterator<Buffer> | Iterator<Buffer>): Promise<ArchiveReader> {
+  const toc = createTocParser(blankAttverOptions)
+  const heads: Buffer[] = []
+  let rest: Buffer | undefined
+  while (!rest) {
+    const { done, value } = await input.next()
+    if (done) throw unreadableArchive(TRUNCATED)
+    const parsed = toc.take(value)
+    heads.push(Buffer.from(parsed.head))
+    rest = parsed.rest
+  }
+  if (toc.isCompressed()) throw unreadableArchive('pg_dump has compressed it')
+  const contents = Buffer.concat(heads.splice(0))
+  const digests = { tables: new Map<number, RowDigest>(), objects: createLargeObjectDigest() }
+  let bytes = contents.length
+  return {
+    contents,
+    entries: toc.entries,
+    async *read(visitor) {
+      const parser = createBlockParser(digests, visitor)
+      for (let chunk: Buffer | undefined = rest; chunk; chunk = (await input.next()).value) {
+        bytes += chunk.length
+        parser.push(chunk)
+        yield chunk
+      }
+      if (!parser.isBetweenBlocks()) throw unreadableArchive(TRUNCATED)
+    },
+    measure: () => summarize(toc.entries, digests, bytes),
+  }
+}
+
+export const TRUNCATED = 'it is truncated'
+
+const unreadableArchive = (reason: string) =>
+  errors.processFailed(`Cannot read the archive of pg_dump: ${reason}`, { object: 'pg_dump', next: 'check the program pg_dump in binDir' })
+
+interface DataDigests {
+  /** The digest of each table, by dump ID. */
+  tables: Map<number, RowDigest>
+  objects: ReturnType<typeof createLargeObjectDigest>
+}
+
+const summarize = (entries: readonly TocEntry[], { tables, objects }: DataDigests, bytes: number): DumpStats => ({
+  ...measureSchema(entries),
+  tables: groupDigestsByTable(entries, tables),
+  largeObjects: objects.all(),
+  bytes,
+})
+
+/** Creates a streaming parser for the data blocks that follow the table of contents. It adds their content to the digests. */
+function createBlockParser({ tables, objects }: DataDigests, visitor?: ArchiveVisitor) {
   let state: ParserState = 'block'
   let kind = 0
   let table = new RowDigest()
-  /** Bytes remaining in the current data chunk. */
+  /** The length of the current piece, and its remaining bytes. pg_dump writes each row as one piece. */
+  let pieceBytes = 0
   let remaining = 0
   /** Buffer for an integer that is split across two input chunks. */
   const number = new Uint8Array(NUMBER_BYTES)
@@ -83,25 +156,27 @@ export function createArchiveReader(onContents: (entries: readonly TocEntry[]) =
         objects.begin(value)
         state = 'content'
       }
-    } else if (value > 0) remaining = value
-    else if (state === 'content') {
+    } else if (value > 0) {
+      pieceBytes = value
+      remaining = value
+    } else if (state === 'content') {
       objects.end()
       state = 'object'
     } else state = 'block'
   }
 
-  const readData = (chunk: Buffer): void => {
+  const push = (chunk: Buffer): void => {
     const view = new DataView(chunk.buffer, chunk.byteOffset, chunk.length)
-    // Offset in this chunk where the current entry's data starts or continues. Negative between entries.
-    let from = state === 'block' || state === 'entry' ? -1 : 0
+    // Offset in this chunk where the large objects start or continue. Negative in other entries.
+    let from = state === 'object' || state === 'content' ? 0 : -1
     const handleNumber = (value: number, at: number): void => {
       const before = state
       readNumber(value)
       if (before === 'entry') {
-        from = at
+        if (kind === BLOCK_LARGE_OBJECTS) from = at
         visitor?.begin(kind, value)
       } else if (state === 'block') {
-        visitor?.data(chunk.subarray(from, at))
+        if (from >= 0) visitor?.objects(chunk.subarray(from, at))
         visitor?.end()
         from = -1
       }
@@ -109,14 +184,15 @@ export function createArchiveReader(onContents: (entries: readonly TocEntry[]) =
     for (let at = 0; at < chunk.length; ) {
       if (remaining > 0) {
         const to = Math.min(at + remaining, chunk.length)
-        if (state === 'rows') table.update(view, at, to)
-        else objects.update(chunk.subarray(at, to))
         remaining -= to - at
+        if (state === 'rows') {
+          table.update(view, at, to)
+          visitor?.row(chunk, at, to, pieceBytes, remaining === 0 ? table.lastRowHash >>> 0 : -1)
+        } else objects.update(chunk.subarray(at, to))
         at = to
       } else if (state === 'block') {
         kind = view.getUint8(at)
-        if (kind !== BLOCK_TABLE_DATA && kind !== BLOCK_LARGE_OBJECTS)
-          throw new Error(`the archive has a block of the unknown kind ${kind}`)
+        if (kind !== BLOCK_TABLE_DATA && kind !== BLOCK_LARGE_OBJECTS) throw unreadableArchive(`it has a block of the unknown kind ${kind}`)
         state = 'entry'
         at += 1
       } else if (digits === 0 && at + NUMBER_BYTES <= chunk.length) {
@@ -131,35 +207,10 @@ export function createArchiveReader(onContents: (entries: readonly TocEntry[]) =
         handleNumber(readArchiveNumber(numberView, 0), at)
       }
     }
-    if (from >= 0 && from < chunk.length) visitor?.data(chunk.subarray(from))
+    if (from >= 0 && from < chunk.length) visitor?.objects(chunk.subarray(from))
+    visitor?.pause()
   }
-
-  return {
-    /**
-     * Parses the next chunk of the pg_dump archive, and returns the bytes to store. Table data is returned unchanged. The table of contents
-     * is returned in complete entries only, with unsupported column options removed.
-     */
-    push(chunk: Buffer): Buffer {
-      bytes += chunk.length
-      if (!isInToc) {
-        readData(chunk)
-        return chunk
-      }
-      const parsed = head.take(chunk)
-      visitor?.contents(parsed.head)
-      if (!parsed.rest) return parsed.head
-      if (head.isCompressed()) throw new Error('the archive was compressed by pg_dump itself')
-      isInToc = false
-      onContents(head.entries)
-      readData(parsed.rest)
-      return Buffer.concat([parsed.head, parsed.rest])
-    },
-    /** Returns the statistics. Throws `TruncatedArchiveError` if the archive is incomplete. */
-    end(): DumpStats {
-      if (isInToc || state !== 'block' || digits > 0) throw new TruncatedArchiveError('the archive is truncated')
-      return { ...measureSchema(head.entries), tables: groupDigestsByTable(head.entries, tables), largeObjects: objects.all(), bytes }
-    },
-  }
+  return { push, isBetweenBlocks: () => state === 'block' }
 }
 
 /** Reads an archive integer as an unsigned 32-bit value. pg_dump stores an OID of 2^31 or more as a negative number. */
@@ -217,10 +268,9 @@ export function* readChunksSync(descriptor: number, buffer: Buffer): Generator<B
  * Computes the row counts, digests and schema hash of a dump in pg_dump's directory format, which has a table of contents and one file per
  * table.
  */
-export function measureDirectoryDump(folder: string, onContents: (entries: readonly TocEntry[]) => void): DumpStats {
+export function measureDirectoryDump(folder: string): DumpStats {
   const head = createTocParser(() => {})
   if (!head.take(readFileSync(join(folder, 'toc.dat'))).rest) throw new Error(`the table of contents in ${folder} is truncated`)
-  onContents(head.entries)
   const buffer = Buffer.alloc(1024 * 1024)
   const tables = new Map<number, RowDigest>()
   const objects = createLargeObjectDigest()
@@ -251,7 +301,7 @@ export function measureDirectoryDump(folder: string, onContents: (entries: reado
       objects.end()
     }
   }
-  return { ...measureSchema(head.entries), tables: groupDigestsByTable(head.entries, tables), largeObjects: objects.all(), bytes }
+  return summarize(head.entries, { tables, objects }, bytes)
 }
 
 function measureSchema(entries: readonly TocEntry[]) {

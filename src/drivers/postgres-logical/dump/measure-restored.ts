@@ -2,11 +2,12 @@
 import { Readable } from 'node:stream'
 import type { DatabaseContent } from '../../../core/records.ts'
 import { queryColumn } from '../../../postgres/client.ts'
+import { FIRST_USER_OID } from '../../../postgres/dependencies.ts'
 import { forEachConcurrently } from '../../../process/concurrency.ts'
+import { getSplitSizes } from '../config.ts'
 import type { RecordedSource } from '../database-info.ts'
 import { measureDump, measureRows } from '../dump-stats.ts'
 import { archiveCommand, copyRowsCommand, type PgDumpOptions } from './pg-dump.ts'
-import { DEFAULT_SPLIT_SIZES } from './split-and-reuse-tables.ts'
 
 /**
  * Dumps a restored database, and returns its row counts, digests and schema hash. One pg_dump uses only one core of the server, so large
@@ -20,7 +21,7 @@ export async function measureRestored(
   expected: DatabaseContent,
 ): Promise<DatabaseContent> {
   const { config, connection, signal } = options
-  const { object: minBytes } = config.splitSizes ?? DEFAULT_SPLIT_SIZES
+  const { object: minBytes } = getSplitSizes(config)
   const large = (await queryColumn(connection, LARGE_TABLES_SQL, minBytes)).filter((name) => expected.tables[name] !== undefined)
   const excludeRows = [...(selection.excludeRows ?? []), ...large]
   const dumped = measureDump(archiveCommand('database', options, { ...selection, excludeRows }), signal, unrestorable)
@@ -42,6 +43,6 @@ export async function measureRestored(
  * names outside of ASCII, which would need a conversion to the server's encoding.
  */
 const LARGE_TABLES_SQL = `select c.oid::regclass::text from pg_class c
-  where c.relkind = 'r' and c.oid >= 16384 and pg_table_size(c.oid) >= $1 and c.oid::regclass::text ~ '^[ -~]+$'
+  where c.relkind = 'r' and c.oid >= ${FIRST_USER_OID} and pg_table_size(c.oid) >= $1 and c.oid::regclass::text ~ '^[ -~]+$'
     and not exists (select from pg_depend where classid = 'pg_class'::regclass and objid = c.oid and deptype = 'e')
   order by pg_table_size(c.oid) desc`

@@ -1,4 +1,5 @@
 /** Runs the pg_dump commands of a backup, stores their output, and computes its row counts and digests. */
+import { createReadStream } from 'node:fs'
 import { readdir, rm } from 'node:fs/promises'
 import { join } from 'node:path'
 import { Readable } from 'node:stream'
@@ -6,22 +7,24 @@ import type { Artifact } from '../../../core/records.ts'
 import { type Client, queryRows } from '../../../postgres/client.ts'
 import { databaseArgument } from '../../../postgres/conninfo.ts'
 import { FIRST_USER_OID } from '../../../postgres/dependencies.ts'
-import { patchArchiveFile } from '../../../postgres/dump-toc.ts'
+import { patchArchiveFile, type TocEntry } from '../../../postgres/dump-toc.ts'
 import { mergeDumpSettings } from '../../../postgres/extensions.ts'
 import { type DumpSelection, selectionArguments } from '../../../postgres/table-selection.ts'
 import { programEnvironment, psqlEnvironment } from '../../../postgres/session-settings.ts'
 import { blankAttverOptions } from '../../../postgres/sql.ts'
 import type { Command } from '../../../process/command.ts'
 import { forEachConcurrently } from '../../../process/concurrency.ts'
+import { startChain } from '../../../process/pipeline.ts'
+import { withProgramOutput } from '../../../process/read-output.ts'
 import { run } from '../../../process/run.ts'
 import { until } from '../../../process/wait.ts'
 import type { BackupJob, Job } from '../../job.ts'
 import { requireFreeSpace } from '../../kit/free-space.ts'
-import type { LogicalSourceConfig } from '../config.ts'
+import { getSplitSizes, type LogicalSourceConfig } from '../config.ts'
 import type { DatabaseInfo } from '../database-info.ts'
-import { measureCommand, readDumpStats, sendAnswer, TOC_TIMEOUT_MS, waitForToc } from '../dump-stats.ts'
-import type { DumpStats } from './measure-archive.ts'
-import { DEFAULT_SPLIT_SIZES, type ReusablePieces, storePieces } from './split-and-reuse-tables.ts'
+import { measureFolder } from '../dump-stats.ts'
+import { type ArchiveReader, type DumpStats, openArchive } from './measure-archive.ts'
+import { storeArchive } from './store-archive.ts'
 
 /** The settings that all dumps of one snapshot share. */
 export interface PgDumpOptions extends Pick<Job<LogicalSourceConfig>, 'config' | 'connection'> {
@@ -39,8 +42,6 @@ export interface PgDumpOptions extends Pick<Job<LogicalSourceConfig>, 'config' |
 export interface DumpJob extends BackupJob<LogicalSourceConfig>, PgDumpOptions {
   /** An existing scratch folder for the temporary files of the dumps. */
   folder: string
-  /** Objects that an earlier backup stored. The new backup refers to them instead of uploading identical content again. */
-  reusable: ReusablePieces
   onWarning(warning: string): void
 }
 
@@ -72,27 +73,53 @@ export interface DumpPart {
 }
 
 export function startDump(job: DumpJob, { contents, selection, script, ...part }: DumpPart): RunningDump {
-  const file = join(job.folder, `${part.part}.json`)
-  const dump = archiveCommand(contents, job, selection)
-  const onStderr = (stderr: string) => reportWarnings(job, stderr)
-  const store = async () => {
-    if (contents === 'database') {
-      const folder = join(job.folder, 'pieces')
-      const { own, object } = job.config.splitSizes ?? DEFAULT_SPLIT_SIZES
-      const split = measureCommand('cut', file, folder, String(own), String(object))
-      const { artifacts, stderr } = await storePieces(job, [dump, split], folder, job.reusable)
-      onStderr(stderr)
-      return artifacts
-    }
-    const toScript = script ? [{ program: join(job.binDir, 'pg_restore'), args: ['--file=-'] }] : []
-    return [await job.sink.store({ ...part, stages: [dump, measureCommand('pass', file), ...toScript], onStderr })]
-  }
-  return {
-    finished: store().then(async (artifacts) => ({ artifacts, stats: await readDumpStats(file) })),
-    locked: () => waitForToc(file, job.signal),
-    release: (shouldStore) => sendAnswer(file, shouldStore),
-  }
+  const { sink, config, signal } = job
+  return startArchiveDump(job, archiveCommand(contents, job, selection), async (archive) => {
+    if (contents === 'database') return storeArchive(archive, { sink, sizes: getSplitSizes(config) })
+    const stdin = Readable.from(copyArchive(archive), { objectMode: false })
+    if (!script) return [await sink.storeChunked({ ...part, stream: stdin })]
+    const toScript = startChain([{ program: join(job.binDir, 'pg_restore'), args: ['--file=-'] }], { signal, stdin })
+    const artifact = await sink.storeChunked({ ...part, stream: toScript.stdout }).finally(() => toScript.stop())
+    reportWarnings(job, toScript.ended()[0]?.stderr ?? '')
+    return [artifact]
+  })
 }
+
+async function* copyArchive(archive: ArchiveReader): AsyncGenerator<Buffer> {
+  yield archive.contents
+  for await (const chunk of archive.read()) yield Buffer.from(chunk)
+}
+
+/** Runs a pg_dump command with the custom format. After the dump was released, `store` must read the archive to its end. */
+function startArchiveDump(job: DumpJob, dump: Command, store: (archive: ArchiveReader) => Promise<Artifact[]>): RunningDump {
+  const { released, release } = createRelease()
+  const locked = Promise.withResolvers<number[]>()
+  locked.promise.catch(() => {})
+  const finished = withProgramOutput(dump, job, async ({ chunks, chain }) => {
+    const archive = await openArchive(chunks)
+    locked.resolve(listTableOids(archive.entries))
+    await released
+    const artifacts = await store(archive).catch((error: unknown) => {
+      // If pg_dump failed, its error is the cause of the errors of the programs that read its output.
+      throw chain.stdout.errored ?? error
+    })
+    reportWarnings(job, chain.ended()[0]?.stderr ?? '')
+    return { artifacts, stats: archive.measure() }
+  })
+  finished.catch(locked.reject)
+  return { finished, locked: () => locked.promise, release }
+}
+
+const listTableOids = (entries: readonly TocEntry[]): number[] => entries.filter(({ kind }) => kind === 'TABLE DATA').map(({ oid }) => oid)
+
+function createRelease(): Pick<RunningDump, 'release'> & { released: Promise<void> } {
+  const { promise, resolve, reject } = Promise.withResolvers<void>()
+  promise.catch(() => {})
+  return { released: promise, release: async (shouldStore) => (shouldStore ? resolve() : reject(new Error('the dump was stopped'))) }
+}
+
+/** The time limit for pg_dump to lock its tables. The limit is long because pg_dump must first read the whole schema. */
+const LOCK_TIMEOUT_MS = 24 * 3_600_000
 
 /**
  * Starts a parallel dump in the directory format, which needs local disk space. Each file is stored under its own name, so that `pg_restore
@@ -101,31 +128,32 @@ export function startDump(job: DumpJob, { contents, selection, script, ...part }
 export function startDirectoryDump(job: DumpJob): RunningDump {
   const { config, info, signal } = job
   const folder = join(job.folder, 'dump')
-  const file = join(job.folder, 'directory.json')
-  const released = Promise.withResolvers<void>()
-  released.promise.catch(() => {})
+  const { released, release } = createRelease()
   let hasEnded = false
-  const store = async () => {
-    const next = 'choose another scratchDir, or set format: custom, which needs about 270 MB'
+  const runDump = async () => {
+    const next = 'choose another scratchDir, or set format: custom, which needs no disk space'
     await requireFreeSpace(job.folder, info.bytes, `dump ${info.name}`, next)
     const args = ['--format=directory', `--jobs=${config.jobs}`, '--no-sync', `--file=${folder}`]
     const { stderr } = await run(pgDumpCommand(job, args), { signal })
     hasEnded = true
     reportWarnings(job, stderr)
-    await patchArchiveFile(join(folder, 'toc.dat'), blankAttverOptions)
-    await run(measureCommand('folder', file, folder), { signal })
-    await released.promise
-    return { artifacts: await storeFiles(job, folder), stats: await readDumpStats(file) }
+    return (await patchArchiveFile(join(folder, 'toc.dat'), blankAttverOptions)) ?? []
+  }
+  const entries = runDump()
+  const store = async () => {
+    await entries
+    const stats = await measureFolder(folder, signal)
+    await released
+    return { artifacts: await storeFiles(job, folder), stats }
   }
   const locked = async () => {
     // pg_dump creates the first data file only after it has locked every table.
     const hasBegun = async () => hasEnded || (await readdir(folder).catch(() => [])).some((name) => /^\d+\.dat$/.test(name))
-    await until(hasBegun, { timeoutMs: TOC_TIMEOUT_MS, everyMs: 20, label: 'pg_dump to start dumping table data', signal })
+    await until(hasBegun, { timeoutMs: LOCK_TIMEOUT_MS, everyMs: 20, label: 'pg_dump to start dumping table data', signal })
     const tables = await listLockedTables(job.connection, job.applicationName, { isGranted: true })
     const userTables = tables.map(({ oid }) => oid).filter((oid) => oid >= FIRST_USER_OID)
-    return hasEnded || userTables.length === 0 ? waitForToc(file, signal) : userTables
+    return hasEnded || userTables.length === 0 ? listTableOids(await entries) : userTables
   }
-  const release = async (shouldStore: boolean) => (shouldStore ? released.resolve() : released.reject(new Error('the dump was stopped')))
   return { finished: store(), locked, release }
 }
 
@@ -145,7 +173,9 @@ async function storeFiles({ config, sink }: DumpJob, folder: string): Promise<Ar
   const artifacts: Artifact[] = []
   await forEachConcurrently<string>(Readable.from(names), Math.min(config.jobs, 4), async (name) => {
     const file = join(folder, name)
-    artifacts.push(await sink.storeFile({ part: `directory/${name}`, role: 'directory-entry', required: true, file }))
+    artifacts.push(
+      await sink.storeChunked({ part: `directory/${name}`, role: 'directory-entry', required: true, stream: createReadStream(file) }),
+    )
     await rm(file)
   })
   return artifacts.sort((a, b) => (a.part < b.part ? -1 : 1))

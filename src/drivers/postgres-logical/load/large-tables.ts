@@ -3,60 +3,50 @@ import { Readable } from 'node:stream'
 import { pipeline } from 'node:stream/promises'
 import { from as copyFrom } from 'pg-copy-streams'
 import { errors, HoldfastError } from '../../../core/errors.ts'
-import type { Artifact } from '../../../core/records.ts'
 import { type Client, closeSession, connect } from '../../../postgres/client.ts'
-import {
-  hasInserts,
-  isLoadedDirectly,
-  loadTargetName,
-  NUMBER_BYTES,
-  qualifiedEntryName,
-  type TocEntry,
-} from '../../../postgres/dump-toc.ts'
+import { hasInserts, isLoadedDirectly, loadTargetName, type TocEntry } from '../../../postgres/dump-toc.ts'
 import { forEachConcurrently, runAllOrStop } from '../../../process/concurrency.ts'
-import { groupObjectsByEntry } from '../dump/split-and-reuse-tables.ts'
+import { readRanges } from '../../../repository/delta/segments.ts'
+import { getSplitSizes } from '../config.ts'
+import { findSplitArchive } from '../dump/split-archive.ts'
 import type { LoadJob } from './load-job.ts'
 
-export interface LargeTable {
+interface LargeTable {
   entry: TocEntry
-  /** The repository objects with the table's rows, in order. They contain no other data. */
-  objects: Artifact[]
-  /** The uncompressed size of the objects. */
+  /** The size of the table's COPY text. */
   bytes: number
+  read(): AsyncIterable<Buffer>
 }
 
-/**
- * Returns the large tables among the entries of a pg_dump archive, largest first. The backup packs small tables together into one
- * repository object, so a table that has objects to itself counts as large.
- */
-export function selectLargeTables(entries: readonly TocEntry[], data: readonly Artifact[]): LargeTable[] {
-  const objectsByEntry = groupObjectsByEntry(data)
-  // Skip extension tables, which already have rows and unique indexes. They must not be truncated, and parallel sessions could deadlock on
-  // them.
-  const created = new Set(entries.filter(({ kind }) => kind === 'TABLE').map(qualifiedEntryName))
-  return entries
-    .filter((entry) => entry.kind === 'TABLE DATA' && !hasInserts(entry) && created.has(qualifiedEntryName(entry)))
-    .map((entry) => ({ entry, objects: objectsByEntry.get(entry.id) ?? [] }))
-    .filter(({ objects }) => objects[0]?.blocks?.length === 1)
-    .map((table) => ({ ...table, bytes: table.objects.reduce((sum, { plainBytes = 0 }) => sum + plainBytes, 0) }))
+/** Returns the large tables among the entries of a pg_dump archive, largest first. */
+function selectLargeTables({ manifest, artifacts, config }: LoadJob, entries: readonly TocEntry[]): LargeTable[] {
+  const { data = [], blocks = [] } = findSplitArchive(manifest) ?? {}
+  const tables = new Map(entries.filter((entry) => entry.kind === 'TABLE DATA' && !hasInserts(entry)).map((entry) => [entry.id, entry]))
+  return blocks
+    .filter(({ length }) => length >= getSplitSizes(config).own)
+    .flatMap((block) => {
+      const entry = tables.get(block.id)
+      return entry ? [{ entry, bytes: block.length, read: () => readRanges(artifacts, data, [block]) }] : []
+    })
     .sort((a, b) => b.bytes - a.bytes)
 }
 
 /**
- * Loads the tables with at most `load.jobs` sessions at a time. No foreign key may refer to these tables yet.
+ * Loads the large tables among the entries, with at most `load.jobs` sessions at a time. No foreign key may refer to these tables yet.
  *
  * @param encodingSql - The archive's statement that sets the client encoding.
  * @returns The entries that were loaded. The other tables are still empty, and a later pg_restore run retries them and reports the reason.
  * @throws INTEGRITY or a store error if a download fails.
  */
-export async function loadLargeTables(load: LoadJob, tables: readonly LargeTable[], encodingSql: string): Promise<Set<TocEntry>> {
+export async function loadLargeTables(load: LoadJob, entries: readonly TocEntry[], encodingSql: string): Promise<Set<TocEntry>> {
+  const tables = selectLargeTables(load, entries)
   const loaded = new Set<TocEntry>()
   const loadWith = (sessions: number) => async (table: LargeTable) =>
     (await loadTable(load, table, sessions, encodingSql)) && loaded.add(table.entry)
   // A table with much more than one job's share of the data is spread over all sessions, which would otherwise be idle.
   const share = tables.reduce((sum, { bytes }) => sum + bytes, 0) / load.jobs
-  const { spread = [], single = [] } = Object.groupBy(tables, ({ objects, bytes }) =>
-    objects.length > 1 && bytes > 1.25 * share ? 'spread' : 'single',
+  const { spread = [], single = [] } = Object.groupBy(tables, ({ bytes }) =>
+    bytes > Math.max(getSplitSizes(load.config).object, 1.25 * share) ? 'spread' : 'single',
   )
   for (const table of spread) await loadWith(load.jobs)(table)
   await forEachConcurrently(Readable.from(single), load.jobs, loadWith(1))
@@ -64,12 +54,12 @@ export async function loadLargeTables(load: LoadJob, tables: readonly LargeTable
 }
 
 /** Loads one table through parallel COPY sessions, which commit only after the last object's digest has matched. */
-async function loadTable(load: LoadJob, { entry, objects }: LargeTable, sessionCount: number, encodingSql: string): Promise<boolean> {
+async function loadTable(load: LoadJob, { entry, read }: LargeTable, sessionCount: number, encodingSql: string): Promise<boolean> {
   // With FREEZE, later index builds and VACUUM do not rewrite every page. It requires a TRUNCATE in the same transaction.
   const freezes = sessionCount === 1 && isLoadedDirectly(entry)
   const begin = `${encodingSql} set xmloption = content; begin read write; ${freezes ? `truncate only ${loadTargetName(entry)}` : ''}`
   const copy = freezes ? entry.copy.replace(/;\n$/, ' (FREEZE)') : entry.copy
-  const batches = readRowBatches(readObjects(load, objects))
+  const batches = readRowBatches(read())
   const failed = new AbortController()
   const sessions: Client[] = []
   const fill = (client: Client) => async () => {
@@ -91,23 +81,19 @@ async function loadTable(load: LoadJob, { entry, objects }: LargeTable, sessionC
   }
 }
 
-async function* readObjects({ artifacts }: LoadJob, objects: readonly Artifact[]): AsyncGenerator<Buffer> {
-  for (const object of objects) yield* await artifacts.read(object)
-}
-
 const BATCH_BYTES = 256 * 1024
 const NEWLINE = 10
 const END_OF_DATA = '\\.\n'
 
 /**
- * Yields batches of whole rows from the data block of a table in an uncompressed pg_dump archive, without the end-of-data marker. Reads
- * the stream to its end, because a download checks its digest there.
+ * Yields batches of whole rows from the COPY text of a table, without the end-of-data marker. Reads the stream to its end, because a
+ * download checks its digest there.
  *
- * @throws INTEGRITY if the block has no end-of-data marker.
+ * @throws INTEGRITY if the text has no end-of-data marker.
  */
-export async function* readRowBatches(block: AsyncIterable<Buffer>, batchBytes = BATCH_BYTES): AsyncGenerator<Buffer> {
+export async function* readRowBatches(text: AsyncIterable<Buffer>, batchBytes = BATCH_BYTES): AsyncGenerator<Buffer> {
   let hasEnded = false
-  for await (const lines of batchWholeLines(removeLengthPrefixes(block), batchBytes)) {
+  for await (const lines of batchWholeLines(text, batchBytes)) {
     if (hasEnded) continue
     let end = lines.indexOf(END_OF_DATA)
     while (end > 0 && lines[end - 1] !== NEWLINE) end = lines.indexOf(END_OF_DATA, end + 1)
@@ -115,30 +101,6 @@ export async function* readRowBatches(block: AsyncIterable<Buffer>, batchBytes =
     yield hasEnded ? lines.subarray(0, end) : lines
   }
   if (!hasEnded) throw errors.integrity('The dump ends in the middle of table data')
-}
-
-/** Yields the content of a data block, which pg_dump writes as pieces with a length prefix each. Overwrites the input buffers. */
-async function* removeLengthPrefixes(block: AsyncIterable<Buffer>): AsyncGenerator<Buffer> {
-  let remaining = 0
-  /** The first bytes of a prefix that continues in the next chunk. */
-  let partial: Buffer = Buffer.alloc(0)
-  for await (const input of block) {
-    const chunk = partial.length > 0 ? Buffer.concat([partial, input]) : input
-    let [at, length] = [0, 0]
-    while (at < chunk.length && (remaining > 0 || at + NUMBER_BYTES <= chunk.length)) {
-      if (remaining === 0) {
-        remaining = chunk.readUInt32LE(at + 1)
-        at += NUMBER_BYTES
-      }
-      const count = Math.min(remaining, chunk.length - at)
-      chunk.copyWithin(length, at, at + count)
-      at += count
-      length += count
-      remaining -= count
-    }
-    partial = chunk.subarray(at)
-    yield chunk.subarray(0, length)
-  }
 }
 
 async function* batchWholeLines(stream: AsyncIterable<Buffer>, batchBytes: number): AsyncGenerator<Buffer> {

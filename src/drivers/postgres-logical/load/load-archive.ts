@@ -15,8 +15,8 @@ import {
 } from '../../../postgres/dump-toc.ts'
 import { unquoteIdentifier } from '../../../postgres/sql.ts'
 import type { RestoreJob } from '../../job.ts'
-import { findSplitArchive, groupObjectsByEntry, readTocEntries } from '../dump/split-and-reuse-tables.ts'
-import { loadLargeTables, selectLargeTables } from './large-tables.ts'
+import { findSplitArchive, readTocEntries } from '../dump/split-archive.ts'
+import { loadLargeTables } from './large-tables.ts'
 import { loadEnvironment, type LoadJob, type LocalArchive, withLoadSession } from './load-job.ts'
 import { matchRejectedDefinitions, prepareReload, runPgRestore } from './parse-restore-errors.ts'
 import {
@@ -114,9 +114,10 @@ export async function restoreContents(load: LoadJob, archive: LocalArchive): Pro
 }
 
 async function restoreRows(load: LoadJob, archive: LocalArchive, selected: readonly TocEntry[]): Promise<string[]> {
-  const candidates = selected.filter((entry) => !load.shouldSkip?.(entry))
-  const large = selectLargeTables(candidates, findSplitArchive(load.manifest)?.data ?? [])
-  const loaded = await loadLargeTables(load, large, archive.entries.find(({ kind }) => kind === 'ENCODING')?.sql ?? '')
+  // The tables of extensions already have rows and unique indexes. They must not be truncated, and parallel sessions could deadlock on them.
+  const extensionData = new Set(listExtensionData(archive.entries))
+  const candidates = selected.filter((entry) => !load.shouldSkip?.(entry) && !extensionData.has(entry))
+  const loaded = await loadLargeTables(load, candidates, archive.entries.find(({ kind }) => kind === 'ENCODING')?.sql ?? '')
   const remaining = selected.filter((entry) => !loaded.has(entry))
   return [
     ...(await runRestorePass(load, archive, { section: 'data', entries: remaining })),
@@ -271,12 +272,10 @@ export function findDataEntryIds(entries: readonly TocEntry[], names: readonly s
 
 /** Returns the fraction of the dump, from 0 to 1, that must be read to restore the named tables. */
 export async function estimateDumpFraction({ manifest, artifacts }: RestoreJob<unknown>, names: readonly string[]): Promise<number> {
-  const pieces = findSplitArchive(manifest)
-  if (!pieces) return 1
-  const objects = groupObjectsByEntry(pieces.data)
-  const ids = [...findDataEntryIds(await readTocEntries(pieces, artifacts), names, manifest)]
-  const needed = new Set(ids.flatMap((id) => objects.get(id) ?? []))
-  return [...needed].reduce((sum, { plainBytes = 0 }) => sum + plainBytes, 0) / manifest.sizeBytes
+  const archive = findSplitArchive(manifest)
+  if (!archive) return 1
+  const ids = findDataEntryIds(await readTocEntries(archive, artifacts), names, manifest)
+  return archive.blocks.reduce((sum, { id, length }) => sum + (ids.has(id) ? length : 0), 0) / manifest.sizeBytes
 }
 
 const QUALIFIED_NAME = /^(?:("(?:[^"]|"")+"|[^".]+)\.)?("(?:[^"]|"")+"|[^".]+)$/

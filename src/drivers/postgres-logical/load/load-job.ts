@@ -6,10 +6,11 @@ import { describeEntry, type TocEntry } from '../../../postgres/dump-toc.ts'
 import { parseMajorVersion } from '../../../postgres/programs.ts'
 import { NO_EVENT_TRIGGERS, programEnvironment } from '../../../postgres/session-settings.ts'
 import type { RestoreJob } from '../../job.ts'
+import type { LogicalSourceConfig } from '../config.ts'
 import { readRecordedSource } from '../database-info.ts'
-import type { DownloadEntries } from '../dump/split-and-reuse-tables.ts'
+import type { DownloadEntries } from '../dump/split-archive.ts'
 
-export interface LoadJob extends Pick<RestoreJob<unknown>, 'manifest' | 'artifacts' | 'signal' | 'onProgress'> {
+export interface LoadJob extends Pick<RestoreJob<LogicalSourceConfig>, 'config' | 'manifest' | 'artifacts' | 'signal' | 'onProgress'> {
   binDir: string
   /** A superuser connection to any database of the server. */
   connection: string

@@ -11,7 +11,7 @@ import { quoteIdentifier, quoteLiteral, unquoteIdentifier } from '../../../postg
 import { run } from '../../../process/run.ts'
 import { readPart } from '../../kit/manifest.ts'
 import { createDatabaseSql, readRecordedSource } from '../database-info.ts'
-import { createArchiveFile, findSplitArchive } from '../dump/split-and-reuse-tables.ts'
+import { createArchiveFile, findSplitArchive } from '../dump/split-archive.ts'
 import { restoreDefinitions } from './defer-definitions.ts'
 import { limitJobs, pinArchiveVersions, runExtensionSteps } from './extension-steps.ts'
 import { findDataEntryIds, restoreContents, runRestorePass } from './load-archive.ts'
