@@ -12,6 +12,8 @@ export interface Bench {
   size: number
   /** Size of the stream and the dump in the memory benchmarks, in bytes. It also determines their number of files. */
   stream: number
+  /** The number of sources in the scale benchmark. */
+  sources: number
   rounds: number
   /** The path of an installed `holdfast` command to measure. By default, benchmarks of whole commands install the checkout. */
   command?: string

@@ -9,6 +9,7 @@ import { benchReaders } from './readers.ts'
 import { benchRestic } from './restic.ts'
 import { benchLogicalRestore, benchPhysicalRestore } from './restores.ts'
 import { benchRocksdb } from './rocksdb.ts'
+import { benchScale } from './scale.ts'
 import { startSource } from './source.ts'
 import { startBenchStack } from './stack.ts'
 import { benchStatus } from './status.ts'
@@ -41,6 +42,7 @@ export const GROUPS: readonly BenchGroup[] = [
   { parts: MEMORY_PARTS, run: benchMemory },
   { parts: ['status'], run: benchStatus },
   { parts: ['cost'], run: benchCost },
+  { parts: ['scale'], run: benchScale },
   { parts: ['rocksdb'], run: benchRocksdb },
   { parts: ['events'], run: async (bench) => benchEvents(bench, await startBenchStack(bench)) },
 ]

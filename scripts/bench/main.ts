@@ -13,7 +13,7 @@ import { GROUPS, PARTS } from './groups.ts'
 import { type BenchRow, formatResults } from './rows.ts'
 import { parseBenchSize } from './size.ts'
 
-const USAGE = `npm run bench [-- --json FILE] [--size 1GB] [--stream 2GB] [--rounds 3] [--command PATH] [--only ${PARTS.join(',')}]`
+const USAGE = `npm run bench [-- --json FILE] [--size 1GB] [--stream 2GB] [--sources 500] [--rounds 3] [--command PATH] [--only ${PARTS.join(',')}]`
 const started = Date.now()
 const say = (line: string) => void process.stdout.write(`${((Date.now() - started) / 1000).toFixed(0).padStart(5)} s  ${line}\n`)
 
@@ -25,6 +25,7 @@ async function main(): Promise<number> {
       json: { type: 'string' },
       size: { type: 'string', default: '1GB' },
       stream: { type: 'string' },
+      sources: { type: 'string', default: '500' },
       rounds: { type: 'string', default: '3' },
       command: { type: 'string' },
       only: { type: 'string', default: PARTS.join(',') },
@@ -33,8 +34,9 @@ async function main(): Promise<number> {
   })
   const [size, rounds, only] = [parseBenchSize(values.size), Number(values.rounds), values.only.split(',')]
   const stream = values.stream === undefined ? defaultStreamBytes(size) : parseBenchSize(values.stream)
+  const sources = Number(values.sources)
   const unknown = only.filter((name) => !PARTS.includes(name))
-  if (values.help || !size || !stream || !(Number.isInteger(rounds) && rounds > 0) || unknown.length > 0) {
+  if (values.help || !size || !stream || ![rounds, sources].every((count) => Number.isInteger(count) && count > 0) || unknown.length > 0) {
     process.stdout.write(`${unknown.length > 0 ? `unknown benchmark: ${unknown.join(', ')}\n` : ''}${USAGE}\n`)
     return values.help ? 0 : 2
   }
@@ -42,7 +44,7 @@ async function main(): Promise<number> {
   for (const signal of ['SIGINT', 'SIGTERM', 'SIGHUP'] as const) process.on(signal, () => abort.abort(new Error(`stopped by ${signal}`)))
   const rows: BenchRow[] = []
   const failed = await runGroups(
-    { size, stream, rounds, command: values.command && resolve(values.command), signal: abort.signal },
+    { size, stream, sources, rounds, command: values.command && resolve(values.command), signal: abort.signal },
     only,
     rows,
   )
@@ -56,7 +58,7 @@ function defaultStreamBytes(size = 0): number {
   return Math.min(Math.max(2 * size, 5e8), 5e9)
 }
 
-type BenchSettings = Pick<Bench, 'size' | 'stream' | 'rounds' | 'command' | 'signal'>
+type BenchSettings = Pick<Bench, 'size' | 'stream' | 'sources' | 'rounds' | 'command' | 'signal'>
 
 /**
  * Runs the benchmarks named in `only`, and appends their results to `rows`. Each group of benchmarks starts its own servers, and a failure

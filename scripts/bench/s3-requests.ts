@@ -91,7 +91,8 @@ async function countBackups({ rounds, add }: Bench, { backUp }: Installation, co
 const describeRequests = (requests: string[]): string =>
   [...Map.groupBy(requests, (kind) => kind)].map(([kind, { length }]) => `${length} ${kind}`).join(', ') || 'no requests'
 
-async function startCountingProxy({ cleanup }: Bench, port: number): Promise<{ endpoint: string; count: RequestCounter }> {
+/** Starts an HTTP proxy in front of the S3 server on `port`. */
+export async function startCountingProxy({ cleanup }: Bench, port: number): Promise<{ endpoint: string; count: RequestCounter }> {
   const requests: string[] = []
   const server = createServer((incoming, outgoing) => {
     const { method = '', url = '', headers } = incoming

@@ -1,0 +1,163 @@
+/** Starts the installation of the scale benchmark: Temporal, an S3 server, a control worker, data workers and one schedule per source. */
+import { once } from 'node:events'
+import { readFileSync } from 'node:fs'
+import { mkdir, readFile, rm, writeFile } from 'node:fs/promises'
+import { createServer } from 'node:http'
+import type { AddressInfo } from 'node:net'
+import { join } from 'node:path'
+import { stringify } from 'yaml'
+import { loadConfig } from '../../src/config/load.ts'
+import { CONTROL_QUEUE } from '../../src/contract/queues-and-roles.ts'
+import { until } from '../../src/process/wait.ts'
+import { generateSigningKey } from '../../src/repository/catalog/signing.ts'
+import { connectClient } from '../../src/temporal/connection.ts'
+import { reconcileSchedules } from '../../src/temporal/schedules.ts'
+import { registerSearchAttributes } from '../../src/temporal/search-attributes.ts'
+import { openServices } from '../../workers/services.ts'
+import { createCleanup } from '../quickstart/stack.ts'
+import { initRepositories } from '../toolbox/repositories.ts'
+import { startS3 } from '../toolbox/s3.ts'
+import { type Server, startServer } from '../toolbox/server.ts'
+import { startTemporal } from '../toolbox/temporal.ts'
+import type { Bench } from './bench.ts'
+import { BUCKET } from './names.ts'
+import { startCountingProxy } from './s3-requests.ts'
+import { createAgeIdentity } from './source.ts'
+
+const HOLDFAST = join(import.meta.dirname, '..', 'holdfast')
+/** The time that is reserved for creating the schedules, and for the rest after it. */
+const SCHEDULING_MS = { fixed: 8_000, perSource: 60 }
+/** Unmeasured backups for each data worker, which load the driver and the S3 client. */
+const WARM_UPS = 3
+/**
+ * Prints a few bytes. If the file `$1` exists, one backup claims it, writes the process ID of its worker to `$1.pid`, and waits for that
+ * worker to die. The worker is therefore always killed during a backup.
+ */
+const BACKUP_SCRIPT = `echo "$HOLDFAST_POINT"
+if [ -e "$1" ] && mv "$1" "$1.claimed"; then echo $PPID > "$1.pid"; while kill -0 $PPID; do sleep 1; done; fi`
+
+export type ScaleInstallation = Awaited<ReturnType<typeof startScaleInstallation>>
+
+/** Starts an installation whose sources are all due at `dueAt` (epoch milliseconds), the first full minute after the setup. */
+export async function startScaleInstallation(parent: Bench, sourceCount: number, dataWorkers: number) {
+  const cleanup = createCleanup()
+  parent.cleanup.add(cleanup.end)
+  const bench = { ...parent, cleanup, dir: join(parent.dir, `${sourceCount}-on-${dataWorkers}`) }
+  const { dir, signal } = bench
+  await rm(dir, { recursive: true, force: true })
+  await mkdir(dir)
+  const temporal = await startTemporal({ dbFile: join(dir, 'temporal.db') })
+  cleanup.add(temporal.stop)
+  const client = await connectClient(temporal)
+  cleanup.add(() => client.connection.close())
+  await registerSearchAttributes(client)
+  const { repository, countRequests } = await startBucket(bench)
+  const sources = Array.from({ length: sourceCount }, (_, at) => `source-${at}`)
+  const configFile = await writeConfig(bench, { address: temporal.address, repository, sources })
+  const config = await loadConfig(configFile)
+
+  const [control, ...data] = await Promise.all([
+    startWorker(bench, configFile, 'control', 0),
+    ...Array.from({ length: dataWorkers }, (_, at) => startWorker(bench, configFile, 'data', at)),
+  ])
+  for (let at = 0; at < WARM_UPS * dataWorkers; at++)
+    await client.workflow.execute('backup', { taskQueue: CONTROL_QUEUE, workflowId: `warm-up/${at}`, args: [{ source: 'warm-up' }] })
+
+  // The workers do not read the calendars, so the due minute can be chosen after they have started.
+  const dueAt = Math.ceil((Date.now() + SCHEDULING_MS.fixed + SCHEDULING_MS.perSource * sourceCount) / 60_000) * 60_000
+  const schedules = { scheduled: { calendar: `daily ${new Date(dueAt).toISOString().slice(11, 16)}`, timezone: 'UTC' } }
+  for (const source of sources) Object.assign(config.sources[source] ?? {}, { schedules })
+  await reconcileSchedules(client, config, { dryRun: false })
+  if (Date.now() > dueAt) throw new Error(`Creating ${sourceCount} schedules took until after their due time. Use an idle machine`)
+
+  /** The CPU time of the killed worker, minus the start-up time of its replacement. */
+  let replacedSeconds = 0
+  return {
+    client,
+    sources,
+    dueAt,
+    countRequests,
+    stop: cleanup.end,
+    readCpuSeconds: (): Record<string, number> => ({
+      'control worker': readCpuSeconds(control),
+      'data workers': data.reduce((sum, worker) => sum + readCpuSeconds(worker), replacedSeconds),
+      Temporal: readCpuSeconds(temporal),
+    }),
+    /** Kills the data worker that runs the next backup, with SIGKILL. Starts a new worker if it was the only one. */
+    async killBusyWorker(): Promise<void> {
+      await writeFile(join(dir, 'trap'), '')
+      const findBusyWorker = async () => {
+        const pid = Number(await readFile(join(dir, 'trap.pid'), 'utf8').catch(() => ''))
+        return data.find((worker) => worker.pid === pid)
+      }
+      const busy = await until(findBusyWorker, { timeoutMs: 120_000, label: 'a backup during which to kill its worker', signal })
+      replacedSeconds += readCpuSeconds(busy)
+      process.kill(busy.pid, 'SIGKILL')
+      data.splice(data.indexOf(busy), 1)
+      if (data.length > 0) return
+      const replacement = await startWorker(bench, configFile, 'data', dataWorkers)
+      replacedSeconds -= readCpuSeconds(replacement)
+      data.push(replacement)
+    },
+    async listPoints() {
+      const services = openServices(config)
+      return (await services.catalog('hot')).listPoints().finally(services.close)
+    },
+  }
+}
+
+async function startBucket(bench: Bench) {
+  const s3 = await startS3({ program: 'versitygw', tls: false })
+  bench.cleanup.add(() => s3.stop())
+  await s3.createBucket(BUCKET)
+  const { endpoint, count } = await startCountingProxy(bench, s3.port)
+  const secretFile = join(bench.dir, 's3-secret')
+  await writeFile(secretFile, s3.secretAccessKey, { mode: 0o600 })
+  const credentials = { accessKeyId: s3.accessKeyId, secretAccessKey: `\${file:${secretFile}}` }
+  return { repository: { type: 's3', bucket: BUCKET, region: 'us-east-1', endpoint, ...credentials }, countRequests: count }
+}
+
+/** Writes a configuration with the notifier enabled, and returns its path. */
+async function writeConfig(
+  { dir, cleanup }: Bench,
+  { address, repository, sources }: { address: string; repository: object; sources: string[] },
+) {
+  const monitor = createServer((_, response) => response.end())
+  await once(monitor.listen(0, '127.0.0.1'), 'listening')
+  cleanup.add(async () => monitor.close().closeAllConnections())
+  const { recipient } = await createAgeIdentity(dir)
+  const { privateKeyPem, publicKey } = generateSigningKey()
+  const [configFile, privateKeyFile] = [join(dir, 'holdfast.yaml'), join(dir, 'signing.pem')]
+  await writeFile(privateKeyFile, privateKeyPem, { mode: 0o600 })
+  const commands = { backup: ['sh', '-c', BACKUP_SCRIPT, 'sh', join(dir, 'trap')], restore: ['cat'], verify: ['true'] }
+  const config = {
+    temporal: { address },
+    repositories: { hot: repository },
+    encryption: { recipients: [recipient], check: false },
+    signing: { keyId: 'bench', privateKeyFile, publicKeys: { bench: publicKey } },
+    notifications: { heartbeat: `http://127.0.0.1:${(monitor.address() as AddressInfo).port}`, allowPrivateAddresses: true },
+    sources: Object.fromEntries(['warm-up', ...sources].map((name) => [name, { driver: 'command', repository: 'hot', commands }])),
+  }
+  await writeFile(configFile, stringify(config, { aliasDuplicateObjects: false }))
+  return initRepositories(configFile)
+}
+
+async function startWorker({ dir, cleanup }: Bench, configFile: string, role: string, number: number): Promise<Server> {
+  const logFile = join(dir, `${role}-${number}.log`)
+  const worker = await startServer({
+    what: `the ${role} worker`,
+    command: { program: HOLDFAST, args: ['--config', configFile, 'worker', '--roles', role] },
+    logFile,
+    isReady: async () => (await readFile(logFile, 'utf8')).includes('"serving"'),
+    cleanUp: async () => {},
+  })
+  cleanup.add(worker.stop)
+  return worker
+}
+
+/** Returns the CPU time of a process and of its exited children: the fields 14 to 17 of its `stat` file, in hundredths of a second. */
+function readCpuSeconds({ pid }: Server): number {
+  const stat = readFileSync(`/proc/${pid}/stat`, 'utf8')
+  const fields = stat.slice(stat.lastIndexOf(')') + 2).split(' ')
+  return fields.slice(11, 15).reduce((sum, ticks) => sum + Number(ticks), 0) / 100
+}
