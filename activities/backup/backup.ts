@@ -8,7 +8,7 @@ import { listReplicaTargets } from '../../src/config/lookup.ts'
 import { isCluster, type SourceConfig } from '../../src/config/schema.ts'
 import { errors } from '../../src/core/errors.ts'
 import type { PointKind } from '../../src/core/ids.ts'
-import type { Manifest } from '../../src/core/records.ts'
+import type { Manifest, PointSummary } from '../../src/core/records.ts'
 import { newestFirst } from '../../src/core/select-point.ts'
 import { checkRepositoryQuota, computeRepositoryUsage, type PlannedBackup } from '../../src/core/quota.ts'
 import { getWindowState, parseWindows } from '../../src/core/time-windows.ts'
@@ -207,8 +207,15 @@ export async function checkQuota(services: Services, request: PlannedBackup): Pr
   const { repository } = getSourceConfig(services.config, request.source)
   const limit = services.config.repositories[repository]?.limit
   if (!limit) return undefined
-  const points = await (await services.catalog(repository)).listPoints()
-  return checkRepositoryQuota(computeRepositoryUsage(repository, limit, points), points, request)
+  const catalog = await services.catalog(repository)
+  const check = (points: PointSummary[]) => checkRepositoryQuota(computeRepositoryUsage(repository, limit, points), points, request)
+  const recent = await catalog.listRecentPoints(request.source)
+  try {
+    return check(recent)
+  } catch {
+    // Only a current listing may refuse a backup, because an operator may have just pruned another source.
+    return check(await catalog.listPoints())
+  }
 }
 
 /** Takes a backup with the source's driver. If the driver supports it, the backup reuses objects of an earlier recovery point. */

@@ -24,11 +24,12 @@ export function createAuditActivities(services: Services) {
       const owner = source ?? (group && config.failoverGroups[group]?.source)
       const repository = owner ? getSourceConfig(config, owner).repository : Object.keys(config.repositories)[0]
       if (!repository) throw errors.configInvalid('Cannot write the audit record of this run: no repository is configured')
-      const { workflowId = '', runId = '' } = Context.current().info.workflowExecution ?? {}
+      const { workflowExecution, attempt } = Context.current().info
+      const { workflowId = '', runId = '' } = workflowExecution ?? {}
       const catalog = await services.catalog(repository)
       const writer = getLocalAuditWriter()
       const record = { at: new Date().toISOString(), workflow, subject: source ?? group, workflowId, runId, outcome, report }
-      const number = await catalog.appendAuditRecord(writer, record)
+      const number = await catalog.appendAuditRecord(writer, record, attempt > 1)
       // The record is stored, so a failure must not repeat or fail the activity. `holdfast audit verify` shows the age of the newest head.
       if (workflow === 'replicate')
         await publishHeads(services, { repository, writer, number }, report as Partial<WorkflowResult<'replicate'>>).catch(

@@ -24,6 +24,8 @@ export const getLocalAuditWriter = (): string =>
 
 /** The number of recent audit records that are searched for a duplicate before an append, so that a retry adds no second record. */
 const DEDUPLICATION_WINDOW = 8
+/** How far back a retry searches for the record of an earlier attempt. Longer than the two minutes for which a run retries. */
+const RETRY_WINDOW_MS = 180_000
 const MAX_CONFLICTS = 50
 
 /**
@@ -31,13 +33,32 @@ const MAX_CONFLICTS = 50
  * returned instead.
  *
  * With a cache, an append is one request. If the cached end of the chain is outdated, the write conflicts and the newer records are read.
+ *
+ * @param isRetry - True if an earlier attempt may have stored the record. Many other runs may have appended theirs since then.
  */
-export async function appendAuditRecord(context: CachingContext, writer: string, audit: NewAuditRecord): Promise<number> {
-  const number = await appendToChain(context, writer, audit)
+export async function appendAuditRecord(context: CachingContext, writer: string, audit: NewAuditRecord, isRetry = false): Promise<number> {
+  const append = () => appendToChain(context, writer, audit)
+  const stored = isRetry ? await findRecentRecord(context, writer, audit) : undefined
+  const number = stored ?? (await (context.cache?.auditLock.run(append) ?? append()))
   const { workflow, runId } = audit
   if (REPORTED_WORKFLOWS.includes(workflow))
     await context.store.put(`${AUDIT_INDEX_ROOT}${workflow}/${writer}/${number}.${runId}`, Buffer.from('\n'), { ifAbsent: true })
   return number
+}
+
+const isInRetryWindow = ({ record }: AuditLink, { at }: NewAuditRecord): boolean =>
+  record !== undefined && Date.parse(at) - Date.parse(record.at) < RETRY_WINDOW_MS
+
+/** Returns the number of an identical record within the retry window, if any. */
+async function findRecentRecord(context: CachingContext, writer: string, audit: NewAuditRecord): Promise<number | undefined> {
+  const numbers = await listKeyNumbers(context.store, auditLogPrefix(writer))
+  while (numbers.length > 0) {
+    const links = await mapConcurrently(numbers.splice(-DEDUPLICATION_WINDOW), (number) => readLink(context, writer, number))
+    const duplicate = links.find(({ record }) => record && hasSameContent(record, audit))
+    if (duplicate) return duplicate.number
+    if (!links.some((link) => isInRetryWindow(link, audit))) break
+  }
+  return undefined
 }
 
 async function appendToChain(context: CachingContext, writer: string, audit: NewAuditRecord): Promise<number> {
@@ -56,7 +77,8 @@ async function appendToChain(context: CachingContext, writer: string, audit: New
     const record = { format: 'holdfast/v1', type: 'audit', writer, number, previous: tail.at(-1)?.digest, ...audit } as const
     const { bytes, digest, signed } = signRecord(context, auditRecordSchema, record)
     if ((await context.store.put(key, bytes, { ifAbsent: true })) === 'created') {
-      context.cache?.auditTails.set(writer, [...tail, { key, number, digest, record: signed }].slice(-DEDUPLICATION_WINDOW))
+      const kept = tail.filter((link) => link.number > number - DEDUPLICATION_WINDOW || isInRetryWindow(link, audit))
+      context.cache?.auditTails.set(writer, [...kept, { key, number, digest, record: signed }])
       return number
     }
     // Reading the next record is cheaper than listing the whole chain, unless the chain is far ahead.
@@ -136,5 +158,5 @@ export async function readLink({ store, verifier }: CatalogReadContext, writer: 
 function hasSameContent(record: AuditRecord, audit: NewAuditRecord): boolean {
   const serializeContent = ({ workflow, workflowId, runId, outcome, report }: NewAuditRecord) =>
     canonicalBytes(JSON.parse(JSON.stringify({ workflow, workflowId, runId, outcome, report })))
-  return serializeContent(record).equals(serializeContent(audit))
+  return record.runId === audit.runId && serializeContent(record).equals(serializeContent(audit))
 }

@@ -5,7 +5,7 @@ import { appendAuditRecord, listAuditKeys, listIndexedAuditKeys, readAuditEntry,
 import { publishAuditHead, readAuditHeads, verifyAuditLog } from './audit-verification.ts'
 import { deletePoint, discardUnpublished } from './delete.ts'
 import { manifestKey } from './layout.ts'
-import { listCatalog, listEarlierPoints, rebuildIndex } from './list.ts'
+import { listCatalog, listEarlierPoints, listRecentPoints, rebuildIndex } from './list.ts'
 import { pointNotFoundError, publishManifest, readManifest } from './manifests.ts'
 import { deleteAttemptLeftovers, sweepOrphans } from './orphans.ts'
 import { reserveId } from './pending-backup.ts'
@@ -57,6 +57,7 @@ export function createCatalog(context: CachingContext) {
     /** Lists recovery points and reports invalid records. */
     scan: bind(listCatalog),
     listEarlierPoints: bind(listEarlierPoints),
+    listRecentPoints: bind(listRecentPoints),
     poll: bind(pollCatalog),
     rebuildIndex: bind(rebuildIndex),
 

@@ -64,6 +64,22 @@ export async function listEarlierPoints(context: CachingContext, source: string,
 }
 
 /**
+ * Lists the recovery points of all sources for a backup of `source`. The backups of one minute share a listing of the repository, so the
+ * other sources can be outdated by that time. Never use the result to decide on a deletion.
+ */
+export async function listRecentPoints(context: CachingContext, source: string): Promise<PointSummary[]> {
+  const { cache } = context
+  const shared = cache?.sharedListing
+  if (cache && shared && performance.now() - shared.startedAt < BACKUP_LISTING_MAX_AGE_MS && (await shared.done)) {
+    await listCatalog(context, source)
+    return toCatalogListing([...cache.sources.values()]).points
+  }
+  const listing = listCatalog(context)
+  if (cache) cache.sharedListing = { startedAt: performance.now(), done: listing.then(Boolean, () => false) }
+  return (await listing).points
+}
+
+/**
  * Summarizes the recovery points in a listing of objects, and stores the result in the context's cache.
  *
  * @param written - A manifest that this process has just written, and need not read back.

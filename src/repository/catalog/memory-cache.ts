@@ -1,5 +1,6 @@
 /** Defines what a process remembers about a repository between operations, so that it does not read unchanged records again. */
 import type { AuditRecord, PointSummary } from '../../core/records.ts'
+import { createSemaphore, type Semaphore } from '../stream/semaphore.ts'
 import type { IndexEntry, IndexGeneration } from './index-cache.ts'
 import type { SourceObjects } from './layout.ts'
 import type { CatalogContext, CatalogProblem } from './signed-records.ts'
@@ -15,11 +16,15 @@ export interface CatalogCache {
   index?: IndexGeneration
   /** The latest records of each writer's audit chain, oldest first. */
   auditTails: Map<string, AuditLink[]>
+  /** Serializes the appends to the audit log. Concurrent appends would compete for the same number. */
+  auditLock: Semaphore
+  /** The latest listing that `listRecentPoints` has started. `startedAt` is `performance.now()`. `done` is false if it failed. */
+  sharedListing?: { startedAt: number; done: Promise<boolean> }
   poll?: PollState
   pendingPoll?: Promise<void>
 }
 
-export const createCatalogCache = (): CatalogCache => ({ sources: new Map(), auditTails: new Map() })
+export const createCatalogCache = (): CatalogCache => ({ sources: new Map(), auditTails: new Map(), auditLock: createSemaphore(1) })
 
 export interface CachedSource {
   /** When the listing began, as `performance.now()`. */
