@@ -3,12 +3,17 @@
  * the script with the project's own Node, with the same arguments, signals and exit code.
  *
  *   node scripts/bootstrap.mjs scripts/test.ts test/unit
+ *
+ * With `--brief` before the script, the script runs without its Node flags. If this process already is the project's Node, it then runs the
+ * script itself, which saves a second start of Node.
  */
 import { spawn } from 'node:child_process'
-import { existsSync, readFileSync, symlinkSync } from 'node:fs'
+import { existsSync, readFileSync, realpathSync, symlinkSync } from 'node:fs'
+import module from 'node:module'
 import { constants } from 'node:os'
 import { delimiter, dirname, join, resolve } from 'node:path'
-import { fileURLToPath } from 'node:url'
+import { fileURLToPath, pathToFileURL } from 'node:url'
+import { findCompileCacheFolder } from '../src/process/compile-cache-folder.mjs'
 import { withLock } from '../src/process/lock.mjs'
 import { readNodeFlags } from './node-flags.mjs'
 
@@ -19,13 +24,24 @@ const SIGNALS = /** @type {const} */ (['SIGINT', 'SIGTERM', 'SIGHUP'])
 await main()
 
 async function main() {
-  const [script, ...args] = process.argv.slice(2)
-  if (!script) fail('usage: node scripts/bootstrap.mjs <script.ts> [arguments]')
+  const isBrief = process.argv[2] === '--brief'
+  const [script, ...args] = process.argv.slice(isBrief ? 3 : 2)
+  if (!script) fail('usage: node scripts/bootstrap.mjs [--brief] <script.ts> [arguments]')
   if (Number(process.versions.node.split('.')[0]) < 20) fail(`Node 20 or later and npm are required; found Node ${process.versions.node}`)
   if (!arePackagesCurrent()) await withLock(root, install, { onWait: () => say('another run is installing the packages: waiting for it') })
   if (!existsSync(join(bin, 'node'))) await withLock(root, linkNode)
   const path = resolve(root, script)
-  execProgram(join(bin, 'node'), [...readNodeFlags(path), path, ...args])
+  process.env.PATH = [bin, process.env.PATH].join(delimiter)
+  if (isBrief && realpathSync(join(bin, 'node')) === process.execPath) return runInProcess(path, args)
+  execProgram(join(bin, 'node'), [...(isBrief ? [] : readNodeFlags(path)), path, ...args])
+}
+
+async function runInProcess(/** @type {string} */ script, /** @type {string[]} */ args) {
+  // With the cache, Node does not load its TypeScript parser at all.
+  const cache = findCompileCacheFolder(process.env)
+  if (cache) module.enableCompileCache(cache)
+  process.argv.splice(1, process.argv.length, script, ...args)
+  await import(pathToFileURL(script).href)
 }
 
 /** npm 10 removes this link when it skips the Node package of another platform, which has a program of the same name. */
@@ -113,7 +129,7 @@ function killGroup(/** @type {number | undefined} */ pid, /** @type {NodeJS.Sign
 
 /** Runs `program` in place of this process, using execve on Node 22.15 and later. Older versions spawn a child and exit with its status. */
 function execProgram(/** @type {string} */ program, /** @type {string[]} */ args) {
-  const env = { ...process.env, PATH: [bin, process.env.PATH].join(delimiter) }
+  const env = { ...process.env }
   const { execve } = /** @type {{ execve?: (file: string, args: string[], env: NodeJS.ProcessEnv) => never }} */ (
     /** @type {unknown} */ (process)
   )

@@ -1,5 +1,5 @@
 /** Tests how npm scripts start on Node 20 with npm 10. */
-import { execFileSync, spawn } from 'node:child_process'
+import { execFileSync, spawn, spawnSync } from 'node:child_process'
 import { cp, mkdir, mkdtemp, rm, symlink, writeFile } from 'node:fs/promises'
 import { tmpdir } from 'node:os'
 import { join } from 'node:path'
@@ -47,7 +47,7 @@ test('each Ctrl-C reaches the program once, and its exit code is propagated', as
 test("runs the project's Node even if npm did not link it into node_modules/.bin", async () => {
   const dir = await mkdtemp(join(tmpdir(), 'holdfast-bootstrap-'))
   onTestFinished(() => rm(dir, { recursive: true, force: true }))
-  for (const file of ['scripts/bootstrap.mjs', 'scripts/node-flags.mjs', 'src/process/lock.mjs'])
+  for (const file of ['scripts/bootstrap.mjs', 'scripts/node-flags.mjs', 'src/process/lock.mjs', 'src/process/compile-cache-folder.mjs'])
     await cp(join(BOOTSTRAP, '../..', file), join(dir, file))
   const nodeBin = join(dir, `node_modules/node-linux-${process.arch}/bin`)
   for (const folder of [nodeBin, join(dir, 'node_modules/.bin')]) await mkdir(folder, { recursive: true })
@@ -56,4 +56,17 @@ test("runs the project's Node even if npm did not link it into node_modules/.bin
   await writeFile(join(dir, 'script.mjs'), 'console.log(process.argv0)')
   const output = execFileSync(process.execPath, [join(dir, 'scripts/bootstrap.mjs'), 'script.mjs'], { encoding: 'utf8' })
   expect(output).toBe(`${dir}/node_modules/.bin/node\n`)
+})
+
+test('runs a brief command in its own process, with the arguments and the exit code but without the Node flags', async () => {
+  const dir = await mkdtemp(join(tmpdir(), 'holdfast-brief-'))
+  onTestFinished(() => rm(dir, { recursive: true, force: true }))
+  const script = join(dir, 'script.mjs')
+  await writeFile(
+    script,
+    '#!/usr/bin/env -S node --no-deprecation\nconsole.log(...process.execArgv, ...process.argv.slice(1))\nprocess.exitCode = 3',
+  )
+  // A second start of Node would lose this flag.
+  const result = spawnSync(process.execPath, ['--no-warnings', BOOTSTRAP, '--brief', script, 'backup'], { encoding: 'utf8' })
+  expect(result).toMatchObject({ status: 3, stdout: `--no-warnings ${script} backup\n` })
 })
