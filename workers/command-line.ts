@@ -22,5 +22,9 @@ export const runCommand = async (args: string[]): Promise<number> => (await load
 async function loadProgram(command: string | undefined): Promise<Program> {
   if (command === 'wal') return buildProgram({ 'Backup:': [(await import('../src/cli/commands/wal.ts')).addWalCommands] }, wiring)
   if (command !== 'backup') return (await import('../src/cli/program.ts')).createProgram(wiring)
+  const [{ buildTemporalTypesLazily }, { z }] = await Promise.all([import('../src/temporal/lazy-protobuf.ts'), import('zod')])
+  buildTemporalTypesLazily()
+  // The command uses most schemas once, so compiling them costs more than it saves.
+  z.config({ jitless: true })
   return buildProgram({ 'Backup:': [(await import('../src/cli/commands/backup-verify-migrate.ts')).addBackupCommands] }, wiring)
 }
