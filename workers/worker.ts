@@ -14,7 +14,7 @@ import { ErrorInterceptor } from '../activities/runtime/error-interceptor.ts'
 import { createAuditActivities } from '../activities/runtime/audit-log.ts'
 import { createKeyActivities } from '../activities/keys/check-and-rotate.ts'
 import { createLockActivities } from '../activities/runtime/lock-client.ts'
-import { ConcurrencyLimitInterceptor, type LongActivityName } from '../activities/runtime/concurrency-limit.ts'
+import { ConcurrencyLimitInterceptor } from '../activities/runtime/concurrency-limit.ts'
 import { createMigrateActivities } from '../activities/restore/migrate.ts'
 import { createNotifyActivities } from '../activities/notify/detect-and-send.ts'
 import { createDrillActivities } from '../activities/drills/resolve-drill.ts'
@@ -30,7 +30,7 @@ import { createRehearsalActivities } from '../activities/rehearsal/clone-group.t
 import { createScratchGroupActivities } from '../activities/rehearsal/scratch-steps.ts'
 import { WatchdogInterceptor } from '../activities/runtime/watchdog-interceptor.ts'
 import type { Config } from '../src/config/schema.ts'
-import { CONTROL_QUEUE, DATA_QUEUE, hostOfQueue, hostQueue } from '../src/contract/queues-and-roles.ts'
+import { BULK_QUEUE, CONTROL_QUEUE, DATA_QUEUE, hostOfQueue, hostQueue, type LongActivityName } from '../src/contract/queues-and-roles.ts'
 import { errors } from '../src/core/errors.ts'
 import { logger } from '../src/observability/logger.ts'
 import { createSemaphore, type Semaphore } from '../src/repository/stream/semaphore.ts'
@@ -71,6 +71,8 @@ const WORKER_SETTINGS = {
  * restores. Each activity buffers about 4 parts of an object in memory.
  */
 const LONG_ACTIVITY_LIMITS = { data: 2, host: 4, restores: 2 }
+/** The number of tasks that a worker accepts from the bulk queue. Those without a slot report which runs they wait for. */
+const BULK_TASK_LIMIT = 8
 
 /**
  * Parses a list of roles such as `control,data,host:db1`.
@@ -135,7 +137,7 @@ export async function startWorker(config: Config, roles: WorkerRoles): Promise<R
   })
   const stopExpiry = startInstanceExpiry(() => ({
     services: generations.current.services,
-    hosts: [...workers.keys()].filter((queue) => queue !== CONTROL_QUEUE).map(hostOfQueue),
+    hosts: [...workers.keys()].filter((queue) => queue !== CONTROL_QUEUE && queue !== BULK_QUEUE).map(hostOfQueue),
   }))
   const ended = stopping.promise.then(stopExpiry).then(closeWhenStopped)
   // The worker may fail before the caller awaits `ended`.
@@ -159,12 +161,19 @@ export async function startWorker(config: Config, roles: WorkerRoles): Promise<R
 interface TaskQueue {
   name: string
   role: 'control' | 'data' | 'host'
+  /** The concurrency limit of its long activities. */
+  slots?: Semaphore
 }
 
 function listQueues({ control, data, hosts }: WorkerRoles): TaskQueue[] {
-  const queues: TaskQueue[] = hosts.map((host) => ({ name: hostQueue(host), role: 'host' }))
+  const createSlots = (role: 'data' | 'host') => ({
+    role,
+    slots: createSemaphore(LONG_ACTIVITY_LIMITS[role], LONG_ACTIVITY_LIMITS.restores),
+  })
+  const queues: TaskQueue[] = hosts.map((host) => ({ name: hostQueue(host), ...createSlots('host') }))
   if (control) queues.push({ name: CONTROL_QUEUE, role: 'control' })
-  if (data) queues.push({ name: DATA_QUEUE, role: 'data' })
+  const shared = createSlots('data')
+  if (data) queues.push({ name: DATA_QUEUE, ...shared }, { name: BULK_QUEUE, ...shared })
   if (queues.length === 0) throw errors.inputInvalid('A worker needs at least one role', { next: 'holdfast worker --roles control,data' })
   return queues
 }
@@ -217,16 +226,16 @@ const identifyRun = ({ info }: Context): RunIdentity => info.workflowExecution ?
 
 /** Returns the worker options for a task queue. Its activities delegate to the generation of the calling run. */
 async function buildQueueOptions(
-  { name, role }: TaskQueue,
+  { name, role, slots }: TaskQueue,
   generations: ConfigGenerations<Generation>,
   tracing: Tracing | undefined,
 ): Promise<WorkerOptions> {
   const delegate = (type: string) => (input: never) => generations.get(identifyRun(Context.current())).activities[role][type]?.(input)
-  const semaphore = role === 'control' ? undefined : createSemaphore(LONG_ACTIVITY_LIMITS[role], LONG_ACTIVITY_LIMITS.restores)
   const options = {
     taskQueue: name,
     activities: Object.fromEntries(Object.keys(generations.current.activities[role]).map((type) => [type, delegate(type)])),
-    interceptors: { activity: listInterceptors(tracing, generations, semaphore) },
+    interceptors: { activity: listInterceptors(tracing, generations, slots) },
+    ...(name === BULK_QUEUE && { maxConcurrentActivityTaskExecutions: BULK_TASK_LIMIT }),
   }
   // Few pollers, because each open poll of a suspended worker can receive a task that then has to time out.
   if (role !== 'control') return { ...options, maxConcurrentActivityTaskPolls: 2 }

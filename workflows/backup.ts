@@ -9,7 +9,7 @@ import type { PointKind } from '../src/core/ids.ts'
 import { isDegrading } from '../src/core/omissions.ts'
 import type { VerificationDepth } from '../src/core/records.ts'
 import { shrinkWarning } from '../src/core/shrink.ts'
-import { cleanupWorker, control, controlCleanup, dataWorker } from './lib/activity-options.ts'
+import { cleanupWorker, control, controlCleanup, dataWorker, lookup } from './lib/activity-options.ts'
 import { describeMissingRecord } from './lib/audit.ts'
 import { defineWorkflow, runChild } from './lib/define-workflow.ts'
 import { rootFailure, tolerate, workflowFailure } from './lib/failure.ts'
@@ -67,7 +67,7 @@ type PublishedPoint = Omit<BackupResult, 'seconds' | 'warnings'>
 async function backUpOrDiscard(run: Run, input: ParsedInput<'backup'>) {
   run.phase('backup')
   try {
-    const resolved = await control.resolveSource({ source: input.source })
+    const resolved = await lookup.resolveSource({ source: input.source })
     return { resolved, ...(await createRecoveryPoint(run, input, resolved)) }
   } catch (error) {
     const failures = (await run.rollBack()).map(({ name, message }) => `${name} failed: ${message}`)
@@ -188,7 +188,7 @@ async function withinBackupWindow<T>(run: Run, source: string, body: () => Promi
 /** Waits until a backup window is open. Returns the ISO time by which the backup must finish, or undefined if it has no deadline. */
 async function waitForBackupWindow(run: Run, source: string): Promise<string | undefined> {
   while (true) {
-    const { opensAt, closesAt } = await control.checkBackupWindow({ source, at: new Date().toISOString() })
+    const { opensAt, closesAt } = await lookup.checkBackupWindow({ source, at: new Date().toISOString() })
     if (opensAt === undefined) return closesAt
     run.phase('window')
     await run.step('window', () => sleep(Math.max(1, Date.parse(opensAt) - Date.now())), { detail: `opens at ${opensAt}` })

@@ -2,36 +2,14 @@
  * Limits how many long activities, such as backups and restores, run concurrently on a worker.
  *
  * Other activities bypass the limit, so failovers, rollbacks and health checks never wait for a backup. The worker accepts a long activity
- * from Temporal immediately and queues it in memory. A busy worker therefore never causes a schedule-to-start timeout.
+ * from Temporal immediately and queues it in memory. A busy worker therefore never causes a schedule-to-start timeout. The exception is
+ * `BULK_QUEUE`, whose backlog stays in Temporal.
  */
 import { Context } from '@temporalio/activity'
 import type { ActivityExecuteInput, ActivityInboundCallsInterceptor, Next } from '@temporalio/worker'
+import { isLongActivity } from '../../src/contract/queues-and-roles.ts'
 import { NORMAL_PRIORITY, type SemaphoreTaskOptions, type Semaphore } from '../../src/repository/stream/semaphore.ts'
 import { reportProgress } from './heartbeat-context.ts'
-
-const LONG_ACTIVITIES = [
-  'importBackup',
-  'replicateWalArchives',
-  'replicatePoint',
-  'cloneGroup',
-  'dump',
-  'findBackups',
-  'movePoints',
-  'verifyPoint',
-  'verifyInstance',
-  'recoverToPoint',
-  'stageRestore',
-  'rotateKeys',
-  'snapshot',
-  'upload',
-] as const
-
-/**
- * The name of an activity that is subject to the concurrency limit. workers/worker.ts checks at compile time that each name is registered.
- */
-export type LongActivityName = (typeof LONG_ACTIVITIES)[number]
-
-const isLongActivity = (step: string): boolean => (LONG_ACTIVITIES as readonly string[]).includes(step)
 
 /** Makes long activities wait for a free slot, and reports the wait as progress. */
 export class ConcurrencyLimitInterceptor implements ActivityInboundCallsInterceptor {

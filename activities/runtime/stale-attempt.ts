@@ -44,10 +44,16 @@ export async function isActivityAbandoned(activity: Context = Context.current())
   return ends?.some(({ scheduledEventId }) => String(scheduledEventId) === String(step?.eventId)) ?? false
 }
 
+/** An attempt that Temporal scheduled this recently cannot have timed out. The shortest timeout of an activity is several times longer. */
+const FRESH_ATTEMPT_MS = 1_000
+
 /** Refuses to start a stale attempt, such as a task that a worker received just before a long pause. */
 export class StaleAttemptInterceptor implements ActivityInboundCallsInterceptor {
   async execute(input: ActivityExecuteInput, next: Next<ActivityInboundCallsInterceptor, 'execute'>): Promise<unknown> {
-    await requireCurrentAttempt()
+    const { isLocal, currentAttemptScheduledTimestampMs } = Context.current().info
+    // The absolute value makes a worker whose clock is behind ask Temporal. Temporal does not know local activities, which only read.
+    const isFresh = Math.abs(Date.now() - currentAttemptScheduledTimestampMs) < FRESH_ATTEMPT_MS
+    if (!isLocal && !isFresh) await requireCurrentAttempt()
     return next(input)
   }
 }

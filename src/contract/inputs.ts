@@ -79,303 +79,357 @@ const discardInput = z.strictObject({
 /**
  * Every workflow type with its description, input schema and an example input. Help and error messages show the example, and a test checks
  * that the example is valid.
+ *
+ * The schemas are getters, because every run and every lock evaluates this module again, and needs at most one of them.
  */
 export const WORKFLOWS = {
   backup: {
     description: 'Take a backup, then verify, replicate and prune as configured',
-    schema: z.strictObject({
-      source,
-      kind: backupKind.default('manual'),
-      tags: z.array(z.string()).default([]),
-      description: z.string().optional(),
-      schemaVersion: z.union([z.string(), z.number()]).optional(),
-      verify: z.enum(VERIFICATION_DEPTHS).optional().describe('verify the backup immediately, at this depth'),
-      wait: z.boolean().optional().describe('if another run holds the source, wait instead of failing with BUSY'),
-    }),
+    get schema() {
+      return z.strictObject({
+        source,
+        kind: backupKind.default('manual'),
+        tags: z.array(z.string()).default([]),
+        description: z.string().optional(),
+        schemaVersion: z.union([z.string(), z.number()]).optional(),
+        verify: z.enum(VERIFICATION_DEPTHS).optional().describe('verify the backup immediately, at this depth'),
+        wait: z.boolean().optional().describe('if another run holds the source, wait instead of failing with BUSY'),
+      })
+    },
     example: { source: 'orders' },
   },
   backupWhenDue: {
     description: 'Take a backup if the source has reached the configured number of new entries',
-    schema: z.strictObject({ source, kind: backupKind.default('snapshot') }),
+    get schema() {
+      return z.strictObject({ source, kind: backupKind.default('snapshot') })
+    },
     example: { source: 'orders', kind: 'snapshot' },
   },
   backupSet: {
     description: 'Back up several sources together, and record them as a recovery set',
-    schema: z.strictObject({
-      set,
-      kind: backupKind.default('manual'),
-    }),
+    get schema() {
+      return z.strictObject({
+        set,
+        kind: backupKind.default('manual'),
+      })
+    },
     example: { set: 'everything' },
   },
   verifyRestore: {
     description: 'Restore a recovery point to a temporary instance and compare it with the source',
-    schema: z.strictObject({
-      source,
-      recoveryPoint: pointRef.default('latest'),
-      depth: z.enum(VERIFICATION_DEPTHS).default('full'),
-      keep: z.boolean().default(false),
-      repository,
-      retrieve: z.boolean().default(false).describe('retrieve the recovery point from an archive storage class first, which takes hours'),
-    }),
+    get schema() {
+      return z.strictObject({
+        source,
+        recoveryPoint: pointRef.default('latest'),
+        depth: z.enum(VERIFICATION_DEPTHS).default('full'),
+        keep: z.boolean().default(false),
+        repository,
+        retrieve: z.boolean().default(false).describe('retrieve the recovery point from an archive storage class first, which takes hours'),
+      })
+    },
     example: { source: 'orders', depth: 'full' },
   },
   restore: {
     description: 'Restore a recovery point to a new instance, or in place after a confirmation',
-    schema: z.strictObject({
-      source,
-      recoveryPoint: pointRef,
-      requestedBy: person,
-      target: z.enum(['new-instance', 'in-place']).default('new-instance'),
-      repository,
-      scenario,
-      confirm: z.string().optional().describe('restore in place without a preview: the fingerprint of the live system that is replaced'),
-      ...confirmable,
-      credentials,
-      safetyBackup: z.boolean().default(true).describe('false: do not back up the live system before it is replaced'),
-      parts: z.array(z.string().min(1)).min(1).optional().describe('restore only these parts of the recovery point'),
-      tables: z
-        .array(z.string().min(1))
-        .min(1)
-        .optional()
-        .describe('PostgreSQL: restore these tables, and show what copyBack would change'),
-      relatedTables: z.boolean().optional().describe('false: do not also restore the tables that refer to `tables` by foreign keys'),
-      into: z.string().min(1).optional().describe('restore to this destination instead of the original location'),
-      mode: z.enum(['empty', 'replace', 'upsert']).optional().describe('how to handle existing data'),
-      to: z
-        .union([z.literal('latest'), z.iso.datetime({ offset: true })], { error: TIME })
-        .optional()
-        .describe('also replay the WAL up to this time, or latest, if the driver supports it'),
-      toSequence: sequence.optional().describe('omit the events after this sequence number, if the driver supports it'),
-    }),
+    get schema() {
+      return z.strictObject({
+        source,
+        recoveryPoint: pointRef,
+        requestedBy: person,
+        target: z.enum(['new-instance', 'in-place']).default('new-instance'),
+        repository,
+        scenario,
+        confirm: z.string().optional().describe('restore in place without a preview: the fingerprint of the live system that is replaced'),
+        ...confirmable,
+        credentials,
+        safetyBackup: z.boolean().default(true).describe('false: do not back up the live system before it is replaced'),
+        parts: z.array(z.string().min(1)).min(1).optional().describe('restore only these parts of the recovery point'),
+        tables: z
+          .array(z.string().min(1))
+          .min(1)
+          .optional()
+          .describe('PostgreSQL: restore these tables, and show what copyBack would change'),
+        relatedTables: z.boolean().optional().describe('false: do not also restore the tables that refer to `tables` by foreign keys'),
+        into: z.string().min(1).optional().describe('restore to this destination instead of the original location'),
+        mode: z.enum(['empty', 'replace', 'upsert']).optional().describe('how to handle existing data'),
+        to: z
+          .union([z.literal('latest'), z.iso.datetime({ offset: true })], { error: TIME })
+          .optional()
+          .describe('also replay the WAL up to this time, or latest, if the driver supports it'),
+        toSequence: sequence.optional().describe('omit the events after this sequence number, if the driver supports it'),
+      })
+    },
     example: { source: 'orders', recoveryPoint: 'latest', requestedBy: 'ana' },
   },
   pointInTimeRecovery: {
     description: 'Recover a new instance to a time, a WAL position or a named restore point',
-    schema: z.strictObject({
-      source,
-      target: pitrTarget,
-      into: z.enum(['new-instance', 'scratch']).default('new-instance'),
-      tables: z.array(z.string()).default([]),
-      switchWal: z
-        .boolean()
-        .optional()
-        .describe('false: use only archived WAL, and do not make the live server archive its current segment'),
-      repository,
-      scenario,
-      reason: reason.optional(),
-    }),
+    get schema() {
+      return z.strictObject({
+        source,
+        target: pitrTarget,
+        into: z.enum(['new-instance', 'scratch']).default('new-instance'),
+        tables: z.array(z.string()).default([]),
+        switchWal: z
+          .boolean()
+          .optional()
+          .describe('false: use only archived WAL, and do not make the live server archive its current segment'),
+        repository,
+        scenario,
+        reason: reason.optional(),
+      })
+    },
     example: { source: 'orders', target: { time: '2026-01-15T12:00:00Z' } },
   },
   copyBack: {
     description: 'Copy dropped tables or missing rows from a restored instance into the live database',
-    schema: discardInput
-      .extend({
-        tables: z.array(z.string().min(1)).min(1, 'name a table, like public.orders'),
-        into: z.string().min(1).optional().describe('create a table of this name with all rows, and leave the live table unchanged'),
-        dependents: z
-          .enum(['with', 'only'])
-          .optional()
-          .describe('recreate the views, foreign keys and other objects that were dropped with the tables; only: do not copy the tables'),
-        triggers: z.boolean().default(true).describe('false: fire no triggers and check no foreign keys; needs a superuser'),
-        credentials,
-        review: z.boolean().default(false).describe('show the changes, and wait for a confirmation; ignored with into'),
-        ...confirmable,
-        requestedBy: person,
-      })
-      .refine(({ into, tables }) => into === undefined || tables.length === 1, {
-        error: 'a new table can be created from only one table',
-        path: ['into'],
-      }),
+    get schema() {
+      return discardInput
+        .extend({
+          tables: z.array(z.string().min(1)).min(1, 'name a table, like public.orders'),
+          into: z.string().min(1).optional().describe('create a table of this name with all rows, and leave the live table unchanged'),
+          dependents: z
+            .enum(['with', 'only'])
+            .optional()
+            .describe('recreate the views, foreign keys and other objects that were dropped with the tables; only: do not copy the tables'),
+          triggers: z.boolean().default(true).describe('false: fire no triggers and check no foreign keys; needs a superuser'),
+          credentials,
+          review: z.boolean().default(false).describe('show the changes, and wait for a confirmation; ignored with into'),
+          ...confirmable,
+          requestedBy: person,
+        })
+        .refine(({ into, tables }) => into === undefined || tables.length === 1, {
+          error: 'a new table can be created from only one table',
+          path: ['into'],
+        })
+    },
     example: { source: 'orders', instance: 'restore-0a1b2c3d4e5f', tables: ['public.orders'], requestedBy: 'ana' },
   },
   recoverSite: {
     description: 'After a total loss: restore a whole set, in the order of its dependencies',
-    schema: z.strictObject({
-      set,
-      recoverySet: z
-        .string()
-        .optional()
-        .describe('the id of a recovery set, like 20251018_214530_everything; by default the newest complete one'),
-      requestedBy: person,
-      confirm: z.string().optional().describe('restore without a preview: the fingerprint that an earlier preview showed'),
-      scenario,
-      ...confirmable,
-    }),
+    get schema() {
+      return z.strictObject({
+        set,
+        recoverySet: z
+          .string()
+          .optional()
+          .describe('the id of a recovery set, like 20251018_214530_everything; by default the newest complete one'),
+        requestedBy: person,
+        confirm: z.string().optional().describe('restore without a preview: the fingerprint that an earlier preview showed'),
+        scenario,
+        ...confirmable,
+      })
+    },
     example: { set: 'everything', requestedBy: 'ana' },
   },
   rebuildProjection: {
     description: 'Rebuild a projection through the admin API of its application',
-    schema: z.strictObject({
-      projection: z.string().min(1, 'use the name of a projection in holdfast.yaml'),
-      parameters: z.record(z.string(), z.json()).default({}).describe('parameters that override the configured body, like from_sequence'),
-      requestedBy: person,
-    }),
+    get schema() {
+      return z.strictObject({
+        projection: z.string().min(1, 'use the name of a projection in holdfast.yaml'),
+        parameters: z.record(z.string(), z.json()).default({}).describe('parameters that override the configured body, like from_sequence'),
+        requestedBy: person,
+      })
+    },
     example: { projection: 'causal-graph', parameters: { from_sequence: 0 }, requestedBy: 'ana' },
   },
   migrate: {
     description: 'Back up, migrate and check; restore the backup if the migration or its check fails',
-    schema: z.strictObject({
-      source,
-      schemaVersion: schemaVersion.describe('the schema version to migrate to'),
-      run: z.string().min(1, 'use the name of a migration of the source, like default'),
-      from: schemaVersion.optional().describe('the schema version before the migration, which is recorded with the backup'),
-      description: z.string().optional(),
-      requestedBy: person.default('unknown'),
-    }),
+    get schema() {
+      return z.strictObject({
+        source,
+        schemaVersion: schemaVersion.describe('the schema version to migrate to'),
+        run: z.string().min(1, 'use the name of a migration of the source, like default'),
+        from: schemaVersion.optional().describe('the schema version before the migration, which is recorded with the backup'),
+        description: z.string().optional(),
+        requestedBy: person.default('unknown'),
+      })
+    },
     example: { source: 'orders', schemaVersion: 3, run: 'default' },
   },
   discardInstance: {
     description: 'Remove an instance that a restore or recovery created',
-    schema: discardInput,
+    get schema() {
+      return discardInput
+    },
     example: { source: 'orders', instance: 'pitr-20260115T120000000Z' },
   },
   keepInstance: {
     description: 'Keep a restored instance until it is discarded, instead of letting it expire',
-    schema: discardInput.extend({ reason: reason.optional(), requestedBy: person }),
+    get schema() {
+      return discardInput.extend({ reason: reason.optional(), requestedBy: person })
+    },
     example: { source: 'orders', instance: 'restore-0a1b2c3d4e5f', requestedBy: 'ana' },
   },
   failover: {
     description: 'Move a failover group to its other site: checks, approval, fence, promotion, DNS, first successful write',
-    schema: z.strictObject({
-      group,
-      mode: z.enum(['planned', 'unplanned']),
-      reason,
-      requestedBy: person,
-      failedAt: time.optional().describe('when the outage began; the report measures the downtime from this time'),
-      acceptLoss: z.boolean().default(false).describe('continue even if the standby is or may be missing writes'),
-      skipSteps: z.array(z.string()).optional().describe("names of the group's own steps to leave out; the run then ends as degraded"),
-      scenario,
-    }),
+    get schema() {
+      return z.strictObject({
+        group,
+        mode: z.enum(['planned', 'unplanned']),
+        reason,
+        requestedBy: person,
+        failedAt: time.optional().describe('when the outage began; the report measures the downtime from this time'),
+        acceptLoss: z.boolean().default(false).describe('continue even if the standby is or may be missing writes'),
+        skipSteps: z.array(z.string()).optional().describe("names of the group's own steps to leave out; the run then ends as degraded"),
+        scenario,
+      })
+    },
     example: { group: 'orders', mode: 'unplanned', reason: 'east is down', requestedBy: 'ana' },
   },
   failback: {
     description: 'Move a failover group back to the site that failed',
-    schema: z.strictObject({ group, reason, requestedBy: person, scenario }),
+    get schema() {
+      return z.strictObject({ group, reason, requestedBy: person, scenario })
+    },
     example: { group: 'orders', reason: 'east is back', requestedBy: 'ana' },
   },
   rebuildStandby: {
     description: 'Rebuild the standby from any state while the primary keeps running',
-    schema: z.strictObject({
-      group,
-      requestedBy: person,
-      discardOldData: z
-        .boolean()
-        .default(false)
-        .describe('set by a restore in place: the standby has no data of its own, so nothing is exported or kept'),
-    }),
+    get schema() {
+      return z.strictObject({
+        group,
+        requestedBy: person,
+        discardOldData: z
+          .boolean()
+          .default(false)
+          .describe('set by a restore in place: the standby has no data of its own, so nothing is exported or kept'),
+      })
+    },
     example: { group: 'orders', requestedBy: 'ana' },
   },
   evaluateReadiness: {
     description: 'Run the failover readiness checks without changing anything',
-    schema: z.strictObject({ group }),
+    get schema() {
+      return z.strictObject({ group })
+    },
     example: { group: 'orders' },
   },
   drill: {
     description: 'Test a restore or a failover, or hold a tabletop exercise, and record the verdict',
-    schema: z
-      .strictObject({
-        drill: z.string().min(1).optional().describe('the name of an entry in drills of holdfast.yaml'),
-        scope: z.enum(DRILL_SCOPES).optional().describe('run a drill without an entry; the settings below apply only then'),
-        target: z.string().min(1).optional().describe('the source, set, failover group or, for a tabletop exercise, scenario'),
-        scenario: z.string().min(1).optional().describe('the scenario whose objectives apply'),
-        from: z.enum(['newest', 'random', 'random-time']).optional().describe('restore: the recovery point or moment to restore'),
-        host: z.string().min(1).optional().describe('rehearsal: the host of the scratch servers'),
-        stay: duration.optional().describe('failover: how long the other site serves'),
-        answerWithin: duration.optional().describe('tabletop: the time allowed for each answer'),
-        dueAt: time.optional().describe('send the notice as configured, and start at this time instead of now'),
-        requestedBy: person,
-        reason: reason.default('drill'),
-      })
-      .refine(
-        ({ drill, scope, target, scenario, from, host, stay, answerWithin }) =>
-          drill ? !(scope ?? target ?? scenario ?? from ?? host ?? stay ?? answerWithin) : scope && target,
-        { error: 'specify either the name of a configured drill without other settings, or a scope and a target', path: ['drill'] },
-      ),
+    get schema() {
+      return z
+        .strictObject({
+          drill: z.string().min(1).optional().describe('the name of an entry in drills of holdfast.yaml'),
+          scope: z.enum(DRILL_SCOPES).optional().describe('run a drill without an entry; the settings below apply only then'),
+          target: z.string().min(1).optional().describe('the source, set, failover group or, for a tabletop exercise, scenario'),
+          scenario: z.string().min(1).optional().describe('the scenario whose objectives apply'),
+          from: z.enum(['newest', 'random', 'random-time']).optional().describe('restore: the recovery point or moment to restore'),
+          host: z.string().min(1).optional().describe('rehearsal: the host of the scratch servers'),
+          stay: duration.optional().describe('failover: how long the other site serves'),
+          answerWithin: duration.optional().describe('tabletop: the time allowed for each answer'),
+          dueAt: time.optional().describe('send the notice as configured, and start at this time instead of now'),
+          requestedBy: person,
+          reason: reason.default('drill'),
+        })
+        .refine(
+          ({ drill, scope, target, scenario, from, host, stay, answerWithin }) =>
+            drill ? !(scope ?? target ?? scenario ?? from ?? host ?? stay ?? answerWithin) : scope && target,
+          { error: 'specify either the name of a configured drill without other settings, or a scope and a target', path: ['drill'] },
+        )
+    },
     example: { requestedBy: 'ana', drill: 'monthly-restore' },
   },
   replicate: {
     description: 'Replicate missing recovery points to the replica repositories of a source',
-    schema: z.strictObject({
-      source,
-      to: z
-        .string()
-        .min(1, 'use the name of a repository in replicas of the source, like dr')
-        .optional()
-        .describe('the replica repository; by default all replica repositories of the source'),
-      retrieve,
-    }),
+    get schema() {
+      return z.strictObject({
+        source,
+        to: z
+          .string()
+          .min(1, 'use the name of a repository in replicas of the source, like dr')
+          .optional()
+          .describe('the replica repository; by default all replica repositories of the source'),
+        retrieve,
+      })
+    },
     example: { source: 'orders', to: 'dr' },
   },
   retention: {
     description: 'Delete the recovery points that the rules no longer keep',
-    schema: z
-      .strictObject({ source: source.optional(), repository, dryRun: z.boolean().default(false) })
-      .refine((input) => input.repository === undefined || input.source !== undefined, {
-        error: 'a repository needs a source: name the source, too',
-        path: ['source'],
-      }),
+    get schema() {
+      return z
+        .strictObject({ source: source.optional(), repository, dryRun: z.boolean().default(false) })
+        .refine((input) => input.repository === undefined || input.source !== undefined, {
+          error: 'a repository needs a source: name the source, too',
+          path: ['source'],
+        })
+    },
     example: { source: 'orders', dryRun: true },
   },
   deleteRecoveryPoint: {
     description: 'Delete one recovery point',
-    schema: z.strictObject({
-      source,
-      recoveryPoint: pointRef,
-      repository,
-      confirm: z.string().optional().describe('delete without a preview: repeat the id of the recovery point'),
-      ...confirmable,
-      requestedBy: person.default('unknown'),
-    }),
+    get schema() {
+      return z.strictObject({
+        source,
+        recoveryPoint: pointRef,
+        repository,
+        confirm: z.string().optional().describe('delete without a preview: repeat the id of the recovery point'),
+        ...confirmable,
+        requestedBy: person.default('unknown'),
+      })
+    },
     example: { source: 'orders', recoveryPoint: '20251018_214530_manual', confirm: '20251018_214530_manual' },
   },
   holdRecoveryPoint: {
     description: 'Protect a recovery point from deletion, or release it',
-    schema: z.strictObject({
-      source,
-      recoveryPoint: pointRef,
-      repository,
-      held: z.boolean().default(true),
-      acceptShrink: z.boolean().default(false).describe('accept the drop in size that caused this hold; held is ignored'),
-      actor: person,
-      reason,
-    }),
+    get schema() {
+      return z.strictObject({
+        source,
+        recoveryPoint: pointRef,
+        repository,
+        held: z.boolean().default(true),
+        acceptShrink: z.boolean().default(false).describe('accept the drop in size that caused this hold; held is ignored'),
+        actor: person,
+        reason,
+      })
+    },
     example: { source: 'orders', recoveryPoint: '20251018_214530_manual', actor: 'ana', reason: 'legal case' },
   },
   importBackups: {
     description: 'Import backups that were taken before Holdfast',
-    schema: z.strictObject({
-      source,
-      from: z.array(z.string().min(1)).default([]).describe('files and folders on the host of the source; empty for postgres-physical'),
-      dryRun: z.boolean().default(false),
-      requestedBy: person,
-    }),
+    get schema() {
+      return z.strictObject({
+        source,
+        from: z.array(z.string().min(1)).default([]).describe('files and folders on the host of the source; empty for postgres-physical'),
+        dryRun: z.boolean().default(false),
+        requestedBy: person,
+      })
+    },
     example: { source: 'orders', from: ['/var/backups/orders'], requestedBy: 'ana' },
   },
   rotateKeys: {
     description: 'Make recovery points decryptable by the currently configured recipients',
-    schema: z.strictObject({
-      source: source.optional(),
-      dryRun: z.boolean().default(false),
-      retrieve,
-    }),
+    get schema() {
+      return z.strictObject({
+        source: source.optional(),
+        dryRun: z.boolean().default(false),
+        retrieve,
+      })
+    },
     example: { source: 'orders', dryRun: true },
   },
   checkKeys: {
     description: 'Check that the oldest recovery points can still be decrypted',
-    schema: z.strictObject({ source: source.optional() }),
+    get schema() {
+      return z.strictObject({ source: source.optional() })
+    },
     example: { source: 'orders' },
   },
   notify: {
     description: 'Send notifications about new, changed and resolved incidents',
-    schema: z.strictObject({
-      repeatFor: shortDuration.default('0s').describe('how long to repeat the check while there is nothing to send'),
-      interval: shortDuration.default('1m').describe('the time between two checks'),
-    }),
+    get schema() {
+      return z.strictObject({
+        repeatFor: shortDuration.default('0s').describe('how long to repeat the check while there is nothing to send'),
+        interval: shortDuration.default('1m').describe('the time between two checks'),
+      })
+    },
     example: {},
   },
   walSwitch: {
     description: 'End the current WAL segment, so that an idle database is archived too',
-    schema: z.strictObject({ source }),
+    get schema() {
+      return z.strictObject({ source })
+    },
     example: { source: 'orders' },
   },
 } as const

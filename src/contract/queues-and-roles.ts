@@ -6,12 +6,42 @@ export { VERIFICATION_DEPTHS } from '../core/verification-depths.ts'
 export const CONTROL_QUEUE = 'holdfast'
 /** The task queue for activities that transfer or process backup data. */
 export const DATA_QUEUE = 'holdfast-data'
+/**
+ * The task queue for the long activities of backups, verifications and replications that any data worker can run. Each data worker accepts
+ * only a few of them. The others wait in Temporal, where they need no heartbeats and go to the first worker that has room.
+ */
+export const BULK_QUEUE = 'holdfast-data-bulk'
 const HOST_QUEUE = 'holdfast-host-'
 /** Returns the task queue for activities that must run on this host. */
 export const hostQueue = (host: string): string => `${HOST_QUEUE}${host}`
 /** Returns the host of a host task queue, or undefined for any other queue. */
 export const hostOfQueue = (queue: string): string | undefined =>
   queue.startsWith(HOST_QUEUE) ? queue.slice(HOST_QUEUE.length) : undefined
+
+const LONG_ACTIVITIES = [
+  'importBackup',
+  'replicateWalArchives',
+  'replicatePoint',
+  'cloneGroup',
+  'dump',
+  'findBackups',
+  'movePoints',
+  'verifyPoint',
+  'verifyInstance',
+  'recoverToPoint',
+  'stageRestore',
+  'rotateKeys',
+  'snapshot',
+  'upload',
+] as const
+
+/**
+ * The name of an activity that is subject to the concurrency limit. workers/worker.ts checks at compile time that each name is registered.
+ */
+export type LongActivityName = (typeof LONG_ACTIVITIES)[number]
+
+/** Returns true if the activity type counts against the concurrency limit of a worker. */
+export const isLongActivity = (step: string): boolean => (LONG_ACTIVITIES as readonly string[]).includes(step)
 
 /**
  * The priority of each kind of operation in the queue for a lock or a worker. A higher number runs first. A failover takes a lock away from

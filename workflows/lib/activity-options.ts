@@ -1,5 +1,5 @@
 /** Typed proxies through which workflows call activities, with the task queue, timeouts and retry policy of each kind of activity. */
-import { ActivityCancellationType, type ActivityOptions, proxyActivities } from '@temporalio/workflow'
+import { ActivityCancellationType, type ActivityOptions, proxyActivities, proxyLocalActivities } from '@temporalio/workflow'
 import type { BackupActivities } from '../../activities/backup/backup.ts'
 import type { ImportActivities } from '../../activities/backup/import.ts'
 import type { SetActivities } from '../../activities/backup/sets.ts'
@@ -21,7 +21,15 @@ import type { AuditActivities } from '../../activities/runtime/audit-log.ts'
 import type { LockActivities } from '../../activities/runtime/lock-client.ts'
 import type { NotifyActivities } from '../../activities/notify/detect-and-send.ts'
 import type { VerifyActivities } from '../../activities/verify/verify.ts'
-import { CONTROL_QUEUE, DATA_QUEUE, hostQueue, type OperationKind, PRIORITY } from '../../src/contract/queues-and-roles.ts'
+import {
+  BULK_QUEUE,
+  CONTROL_QUEUE,
+  DATA_QUEUE,
+  hostQueue,
+  isLongActivity,
+  type OperationKind,
+  PRIORITY,
+} from '../../src/contract/queues-and-roles.ts'
 
 type DataActivities = ApplicationActivities &
   BackupActivities &
@@ -58,13 +66,22 @@ export function confineToScratchGroup(scratch: ScratchGroupRef): void {
 /** Returns true if this run acts on the scratch group of a rehearsal. */
 export const isRehearsal = (): boolean => confinement !== undefined
 
+/** Temporal runs lower keys first. */
+const toPriorityKey = (work: OperationKind): number => Math.max(1, 1 + PRIORITY.restore - PRIORITY[work])
+
+/** Moves routine long activities from the data queue to the bulk queue. An upload stays, because its snapshot uses space on the source. */
+function selectQueue(name: string, { taskQueue, priority }: ActivityOptions): string | undefined {
+  const isRoutine = (priority?.priorityKey ?? 0) >= toPriorityKey('backup')
+  return taskQueue === DATA_QUEUE && isRoutine && isLongActivity(name) && name !== 'upload' ? BULK_QUEUE : taskQueue
+}
+
 function createProxy<A>(options: ActivityOptions, scratchGroup?: ScratchGroupRef): ActivityProxy<A> {
   // Always set explicitly, because an unset cancellation type behaves like TRY_CANCEL.
   const cancellationType = ActivityCancellationType.WAIT_CANCELLATION_COMPLETED
   return new Proxy({} as ActivityProxy<A>, {
     get: (_, name: string) => (input: unknown, summary?: string) => {
       const scratch = scratchGroup ?? confinement
-      if (!scratch) return proxyActivities({ ...options, cancellationType, summary })[name]?.(input)
+      if (!scratch) return proxyActivities({ ...options, taskQueue: selectQueue(name, options), cancellationType, summary })[name]?.(input)
       // The timeout gives the worker time to restart.
       const routing = { taskQueue: hostQueue(scratch.host), scheduleToStartTimeout: '90s', summary: name } as const
       return proxyActivities({ ...options, ...routing, cancellationType })['runOnScratchGroup']?.({ scratch, name, input })
@@ -93,6 +110,15 @@ export const controlWith = (overrides: ActivityOptions) =>
 export const control = controlWith({})
 
 /**
+ * The proxy for read-only lookups in the configuration. They run as local activities, inside the workflow task and without a round trip to
+ * Temporal. Not for rehearsals, because it ignores the confinement to a scratch group.
+ */
+export const lookup = proxyLocalActivities<Pick<BackupActivities, 'checkBackupWindow' | 'resolveSource'>>({
+  startToCloseTimeout: '2m',
+  retry: CONTROL_RETRY,
+})
+
+/**
  * Returns a proxy that runs data transfer activities on `host`, or on any data worker if `host` is undefined.
  *
  * @param work - The kind of operation, which determines the priority of the activities when a worker is at its concurrency limit.
@@ -106,7 +132,7 @@ export const dataWorker = (host: string | undefined, work?: OperationKind, overr
     // Short enough for a preemption to take effect within ten seconds.
     heartbeatTimeout: '10s',
     retry: { initialInterval: '2s', backoffCoefficient: 3, maximumInterval: '1m', maximumAttempts: 4 },
-    priority: work && { priorityKey: Math.max(1, 1 + PRIORITY.restore - PRIORITY[work]) },
+    priority: work && { priorityKey: toPriorityKey(work) },
     ...overrides,
   })
 

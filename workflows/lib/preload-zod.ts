@@ -4,5 +4,7 @@
  */
 import { z } from 'zod'
 
+// A run uses a schema once, so compiling it costs more than it saves.
+z.config({ jitless: true })
 // The first schemas complete zod's global configuration, which is frozen afterwards.
 z.object({ text: z.string() })

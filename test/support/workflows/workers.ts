@@ -4,7 +4,7 @@ import { ApplicationFailure } from '@temporalio/common'
 import { type NativeConnection, Worker } from '@temporalio/worker'
 import { workflowCode } from './bundle.ts'
 
-const QUEUES = ['holdfast', 'holdfast-data', 'holdfast-host-db1', 'holdfast-host-db2']
+const QUEUES = ['holdfast', 'holdfast-data', 'holdfast-data-bulk', 'holdfast-host-db1', 'holdfast-host-db2']
 
 // biome-ignore lint/suspicious/noExplicitAny: activities of any shape, as the worker itself takes them
 export type Fakes = Record<string, (input: any) => Promise<unknown>>
