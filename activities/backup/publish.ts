@@ -1,10 +1,10 @@
 /** Activities that check a staged backup and then publish or discard it. The manifest is always written last. */
-import { parsePointKey } from '../../src/repository/catalog/layout.ts'
+import { listOwnerIds, parsePointKey } from '../../src/repository/catalog/layout.ts'
 import { readStagedBackup, type StagedBackup } from '../../src/repository/catalog/pending-backup.ts'
 import { listRecipients } from '../../src/config/keys.ts'
 import { errors } from '../../src/core/errors.ts'
 import type { PointKind } from '../../src/core/ids.ts'
-import { listStoredObjects, type Artifact, type Manifest, type PointSummary, type Shrink } from '../../src/core/records.ts'
+import { listStoredObjects, type Manifest, type PointSummary, type Shrink } from '../../src/core/records.ts'
 import { checkShrink, findUnacceptedShrink, parseShrinkThreshold } from '../../src/core/shrink.ts'
 import { VERSION } from '../../src/core/version.ts'
 import { isRetentionDue } from '../retention/prune-and-hold-points.ts'
@@ -68,7 +68,8 @@ export function createPublishActivities(services: Services) {
         points,
         threshold,
       )
-      const parents = [...resolveParentIds(source, dependsOn, points), ...listObjectOwners(id, staged.artifacts)]
+      const owners = listOwnerIds(listStoredObjects(staged).map(({ key }) => key))
+      const parents = [...resolveParentIds(source, dependsOn, points), ...owners.filter((owner) => owner !== id)]
       const manifest: Manifest = {
         format: 'holdfast/v1',
         type: 'manifest',
@@ -128,13 +129,6 @@ function countItems({ counts, content }: StagedBackup): Record<string, number> {
   return Object.fromEntries(
     Object.entries({ rows, ...counts }).flatMap(([unit, count]) => (count !== undefined && Number.isFinite(count) ? [[unit, count]] : [])),
   )
-}
-
-/** Returns the ids of the other recovery points whose objects this backup reuses. */
-function listObjectOwners(id: string, artifacts: readonly Artifact[]): string[] {
-  const owners = new Set(listStoredObjects({ artifacts }).flatMap(({ key }) => parsePointKey(key)?.id ?? []))
-  owners.delete(id)
-  return [...owners].sort()
 }
 
 /**

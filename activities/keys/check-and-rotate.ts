@@ -5,7 +5,7 @@ import { listRecipients } from '../../src/config/keys.ts'
 import { listSourceRepositories } from '../../src/config/lookup.ts'
 import type { DecryptionCheck, KeyCheck, RotationReport } from '../../src/contract/results.ts'
 import { amendError, errors, hasErrorCode, HoldfastError } from '../../src/core/errors.ts'
-import type { Artifact } from '../../src/core/records.ts'
+import { type Artifact, listStoredObjects } from '../../src/core/records.ts'
 import { findArchiveClass } from '../../src/core/storage-classes.ts'
 import {
   type AgeIdentity,
@@ -76,7 +76,7 @@ async function decryptOldest({ services, context, source, repository }: KeyLocat
   const archived = points.length - readable.length || undefined
   for (const { id } of readable) {
     const { manifest, readOptions } = await openRecoveryPoint(services, { source, id, repository }, context.signal)
-    const [smallest] = manifest.artifacts.filter(({ encryption }) => encryption === 'age').sort((a, b) => a.storedBytes - b.storedBytes)
+    const [smallest] = listStoredObjects(manifest).filter(({ encryption }) => encryption === 'age').sort((a, b) => a.storedBytes - b.storedBytes)
     if (!smallest) continue
     context.onProgress({ phase: `decrypt ${smallest.key}` })
     const extent = await checkDecryptable(smallest, readOptions).catch((error: unknown) => {

@@ -1,6 +1,7 @@
 /** Marks a recovery point as failed if a restore finds it damaged. */
-import { amendError, HoldfastError, messageOf } from '../../src/core/errors.ts'
-import type { Manifest, VerificationDepth } from '../../src/core/records.ts'
+import { amendError, HoldfastError, ignoreErrorCodes, messageOf } from '../../src/core/errors.ts'
+import { listStoredObjects, type Manifest, type VerificationDepth } from '../../src/core/records.ts'
+import { parsePointKey } from '../../src/repository/catalog/layout.ts'
 import type { AttemptContext } from '../runtime/heartbeat-context.ts'
 import { openSourceRepository, type Services } from '../runtime/services.ts'
 import { recordVerification } from '../verify/record-result.ts'
@@ -35,7 +36,14 @@ export async function markPointIfDamaged(services: Services, context: AttemptCon
     kind === 'point-in-time'
       ? `Restore another recovery point from: ${list}`
       : `Restore again without naming a recovery point, or choose one from: ${list}`
-  const { message, next } = await recordFailure(services, context, restore, isDamaged ? 'read' : 'restore', error.message).then(
+  const mark = (point: string) => recordFailure(services, context, restore, point, isDamaged ? 'read' : 'restore', error.message)
+  // If the object belongs to a base, marking the base makes the next restore skip its other unverified deltas too.
+  const owner = (isDamaged && parsePointKey(error.object ?? '')?.id) || id
+  const markAll = async () => {
+    await mark(id)
+    if (owner !== id) await mark(owner).catch(ignoreErrorCodes('NOT_FOUND'))
+  }
+  const { message, next } = await markAll().then(
     () => ({ message: error.message, next: `${id} is now marked as failed. ${retry}` }),
     (cause) => ({
       message: `${error.message} (${id} could not be marked as failed: ${messageOf(cause)})`,
@@ -49,8 +57,8 @@ export async function markPointIfDamaged(services: Services, context: AttemptCon
  * Stores a failed verification record for a recovery point whose restore failed. The recovery point counts as failed until it passes a
  * verification that is at least as thorough as `depth`.
  */
-async function recordFailure(services: Services, context: AttemptContext, restore: FailedRestore, depth: VerificationDepth, cause: string) {
-  const { source, id } = restore.manifest
+async function recordFailure(services: Services, context: AttemptContext, restore: FailedRestore, id: string, depth: VerificationDepth, cause: string) {
+  const { source } = restore.manifest
   const { workflowId, runId } = context
   const { catalog } = await openSourceRepository(services, source, restore.repository)
   const { digest: manifestDigest } = await catalog.readManifest(source, id)
@@ -59,7 +67,7 @@ async function recordFailure(services: Services, context: AttemptContext, restor
   if (writeError) throw writeError
 }
 
-/** Returns true if the error reports damage to this recovery point: to one of its artifacts, or to the pgBackRest stanza that stores it. */
+/** Returns true if the error reports damage to this recovery point: to an object that it needs, or to the pgBackRest stanza that stores it. */
 const indicatesDamage = ({ artifacts, reference }: Manifest, { object, details }: HoldfastError): boolean =>
   // The error code INTEGRITY is not specific enough: problems with a key or a live server use it too.
-  details['isDamaged'] === true && (object === reference?.stanza || artifacts.some(({ key }) => key === object))
+  details['isDamaged'] === true && (object === reference?.stanza || listStoredObjects({ artifacts }).some(({ key }) => key === object))

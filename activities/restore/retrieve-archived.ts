@@ -5,7 +5,7 @@ import { retrievalSchema } from '../../src/config/schema/repositories.ts'
 import type { ReplicationSelection } from '../../src/core/replication-policy.ts'
 import { parseDurationSeconds } from '../../src/core/format.ts'
 import { errors } from '../../src/core/errors.ts'
-import type { PointSummary } from '../../src/core/records.ts'
+import { listStoredObjects, type PointSummary } from '../../src/core/records.ts'
 import { findArchiveClass } from '../../src/core/storage-classes.ts'
 import type { Store } from '../../src/repository/stores/store.ts'
 import { withContext } from '../runtime/heartbeat-context.ts'
@@ -38,7 +38,7 @@ export function createRetrievalActivities(services: Services) {
       const { tier, days, pollInterval } = retrievalSchema.unwrap().parse((configured?.type === 's3' && configured.retrieval) || {})
       const { store, catalog } = await openSourceRepository(services, source, repository)
       const { manifest } = await catalog.readManifest(source, id)
-      const states = await mapConcurrently(manifest.artifacts, async ({ key }) => {
+      const states = await mapConcurrently(listStoredObjects(manifest), async ({ key }) => {
         signal.throwIfAborted()
         const info = await store.head(key)
         if (!info) throw errors.integrity(`${key} is missing from the repository`, { object: key })
@@ -99,7 +99,7 @@ export async function partitionByReadability(
 
 async function isReadable({ source, store, catalog, signal }: ReplicationOrigin, id: string): Promise<boolean> {
   const { manifest } = await catalog.readManifest(source, id)
-  for (const { key } of manifest.artifacts) {
+  for (const { key } of listStoredObjects(manifest)) {
     signal.throwIfAborted()
     const { retrieve = 'readable' } = (await store.head(key)) ?? {}
     if (retrieve !== 'readable') return false

@@ -34,7 +34,10 @@ export function createStorageClassActivities(services: Services) {
         requireSameRepository(services.config, { source, ownRepository })
         const { store, catalog } = await openSourceRepository(services, source, repository)
         const moved: TransitionSummary = { objects: 0, bytes: 0, locked: 0 }
+        // The bases of recovery points that were planned for an archive class, but have objects that could not be moved.
+        const stillNeeded = new Set<string>()
         for (const { id, storageClass } of transitions) {
+          if (isArchiveClass(storageClass) && stillNeeded.has(id)) continue
           await context.requireCurrent()
           const manifest = await catalog.findManifest(source, id)
           if (manifest && isArchiveClass(storageClass)) await saveEncryptionHeaders(store, catalog, manifest, context)
@@ -43,9 +46,12 @@ export function createStorageClassActivities(services: Services) {
           // earlier move may have left an old version.
           const objects = await listObjects(store, dataPrefix(source, id))
           const movable = objects.filter((object) => !isArchiveClass(object.storageClass) || object.storageClass === storageClass)
+          const countUnmoved = () => moved.locked + (moved.mismatched?.objects ?? 0)
+          const unmovedBefore = countUnmoved()
           await mapConcurrently(movable, async ({ key, size }) => {
             context.signal.throwIfAborted()
-            const problem = await findObjectProblem(store, key, artifactsByKey.get(key))
+            // Damage to the chunk index needs no attention, because no restore reads it.
+            const problem = key === manifest?.chunkIndex?.key ? undefined : await findObjectProblem(store, key, artifactsByKey.get(key))
             if (problem !== undefined) {
               moved.mismatched = { objects: (moved.mismatched?.objects ?? 0) + 1, first: moved.mismatched?.first ?? problem }
               return
@@ -57,6 +63,7 @@ export function createStorageClassActivities(services: Services) {
             moved.bytes += size
             context.onProgress({ phase: `${id} to ${storageClass}`, bytes: moved.bytes, parts: moved.objects })
           })
+          if (countUnmoved() > unmovedBefore) for (const parent of manifest?.parents ?? []) stillNeeded.add(parent)
         }
         return moved
       })

@@ -3,6 +3,7 @@ import type { Client } from '@temporalio/client'
 import type { Catalog } from '../../src/repository/catalog/catalog.ts'
 import { getSourceConfig, selectRepositories } from '../../src/config/lookup.ts'
 import { errors } from '../../src/core/errors.ts'
+import { listStoredObjects } from '../../src/core/records.ts'
 import type { RestoreAccess } from '../../src/config/restore-credentials.ts'
 import type { Config, SourceConfig } from '../../src/config/schema.ts'
 import type { Source } from '../../src/drivers/source.ts'
@@ -67,7 +68,7 @@ export interface RecoveryPointRef {
 export async function openRecoveryPoint(services: Services, { source, id, repository }: RecoveryPointRef, signal: AbortSignal) {
   const { store, catalog } = await openSourceRepository(services, source, repository)
   const { manifest, digest } = await catalog.readManifest(source, id)
-  const onBytes = measureTransfer(async () => manifest.artifacts.reduce((sum, { storedBytes }) => sum + storedBytes, 0))
+  const onBytes = measureTransfer(async () => listStoredObjects(manifest).reduce((sum, { storedBytes }) => sum + storedBytes, 0))
   const readOptions = { store, identityFile: services.config.encryption.identityFile, findHeaders: catalog.headers(), signal, onBytes }
   return { store, catalog, manifest, digest, readOptions, artifacts: createArtifactSource(readOptions) }
 }

@@ -4,7 +4,8 @@ import { hostname } from 'node:os'
 import { basename, join } from 'node:path'
 import type { VerificationResult } from '../../src/contract/results.ts'
 import { ERRORS, hasErrorCode, HoldfastError } from '../../src/core/errors.ts'
-import type { VerificationCheck, VerificationDepth } from '../../src/core/records.ts'
+import { listStoredObjects, type VerificationCheck, type VerificationDepth } from '../../src/core/records.ts'
+import { parsePointKey } from '../../src/repository/catalog/layout.ts'
 import { readAndDiscardArtifact } from '../../src/repository/stream/artifact-source.ts'
 import { instanceDir } from '../restore/instance-dirs.ts'
 import { recordInstance, recordUnfinishedInstance } from '../restore/instance-records.ts'
@@ -175,8 +176,8 @@ function withDefaultName<T extends { name?: string }>(check: T): T & { name: str
 }
 
 /**
- * Verifies a recovery point without restoring it. Depth `list` checks sizes and checksums; depth `read` also reads all data. Damaged and
- * missing objects are returned as failed checks.
+ * Verifies a recovery point without restoring it. Depth `list` checks sizes and checksums; depth `read` also reads all data, and rebuilds
+ * each delta from its base. The chunk index is not checked, because no restore needs it. Damaged and missing objects are returned as failed checks.
  */
 async function checkIntegrity(job: VerificationJob): Promise<CheckResults> {
   const metadata = await checkObjectMetadata(job)
@@ -187,11 +188,12 @@ async function checkIntegrity(job: VerificationJob): Promise<CheckResults> {
 
 async function checkObjectMetadata({ store, manifest }: VerificationJob): Promise<VerificationCheck[]> {
   const checks: VerificationCheck[] = []
-  for (const { key, part, storedBytes, storeChecksum } of manifest.artifacts) {
+  for (const { key, part, storedBytes, storeChecksum } of listStoredObjects(manifest)) {
+    const owner = parsePointKey(key)?.id
     const object = await store.head(key)
     const hasSameChecksum = !object?.crc32 || !storeChecksum || object.crc32 === storeChecksum.value
     checks.push({
-      name: `object ${part}`,
+      name: owner === manifest.id ? `object ${part}` : `object ${part} of ${owner}`,
       ok: object?.size === storedBytes && hasSameChecksum,
       expected: `${storedBytes} bytes, crc32 ${storeChecksum?.value ?? 'not recorded'}`,
       actual: object ? `${object.size} bytes, crc32 ${object.crc32 ?? 'not recorded'}` : 'absent',

@@ -62,7 +62,8 @@ export function planTransitions(
       }
       archived.add(id)
     }
-    plan.transitions.push({ id, storageClass: to })
+    // A delta without changes has no objects of its own to move.
+    if (point.storedBytes > 0) plan.transitions.push({ id, storageClass: to })
   }
   return plan
 }

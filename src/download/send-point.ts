@@ -4,7 +4,7 @@ import type { Writable } from 'node:stream'
 import { pipeline } from 'node:stream/promises'
 import type { Config } from '../config/schema.ts'
 import { amendError, errors, HoldfastError, messageOf } from '../core/errors.ts'
-import type { Artifact, Manifest } from '../core/records.ts'
+import { listStoredObjects, type Manifest, type StoredObject } from '../core/records.ts'
 import { logger } from '../observability/logger.ts'
 import { mapConcurrently } from '../process/concurrency.ts'
 import { getLocalAuditWriter } from '../repository/catalog/audit-log.ts'
@@ -50,7 +50,7 @@ export async function prepareDownload(services: RepositoryOpener, config: Config
       })
     const { identityFile } = config.encryption
     const readOptions = { store: await services.store(repository), identityFile, findHeaders: catalog.headers(), signal }
-    await mapConcurrently(manifest.artifacts, (artifact) => requireReadableObject(manifest, artifact, readOptions))
+    await mapConcurrently(listStoredObjects(manifest), (object) => requireReadableObject(manifest, object, readOptions))
     await requireKeys(manifest, readOptions)
     return { catalog, manifest, readOptions }
   })
@@ -58,9 +58,9 @@ export async function prepareDownload(services: RepositoryOpener, config: Config
 }
 export type PreparedDownload = Awaited<ReturnType<typeof prepareDownload>>
 
-async function requireReadableObject({ source, id }: Manifest, artifact: Artifact, { store }: ArtifactSourceOptions): Promise<void> {
-  const { retrieve = 'readable', storageClass } = (await store.head(artifact.key)) ?? {}
-  if (retrieve === 'readable') return requireStoredObject(store, artifact)
+async function requireReadableObject({ source, id }: Manifest, object: StoredObject, { store }: ArtifactSourceOptions): Promise<void> {
+  const { retrieve = 'readable', storageClass } = (await store.head(object.key)) ?? {}
+  if (retrieve === 'readable') return requireStoredObject(store, object)
   throw errors.pointArchived(`Cannot download ${source} ${id}: it must be retrieved from the storage class ${storageClass} first`, {
     object: id,
     next: retrieve === 'asked' ? 'wait until the retrieval has finished' : `holdfast verify ${source} ${id} --retrieve`,
@@ -69,9 +69,9 @@ async function requireReadableObject({ source, id }: Manifest, artifact: Artifac
 
 /** Tests the key on one artifact of the recovery point and of each parent, because they may be encrypted for different keys. */
 async function requireKeys({ source, id, artifacts }: Manifest, options: ArtifactSourceOptions): Promise<void> {
-  const samples = new Map(artifacts.map((artifact) => [parsePointKey(artifact.key)?.id, artifact]))
+  const samples = new Map(listStoredObjects({ artifacts }).map((object) => [parsePointKey(object.key)?.id, object]))
   try {
-    for (const artifact of samples.values()) await checkDecryptable(artifact, { ...options, wholeUpTo: 0 })
+    for (const object of samples.values()) await checkDecryptable(object, { ...options, wholeUpTo: 0 })
   } catch (error) {
     if (!(error instanceof HoldfastError && error.code.startsWith('KEY_'))) throw error
     throw amendError(error, {

@@ -5,13 +5,14 @@ import {
   holdSchema,
   type KeyRotationRecord,
   keyRotationRecordSchema,
+  listStoredObjects,
   type Manifest,
   verificationRecordSchema,
 } from '../../core/records.ts'
 import type { RotatedHeaderLookup } from '../stream/key-rotation.ts'
 import { listObjects, putOnce, type Store } from '../stores/store.ts'
 import { mapConcurrently } from '../../process/concurrency.ts'
-import { dataPrefix, holdsPrefix, manifestKey, parsePointKey, rotationsPrefix, timestampedKey, verificationsPrefix } from './layout.ts'
+import { dataPrefix, holdsPrefix, listOwnerIds, manifestKey, parsePointKey, rotationsPrefix, timestampedKey, verificationsPrefix } from './layout.ts'
 import { readManifest, pointNotFoundError } from './manifests.ts'
 import { type CatalogContext, misplacedRecordError, readRecord, signRecord, type CatalogReadContext } from './signed-records.ts'
 
@@ -125,8 +126,8 @@ export function listPointRecipients(
  * earlier recovery points. Empty if nothing is encrypted.
  */
 export async function findCommonRecipients(context: CatalogReadContext, manifest: Manifest): Promise<string[]> {
-  const encrypted = manifest.artifacts.filter(({ encryption }) => encryption === 'age')
-  const owners = [...new Set(encrypted.flatMap(({ key }) => parsePointKey(key)?.id ?? []))]
+  const encrypted = listStoredObjects(manifest).filter(({ encryption }) => encryption === 'age')
+  const owners = listOwnerIds(encrypted.map(({ key }) => key))
   const lists = await mapConcurrently(owners, async (id) => {
     const owner = id === manifest.id ? manifest : (await readManifest(context, manifest.source, id)).manifest
     return listPointRecipients(owner, await keyRotationRecords.list(context, manifest.source, id))

@@ -78,6 +78,9 @@ export function parsePointKey(key: string): PointKey | undefined {
   return { source, id, kind: KIND_BY_ENTRY.get(rest.length > 0 ? `${entry}/` : entry) ?? 'other' }
 }
 
+/** Returns the IDs of the recovery points under which these objects are stored, sorted and once each. */
+export const listOwnerIds = (keys: readonly string[]): string[] => [...new Set(keys.flatMap((key) => parsePointKey(key)?.id ?? []))].sort()
+
 const KIND_BY_ENTRY = new Map<string, PointKey['kind']>([
   ['manifest.json', 'manifest'],
   ['reserved.json', 'reservation'],

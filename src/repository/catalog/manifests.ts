@@ -1,9 +1,9 @@
 /** Publishes and reads manifests. A manifest is written once, after all of its artifacts are confirmed to be in the store. */
 import { errors, type HoldfastError, ignoreErrorCodes } from '../../core/errors.ts'
-import { type Manifest, manifestSchema, type VerificationCheck } from '../../core/records.ts'
+import { listStoredObjects, type Manifest, manifestSchema, type VerificationCheck } from '../../core/records.ts'
 import type { StoreReader, Store } from '../stores/store.ts'
 import { mapConcurrently } from '../../process/concurrency.ts'
-import { dataPrefix, manifestKey, reservationKey, type SourceObjects } from './layout.ts'
+import { dataPrefix, listOwnerIds, manifestKey, reservationKey, type SourceObjects } from './layout.ts'
 import { type CatalogContext, misplacedRecordError, readRecord, signRecord, type CatalogReadContext } from './signed-records.ts'
 
 /** A stored manifest with its object key and the BLAKE3 digest of its stored bytes. */
@@ -60,7 +60,8 @@ interface WriteOptions extends PublishOptions {
  * Writes a signed manifest. Checks that the backup's artifacts exist, both before and after the write.
  *
  * The second check is needed because a concurrent cleanup (`discardUnpublished`) may delete the artifacts. The cleanup in turn checks for a
- * manifest after deleting them. Whichever finishes last detects the conflict, so no manifest remains without its data.
+ * manifest after deleting them. Whichever finishes last detects the conflict, so no manifest remains without its data. `deletePoint` and
+ * the check of the base's manifest exclude each other in the same way.
  *
  * @returns False if a manifest already exists for this recovery point. The existing manifest is kept.
  * @throws INTEGRITY if an artifact is missing or differs. If the second check fails, the new manifest is deleted, unless an object lock
@@ -111,12 +112,13 @@ export function pointNotFoundError(source: string, id: string, cause?: unknown):
  * Throws INTEGRITY if a manifest lists an artifact name twice, or refers to an object that belongs neither to its own recovery point nor to
  * a declared parent (an earlier recovery point whose data it reuses).
  */
-function checkArtifactKeys({ source, id, artifacts, parents }: Manifest, key: string): void {
+function checkArtifactKeys({ source, id, artifacts, chunkIndex, parents }: Manifest, key: string): void {
   const allowedPrefixes = [id, ...parents].map((point) => dataPrefix(source, point))
   const parts = new Set<string>()
-  for (const artifact of artifacts) {
-    if (!allowedPrefixes.some((prefix) => artifact.key.startsWith(prefix)))
-      throw misplacedRecordError(key, `its part ${artifact.part} refers to ${artifact.key}, outside ${allowedPrefixes.join(', ')}`)
+  for (const artifact of chunkIndex ? [...artifacts, chunkIndex] : artifacts) {
+    for (const object of [artifact, ...(artifact.bases ?? [])])
+      if (!allowedPrefixes.some((prefix) => object.key.startsWith(prefix)))
+        throw misplacedRecordError(key, `its part ${artifact.part} refers to ${object.key}, outside ${allowedPrefixes.join(', ')}`)
     if (parts.has(artifact.part)) throw misplacedRecordError(key, `it lists the part ${artifact.part} twice`)
     parts.add(artifact.part)
   }
@@ -151,21 +153,27 @@ async function describeLostReservation(store: Store, { source, id, artifacts }: 
   return `${reservation} is missing, and its run is stale`
 }
 
-/** Describes the stored objects that differ from the manifest. Returns an empty string if all match. */
+/** Describes the stored objects that differ from the manifest, and the deleted bases. Returns an empty string if all match. */
 async function describeMismatches(store: Pick<StoreReader, 'head'>, manifest: Manifest): Promise<string> {
-  const mismatches = (await checkStoredObjects(store, manifest)).filter(({ ok }) => !ok)
-  return mismatches.map(({ name, expected, actual }) => `${name}: ${actual} instead of ${expected}`).join('; ')
+  const checks = await checkStoredObjects(store, manifest)
+  const mismatches = checks.flatMap(({ ok, name, expected, actual }) => (ok ? [] : `${name}: ${actual} instead of ${expected}`))
+  // A deletion removes the manifest first, so the objects of a base can still exist although they are about to be deleted.
+  const bases = listOwnerIds(checks.map(({ name }) => name)).filter((id) => id !== manifest.id)
+  const deleted = await mapConcurrently(bases, async (id) =>
+    (await store.head(manifestKey(manifest.source, id))) ? [] : `its base ${id} was deleted`,
+  )
+  return [...deleted.flat(), ...mismatches].join('; ')
 }
 
 /**
- * Checks each artifact of a manifest against the store's metadata, without a download. Compares the size, and also the CRC32 if both the
- * manifest and the store have one.
+ * Checks each object that a restore needs against the store's metadata, without a download. Compares the size, and also the CRC32 if both
+ * the manifest and the store have one. Each check is named after the object's key.
  */
 export async function checkStoredObjects(
   store: Pick<StoreReader, 'head'>,
-  { artifacts }: Pick<Manifest, 'artifacts'>,
+  manifest: Pick<Manifest, 'artifacts'>,
 ): Promise<VerificationCheck[]> {
-  return mapConcurrently(artifacts, async ({ key, storedBytes, storeChecksum }) => {
+  return mapConcurrently(listStoredObjects(manifest), async ({ key, storedBytes, storeChecksum }) => {
     const stored = await store.head(key)
     const canCompareCrc = storeChecksum !== undefined && stored?.crc32 !== undefined
     const expected = `${storedBytes} bytes${canCompareCrc ? `, crc32 ${storeChecksum.value}` : ''}`

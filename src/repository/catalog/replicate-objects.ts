@@ -1,6 +1,6 @@
 /** Copies stored objects unchanged between repositories and checks them against the manifest in transit. */
 import { errors, hasErrorCode } from '../../core/errors.ts'
-import type { Artifact } from '../../core/records.ts'
+import type { StoredObject } from '../../core/records.ts'
 import type { Progress } from '../../core/progress.ts'
 import { type BandwidthLimiter, uploadStream } from '../stream/multipart-upload.ts'
 import { downloadArtifact, requireStoredObject } from '../stream/download.ts'
@@ -45,14 +45,14 @@ const SMALL_OBJECT_BYTES = 1024 * 1024
 export async function replicateObjects(
   from: StoreReader,
   to: Store,
-  artifacts: readonly Artifact[],
+  artifacts: readonly StoredObject[],
   options: ReplicateObjectsOptions,
 ): Promise<ReplicationTotals> {
   const sent: ReplicationTotals = { objects: 0, bytes: 0 }
   const totalBytes = artifacts.reduce((sum, { storedBytes }) => sum + storedBytes, 0)
   let done = 0
   const reportProgress = (bytes: number) => options.onProgress?.({ phase: 'replicate', bytes: done + bytes, totalBytes })
-  const send = async (artifact: Artifact) => {
+  const send = async (artifact: StoredObject) => {
     if (await replicateObject(from, to, artifact, { ...options, onStored: ({ bytes }) => reportProgress(bytes) })) {
       sent.objects += 1
       sent.bytes += artifact.storedBytes
@@ -72,7 +72,7 @@ type ObjectOptions = ReplicateObjectsOptions & { onStored(stored: { bytes: numbe
 async function replicateObject(
   from: StoreReader,
   to: Store,
-  artifact: Artifact,
+  artifact: StoredObject,
   options: ObjectOptions,
   canRetry = true,
 ): Promise<boolean> {
@@ -99,7 +99,7 @@ async function replicateObject(
  * Returns true if the destination repository already has an intact copy of the object. Deletes a damaged copy, so that it can be replaced.
  * Throws OBJECT_LOCKED if an object lock prevents the deletion.
  */
-async function keepIfIntact(to: Store, artifact: Artifact, options: ReplicateObjectsOptions): Promise<boolean> {
+async function keepIfIntact(to: Store, artifact: StoredObject, options: ReplicateObjectsOptions): Promise<boolean> {
   const found = await to.head(artifact.key)
   if (!found) return false
   if (await matchesArtifact(to, artifact, found, options)) return true
@@ -110,7 +110,7 @@ async function keepIfIntact(to: Store, artifact: Artifact, options: ReplicateObj
   })
 }
 
-async function matchesArtifact(to: Store, artifact: Artifact, found: ObjectInfo, options: ReplicateObjectsOptions): Promise<boolean> {
+async function matchesArtifact(to: Store, artifact: StoredObject, found: ObjectInfo, options: ReplicateObjectsOptions): Promise<boolean> {
   const { signal, isRepair, isPublished } = options
   if (found.size !== artifact.storedBytes) return false
   const canCompareCrc = found.crc32 !== undefined && artifact.storeChecksum !== undefined

@@ -5,10 +5,11 @@
  * an interruption never publishes an incomplete replica.
  */
 import { z } from 'zod'
-import { errors } from '../../core/errors.ts'
-import { isRestoreDepth, VERIFICATION_DEPTHS } from '../../core/records.ts'
+import { errors, ignoreErrorCodes } from '../../core/errors.ts'
+import { isRestoreDepth, listStoredObjects, VERIFICATION_DEPTHS } from '../../core/records.ts'
 import { readObject, type Store, abortPendingUploads, compareKeys, listObjects, type StoreReader } from '../stores/store.ts'
 import { mapConcurrently } from '../../process/concurrency.ts'
+import { extendLocks, LOCK_PERMISSIONS_HINT } from './extend-locks.ts'
 import { type ReplicateObjectsOptions, type ReplicationTotals, replicateObjects } from './replicate-objects.ts'
 import { dataPrefix, manifestKey, pointPrefix, sourcePrefix, isManifest, listPointObjects, type PointObject } from './layout.ts'
 import { type PublishOptions, readManifest, writeManifest } from './manifests.ts'
@@ -20,7 +21,7 @@ import { putAnnotation, requireAnnotationKey } from './annotations.ts'
 /** The objects and bytes that were transferred for one recovery point. */
 export interface ReplicatedPoint extends ReplicationTotals {
   id: string
-  /** One error message for each invalid verification, hold or key rotation record. These records were not replicated. */
+  /** One message for each invalid verification, hold or key rotation record, which was not replicated, and for a refused lock. */
   problems: string[]
 }
 
@@ -61,11 +62,18 @@ export async function replicatePoint(
   // Earlier attempts may have left multipart uploads.
   await abortPendingUploads(to, pointPrefix(source, id))
   const isPublished = (object: string) => !object.startsWith(dataPrefix(source, id))
-  const sent = await replicateObjects(from.store, to, manifest.artifacts, { ...options, isPublished })
+  const objects = listStoredObjects(manifest)
+  const sent = await replicateObjects(from.store, to, objects, { ...options, isPublished })
+  // The index is needed only if the replica repository becomes the source's own, and its loss then costs one full backup.
+  const index = manifest.chunkIndex && await replicateObjects(from.store, to, [manifest.chunkIndex], { ...options, onProgress: undefined }).catch(
+    ignoreErrorCodes('INTEGRITY', 'POINT_ARCHIVED', 'OBJECT_LOCKED'),
+  )
   const problems = await replicateOwnAnnotations()
+  const refusal = await extendLocks(to, { source, keys: objects.map((object) => object.key).filter(isPublished) })
+  if (refusal) problems.push(`the base of ${id} is not locked as long as ${id}: ${refusal}. ${LOCK_PERMISSIONS_HINT}`)
   const isCreated = await writeManifest(to, manifest, bytes, { requireCurrent: options.requireCurrent, next: 'replicate it again' })
   if (!isCreated && !(await readObject(to, key)).equals(bytes)) throw manifestConflictError(to, key)
-  return { id, ...sent, problems }
+  return { id, objects: sent.objects + (index?.objects ?? 0), bytes: sent.bytes + (index?.bytes ?? 0), problems }
 }
 
 /** Returns true if the destination already has this manifest. Throws STORE_CONFLICT if it has a different one. */

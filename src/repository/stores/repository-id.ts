@@ -85,7 +85,7 @@ export function guardWrites(store: Store, expected: ExpectedRepository): Store {
     ...upload,
     complete: (whole) => publish(() => upload.complete(whole)),
   })
-  const { classes } = store
+  const { classes, locks } = store
   return {
     ...store,
     checkId,
@@ -93,6 +93,7 @@ export function guardWrites(store: Store, expected: ExpectedRepository): Store {
     startUpload: async (key) => guardUpload(await change(() => store.startUpload(key))),
     abortUpload: (upload) => change(() => store.abortUpload(upload)),
     delete: (key, options) => change(() => store.delete(key, options)),
+    locks: locks && { ...locks, set: (...args) => change(() => locks.set(...args)) },
     // On a file system, this listing also deletes stale temporary files.
     async *pendingUploads(prefix) {
       await checkBeforeWrite()

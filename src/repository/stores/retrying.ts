@@ -23,7 +23,7 @@ export function createRetryingStore(store: Store, retryOptions: BackoffOptions =
       }
     }
   }
-  const { classes, listPage } = store
+  const { classes, listPage, locks } = store
 
   return {
     name: store.name,
@@ -53,6 +53,11 @@ export function createRetryingStore(store: Store, retryOptions: BackoffOptions =
         const outcome = await store.delete(key, options)
         return outcome === 'absent' && attempt > 1 ? 'deleted' : outcome
       }),
+
+    locks: locks && {
+      getDefault: () => retry('read the object lock configuration', () => locks.getDefault()),
+      set: (key, lock) => retry(`extend the object lock of ${key}`, () => locks.set(key, lock)),
+    },
 
     classes: classes && {
       // Copies a large object in many requests, each of which has its own timeout.

@@ -256,12 +256,13 @@ export async function headS3Object(
 export function toObjectInfo(key: string, found: HeadObjectCommandOutput): ObjectInfo {
   // A composite checksum (such as "…-3") is computed from the part checksums and not from the whole object.
   const crc32 = found.ChecksumType === 'COMPOSITE' || found.ChecksumCRC32?.includes('-') ? undefined : found.ChecksumCRC32
+  const { ObjectLockRetainUntilDate: until, ObjectLockMode: mode } = found
   return {
     key,
     size: found.ContentLength ?? 0,
     modified: found.LastModified ?? new Date(0),
     ...(crc32 ? { crc32 } : {}),
-    ...(found.ObjectLockRetainUntilDate ? { retainUntil: found.ObjectLockRetainUntilDate } : {}),
+    ...(until && mode ? { lock: { until, mode } } : {}),
     ...toStorageClassField(found.StorageClass),
     ...(isArchiveClass(found.StorageClass) ? { retrieve: parseRetrievalState(found.Restore) } : {}),
   }

@@ -3,11 +3,14 @@ import { PassThrough, type Readable, Transform } from 'node:stream'
 import {
   DeleteObjectCommand,
   GetObjectCommand,
+  GetObjectLockConfigurationCommand,
   HeadObjectCommand,
   ListMultipartUploadsCommand,
   type ListMultipartUploadsCommandOutput,
   ListObjectsV2Command,
+  type ObjectLockRetentionMode,
   PutObjectCommand,
+  PutObjectRetentionCommand,
 } from '@aws-sdk/client-s3'
 import { createS3StorageClasses } from './s3-storage-class.ts'
 import {
@@ -24,7 +27,7 @@ import {
   type S3Context,
 } from './s3-client.ts'
 import { abortS3Upload, startS3Upload } from './s3-upload.ts'
-import { computeCrc32, type ObjectInfo, type PutOptions, type Store, validateObjectKey } from './store.ts'
+import { computeCrc32, type ObjectInfo, type ObjectLockOperations, type PutOptions, type Store, validateObjectKey } from './store.ts'
 
 /** The minimum size that S3 requires of every part except the last. */
 const MIN_PART_BYTES = 5 * 1024 * 1024
@@ -104,6 +107,7 @@ export function createS3Store(options: S3Options): Store {
     abortUpload: ({ key, id }) => abortS3Upload(context, key, id),
     delete: (key, { isExpected } = { isExpected: false }) =>
       isExpected && learned.isVersioned === false ? deleteUnversioned(context, learned, key) : deleteCurrentVersion(context, key),
+    locks: createLockOperations(context),
     classes: createS3StorageClasses(context, options.copyPartBytes),
     close: () => client.destroy(),
   }
@@ -123,6 +127,24 @@ function createS3Context(options: S3Options): S3Context {
   const { bucket, storageClass } = options
   const checksCreateOnly = options.conditionalWrites !== 'native'
   return { client, bucket, storageClass, hasUnsignedParts: hasUnsignedParts(options), checksCreateOnly, name, fullKey, head, toError }
+}
+
+function createLockOperations({ client, bucket: Bucket, fullKey, toError }: S3Context): ObjectLockOperations {
+  return {
+    async getDefault() {
+      const found = await client.send(new GetObjectLockConfigurationCommand({ Bucket })).catch((error: unknown) => {
+        if (parseS3Error(error).status !== 404) throw toError(error, 'read', 'the object lock configuration')
+      })
+      const { Mode: mode, Days = 0, Years = 0 } = found?.ObjectLockConfiguration?.Rule?.DefaultRetention ?? {}
+      return mode && { mode, days: Days + Years * 366 }
+    },
+    async set(key, { until, mode }) {
+      const Retention = { RetainUntilDate: until, Mode: mode as ObjectLockRetentionMode }
+      await client.send(new PutObjectRetentionCommand({ Bucket, Key: fullKey(key), Retention })).catch((error: unknown) => {
+        throw toError(error, 'extend the object lock of', key)
+      })
+    },
+  }
 }
 
 /** Properties of a bucket that were observed in its responses, and that make some requests unnecessary. Undefined while unknown. */
@@ -214,6 +236,8 @@ async function deleteCurrentVersion(context: S3Context, key: string): Promise<'d
     await sendDelete(context, key, found.VersionId)
     return 'deleted'
   } catch (error) {
+    // A HEAD response omits the lock without `s3:GetObjectRetention`, and versitygw omits a lock that comes from the bucket's default.
+    if (/protected by object lock/i.test(parseS3Error(error).message)) return 'locked'
     const current = await headS3Object(context, key)
     if (current && isLocked(current)) return 'locked'
     throw context.toError(error, 'delete', key)

@@ -14,12 +14,16 @@ export interface ObjectInfo {
   modified: Date
   /** The store's own CRC32 of the whole object (big-endian, base64), if it keeps one. */
   crc32?: string
-  retainUntil?: Date
+  /** The retention period of the object's lock, which may have expired. Only `head` sets it. */
+  lock?: ObjectLock
   /** The storage class of the object. Absent for the store's default class. */
   storageClass?: string
   /** Retrieval state of an object in an archive storage class: not requested, requested, or readable. Only `head` sets it. */
   retrieve?: 'none' | 'asked' | 'readable'
 }
+
+/** S3 Object Lock retention. `mode` is `GOVERNANCE` or `COMPLIANCE`. */
+export type ObjectLock = { until: Date; mode: string }
 
 export type ReadOptions = { signal?: AbortSignal; start?: number }
 
@@ -84,6 +88,14 @@ export interface StorageClassOperations {
   retrieve(key: string, request: RetrievalRequest): Promise<void>
 }
 
+/** Operations on S3 Object Lock. They throw STORE_DENIED without the permission, or STORE_UNSUPPORTED. */
+export interface ObjectLockOperations {
+  /** Returns the bucket's default retention, which every new object gets, or undefined if the bucket has none. */
+  getDefault(): Promise<{ days: number; mode: string } | undefined>
+  /** Sets the lock of an object. The store refuses to shorten a lock. */
+  set(key: string, lock: ObjectLock): Promise<void>
+}
+
 /** Read and write access to the objects of one repository. Call `close` to release its connections. */
 export interface Store extends StoreReader {
   /**
@@ -106,6 +118,8 @@ export interface Store extends StoreReader {
   listPage?(prefix: string, startAfter?: string): Promise<ObjectPage>
   /** The operations on storage classes. Absent if the store has no storage classes. */
   readonly classes?: StorageClassOperations
+  /** The operations on object locks. Absent if the type of store has none. */
+  readonly locks?: ObjectLockOperations
   /** The name of the store in messages, without secrets: `s3://bucket/prefix`, `folder:/path` or `memory`. */
   readonly name: string
   /**

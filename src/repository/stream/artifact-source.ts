@@ -215,22 +215,20 @@ export interface DecryptionCheckOptions extends ArtifactSourceOptions {
 }
 
 /**
- * Checks that the configured private key can decrypt an artifact. For a large artifact, reads only the beginning to keep the check fast.
+ * Checks that the configured private key can decrypt an object. To keep the check fast, reads only the beginning of a large object, and
+ * never the bases of a delta.
  *
  * @returns How much of the artifact was read.
  * @throws KEY_WRONG, KEY_MISSING, INTEGRITY or a store error.
  */
 export async function checkDecryptable(
-  artifact: Artifact,
+  object: StoredObject,
   { wholeUpTo = DEFAULT_FULL_READ_BYTES, ...options }: DecryptionCheckOptions,
 ): Promise<'whole' | 'beginning'> {
-  if (artifact.storedBytes <= wholeUpTo) {
-    await readAndDiscardArtifact(options.store, artifact, options)
-    return 'whole'
-  }
+  const isWhole = object.storedBytes <= wholeUpTo
   // The first chunk shows that the key is correct, and age has authenticated it. A verification checks the rest.
-  for await (const _ of await createArtifactSource(options).read(artifact)) break
-  return 'beginning'
+  for await (const _ of await startReadPipeline(options, object, isWhole ? [{ program: 'wc', args: ['-c'] }] : [])) if (!isWhole) break
+  return isWhole ? 'whole' : 'beginning'
 }
 
 /**

@@ -197,7 +197,7 @@ describe('S3 errors', () => {
     await locked.put('kept', Buffer.from('x'), { ifAbsent: true })
     await retain('kept')
     expect(await locked.delete('kept')).toBe('locked')
-    expect((await locked.head('kept'))?.retainUntil?.getTime()).toBeGreaterThan(Date.now())
+    expect((await locked.head('kept'))?.lock?.until.getTime()).toBeGreaterThan(Date.now())
     expect(await locked.delete('free')).toBe('deleted')
     expect(await locked.head('free')).toBeUndefined()
     expect(await versionsOf('free')).toBe(0)

@@ -45,7 +45,7 @@ export async function repositoryProblems(
 
 function belongs(key: string, source: string, id: string, manifest: Manifest | undefined): boolean {
   if (!manifest) return false
-  if (key === manifestKey(source, id) || manifest.artifacts.some((artifact) => artifact.key === key)) return true
+  if (key === manifestKey(source, id) || [manifest.chunkIndex, ...manifest.artifacts].some((artifact) => artifact?.key === key)) return true
   return [verificationsPrefix, holdsPrefix, rotationsPrefix].some((prefix) => key.startsWith(prefix(source, id)))
 }
 

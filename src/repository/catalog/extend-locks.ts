@@ -1,0 +1,53 @@
+/** Keeps the objects that a new recovery point shares with earlier ones under object lock for as long as the new recovery point. */
+import { HoldfastError } from '../../core/errors.ts'
+import { mapConcurrently } from '../../process/concurrency.ts'
+import { listObjects, type ObjectLock, type Store } from '../stores/store.ts'
+import { listOwnerIds, manifestKey, rotationsPrefix } from './layout.ts'
+
+const DAY_MS = 86_400_000
+/** Covers the time until the new manifest is written, and the difference between the clocks of the worker and the store. */
+const MARGIN_MS = 3_600_000
+
+/** Objects of published recovery points of one source. */
+export interface SharedObjects {
+  source: string
+  keys: readonly string[]
+}
+
+/**
+ * Extends the locks of shared objects beyond the lock that the bucket gives to an object written now. Includes the manifests and key
+ * rotation records of the recovery points that store them. Idempotent, and never shortens a lock. Makes one request to a bucket without a
+ * default retention.
+ *
+ * @returns The reason if the store refuses. Some locks may have been extended then.
+ * @throws A retryable store error.
+ */
+export async function extendLocks(store: Store, { source, keys }: SharedObjects): Promise<string | undefined> {
+  const { locks } = store
+  if (!locks || keys[0] === undefined) return undefined
+  let isLocked = false
+  try {
+    const retention = await locks.getDefault()
+    if (!retention) return undefined
+    isLocked = true
+    // Rounding up to midnight saves the other backups of the same day from extending the locks again.
+    const until = new Date((Math.ceil((Date.now() + MARGIN_MS) / DAY_MS) + retention.days) * DAY_MS)
+    const owners = listOwnerIds(keys)
+    const rotations = await mapConcurrently(owners, (id) => listObjects(store, rotationsPrefix(source, id)))
+    const records = [...owners.map((id) => manifestKey(source, id)), ...rotations.flat().map(({ key }) => key)]
+    await mapConcurrently([...records, ...keys], async (key) => {
+      const { lock } = (await store.head(key)) ?? {}
+      if (!lock || lock.until < until) await locks.set(key, { until, mode: isActive(lock) ? lock.mode : retention.mode })
+    })
+    return undefined
+  } catch (error) {
+    if (!(error instanceof HoldfastError) || error.retryable) throw error
+    // Many stores and policies without object lock also refuse the request for its configuration.
+    return isLocked || isActive((await store.head(keys[0]))?.lock) ? error.message : undefined
+  }
+}
+
+const isActive = (lock?: ObjectLock): lock is ObjectLock => lock !== undefined && lock.until > new Date()
+
+/** The advice for a refusal that `extendLocks` has reported. */
+export const LOCK_PERMISSIONS_HINT = 'Allow s3:GetBucketObjectLockConfiguration, s3:GetObjectRetention and s3:PutObjectRetention'
