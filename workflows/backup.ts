@@ -107,16 +107,16 @@ async function createRecoveryPoint(
 
   const { attempt, digest, sizeBytes, storedBytes, omissions } = stored
   const manifest = { ...input, id, attempt, digest, preflightWarnings: preflight.warnings, workflowId, runId }
-  const { shrink, isRetentionDue } = await run.step('publish', () => control.publish(manifest, id))
+  const { parents = [], shrink, isRetentionDue, lockWarning } = await run.step('publish', () => control.publish(manifest, id))
 
-  run.notes.push(...(preflight.notes ?? []))
-  run.warn(preflight.quotaWarning, ...preflight.warnings, ...stored.warnings)
+  run.notes.push(...(preflight.notes ?? []), ...(stored.note ? [stored.note] : []))
+  run.warn(preflight.quotaWarning, ...preflight.warnings, ...stored.warnings, lockWarning)
   if (shrink && kind !== 'pre_restore') run.warn(shrinkWarning(source, shrink))
   if (staged)
     await run
       .step('removeSnapshot', () => worker.removeSnapshot({ source, id }, id))
       .catch(tolerate(({ message }) => run.warn(`Cannot remove the temporary files of ${id}: ${message}`)))
-  return { point: { source, id, driver, kind, sizeBytes, storedBytes, omissions }, isRetentionDue }
+  return { point: { source, id, driver, kind, sizeBytes, storedBytes, omissions, parents: unlessEmpty(parents) }, isRetentionDue }
 }
 
 async function verify(run: Run, { source, id }: PublishedPoint, depth: VerificationDepth): Promise<BackupResult['verification']> {

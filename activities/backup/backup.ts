@@ -1,11 +1,12 @@
 /** Activities that take a backup: preflight, snapshot and upload. Each may be retried while a stale attempt is still running. */
 import { Context } from '@temporalio/activity'
-import { MIN_DELTA_SOURCE_BYTES, selectBasePoint, selectDeltas } from '../../src/repository/catalog/select-backup-base.ts'
+import { MIN_DELTA_SOURCE_BYTES, type NewBackup, selectBasePoint } from '../../src/repository/catalog/select-backup-base.ts'
 import { reservationKey } from '../../src/repository/catalog/layout.ts'
 import { type StagedBackup, writeStagedBackup } from '../../src/repository/catalog/pending-backup.ts'
 import { listRecipients } from '../../src/config/keys.ts'
 import { listReplicaTargets } from '../../src/config/lookup.ts'
 import { isCluster, type SourceConfig } from '../../src/config/schema.ts'
+import { canUseBase, findSimilarPoint, planDelta } from '../../src/core/delta-policy.ts'
 import { errors } from '../../src/core/errors.ts'
 import type { PointKind } from '../../src/core/ids.ts'
 import type { Manifest, PointSummary } from '../../src/core/records.ts'
@@ -183,7 +184,8 @@ function createDueCheck(services: Services) {
  * @throws REPOSITORY_FULL if the backup would exceed the quota.
  */
 async function runPreflight(services: Services, context: AttemptContext, { source, kind = 'manual' }: PreflightInput) {
-  const { checks, estimateBytes, versions } = await (await services.driver(source)).preflight(context)
+  const driver = await services.driver(source)
+  const { checks, estimateBytes, versions } = await driver.preflight(context)
   const failed = checks.filter(({ ok }) => !ok)
   const blocking = failed.filter(({ required, allowsSafetyBackup }) => required && !(allowsSafetyBackup && kind === 'pre_restore'))
   if (blocking.length > 0)
@@ -193,7 +195,7 @@ async function runPreflight(services: Services, context: AttemptContext, { sourc
     })
   const describe = (report?: 'note') =>
     failed.filter((check) => check.report === report).map(({ name, detail, next }) => `${name}: ${detail}${next ? `. Next: ${next}` : ''}`)
-  const quotaWarning = await checkQuota(services, { source, kind, estimateBytes })
+  const quotaWarning = await checkQuota(services, { source, kind, estimateBytes }, driver)
   return { estimateBytes, versions, warnings: describe(), notes: describe('note'), quotaWarning }
 }
 
@@ -203,12 +205,24 @@ async function runPreflight(services: Services, context: AttemptContext, { sourc
  * @returns A warning if the repository is nearly full.
  * @throws REPOSITORY_FULL if the backup is refused.
  */
-export async function checkQuota(services: Services, request: PlannedBackup): Promise<string | undefined> {
-  const { repository } = getSourceConfig(services.config, request.source)
+export async function checkQuota(services: Services, request: PlannedBackup, driver?: NewBackup['driver']): Promise<string | undefined> {
+  const { repository, deltas } = getSourceConfig(services.config, request.source)
   const limit = services.config.repositories[repository]?.limit
   if (!limit) return undefined
   const catalog = await services.catalog(repository)
-  const check = (points: PointSummary[]) => checkRepositoryQuota(computeRepositoryUsage(repository, limit, points), points, request)
+  const estimateStoredBytes = (points: PointSummary[]) => {
+    if (!driver?.usesDeltas) return undefined
+    const own = points.filter(({ source }) => source === request.source)
+    const { keyId } = services.config.signing
+    const { base } = canUseBase(request.kind, driver.isIncremental) ? planDelta(own, deltas, keyId, Date.now()) : {}
+    // The size of a base's first delta is unknown.
+    return findSimilarPoint(own, base)?.storedBytes ?? (base && 0)
+  }
+  const check = (points: PointSummary[]) =>
+    checkRepositoryQuota(computeRepositoryUsage(repository, limit, points), points, {
+      ...request,
+      storedBytes: estimateStoredBytes(points),
+    })
   const recent = await catalog.listRecentPoints(request.source)
   try {
     return check(recent)
@@ -227,12 +241,10 @@ async function takeBackup(services: Services, context: AttemptContext, input: Ba
   const driver = await services.driver(source)
   const startedAt = new Date().toISOString()
   return stageBackup(services, context, { source, id }, async (createSink) => {
-    const { isIncremental: incremental, sharedRole } = driver
-    const planned = { source, id, kind, incremental, sharedRole, recipients: listRecipients(encryption) }
-    const shared = driver.sharesObjects ? await selectBasePoint(catalog, store, planned) : {}
-    const chunked = driver.usesDeltas ? await selectDeltas(catalog, store, { ...planned, estimateBytes, signal }) : undefined
-    const { base, warning = chunked?.warning } = shared
-    const sink = createSink(chunked?.deltas)
+    const settings = getSourceConfig(services.config, source).deltas
+    const planned = { source, id, kind, driver, settings, recipients: listRecipients(encryption), estimateBytes, signal }
+    const { base, deltas, note, warning } = await selectBasePoint(catalog, store, planned)
+    const sink = createSink(deltas)
     const recordedLabels = await listLabels(services, source)
     const artifacts = createArtifactSource({ store, identityFile: encryption.identityFile, findHeaders: catalog.headers(), signal })
     const previousCheckpoint = checkpoint && { checkpoint, source: artifacts }
@@ -241,8 +253,9 @@ async function takeBackup(services: Services, context: AttemptContext, input: Ba
       { id, kind, attempt, recordedLabels, saveCheckpoint, previousCheckpoint, base, baseSource: base && artifacts, snapshot },
       sink,
     )
-    const chunkIndex = incremental || output.sizeBytes >= MIN_DELTA_SOURCE_BYTES ? await sink.storeChunkIndex(output.artifacts) : undefined
-    return { ...output, chunkIndex, warnings: warning ? [warning, ...output.warnings] : output.warnings, versions, startedAt }
+    const chunkIndex =
+      driver.isIncremental || output.sizeBytes >= MIN_DELTA_SOURCE_BYTES ? await sink.storeChunkIndex(output.artifacts) : undefined
+    return { ...output, chunkIndex, warnings: warning ? [warning, ...output.warnings] : output.warnings, note, versions, startedAt }
   })
 }
 
@@ -283,8 +296,8 @@ export async function stageBackup(
   const writeAndStage = async () => {
     const staged = await write(createSink)
     const digest = await writeStagedBackup(store, { source, id, attempt }, staged)
-    const { sizeBytes, fileCount, warnings, omissions = [] } = staged
-    return { attempt, digest, sizeBytes, storedBytes: countStoredBytes(id, staged), fileCount, warnings, omissions }
+    const { sizeBytes, fileCount, warnings, omissions = [], note } = staged
+    return { attempt, digest, sizeBytes, storedBytes: countStoredBytes(id, staged), fileCount, warnings, omissions, note }
   }
   const onWait = (behind: string[]) => onProgress({ phase: `waiting for other backups to the repository ${configured.repository}`, behind })
   const staging = slots ? slots.run(writeAndStage, { ...getSlotRequest(Context.current()), onWait }) : writeAndStage()

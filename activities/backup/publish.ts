@@ -1,4 +1,5 @@
 /** Activities that check a staged backup and then publish or discard it. The manifest is always written last. */
+import { describeShortLock, extendLocks, LOCK_EXTENSION_VALID_MS } from '../../src/repository/catalog/extend-locks.ts'
 import { listOwnerIds, parsePointKey } from '../../src/repository/catalog/layout.ts'
 import { readStagedBackup, type StagedBackup } from '../../src/repository/catalog/pending-backup.ts'
 import { listRecipients } from '../../src/config/keys.ts'
@@ -32,6 +33,17 @@ interface PublishInput extends StagingRecordRef {
   runId: string
 }
 
+interface Publication {
+  id: string
+  /** The recovery points that the new one builds on. */
+  parents?: string[]
+  /** A sudden drop in the source's size that no operator has accepted yet. */
+  shrink?: Shrink
+  /** False if retention would have nothing to do now. */
+  isRetentionDue?: boolean
+  lockWarning?: string
+}
+
 /** Creates the activities that publish or discard the uploaded data of a backup or import. */
 export function createPublishActivities(services: Services) {
   const { config } = services
@@ -40,11 +52,9 @@ export function createPublishActivities(services: Services) {
     /**
      * Publishes a recovery point: compares the stored objects with their sizes and checksums, and then writes the manifest. Idempotent.
      *
-     * @returns `shrink`, a sudden drop in the source's size that no operator has accepted yet. `isRetentionDue` is false if retention would
-     *   have nothing to do now.
      * @throws INTEGRITY if an object is missing or differs.
      */
-    async publish(input: PublishInput): Promise<{ id: string; shrink?: Shrink; isRetentionDue?: boolean }> {
+    async publish(input: PublishInput): Promise<Publication> {
       const { source, id, attempt, digest, kind } = input
       const { store, catalog } = await open(source)
       const staged = await readStagedBackup(store, { source, id, attempt, digest }).catch(async (error) => {
@@ -54,7 +64,8 @@ export function createPublishActivities(services: Services) {
       })
       if (!staged) {
         await catalog.deleteAttemptLeftovers(source, id)
-        return { id, shrink: findUnacceptedShrink(await catalog.listPoints(source)) }
+        const points = await catalog.listPoints(source)
+        return { id, parents: points.find((point) => point.id === id)?.parents, shrink: findUnacceptedShrink(points) }
       }
       const { driver, shrinkThreshold } = getSourceConfig(config, source)
       const dependsOn = staged.reference?.dependsOn ?? []
@@ -68,8 +79,12 @@ export function createPublishActivities(services: Services) {
         points,
         threshold,
       )
-      const owners = listOwnerIds(listStoredObjects(staged).map(({ key }) => key))
-      const parents = [...resolveParentIds(source, dependsOn, points), ...owners.filter((owner) => owner !== id)]
+      const keys = listStoredObjects(staged).flatMap(({ key }) => (parsePointKey(key)?.id === id ? [] : key))
+      const parents = [...resolveParentIds(source, dependsOn, points), ...listOwnerIds(keys)]
+      // The locks were first extended when the base was selected.
+      const isLong = Date.now() - Date.parse(staged.startedAt) > LOCK_EXTENSION_VALID_MS
+      const refusal = isLong ? await extendLocks(store, { source, keys }) : undefined
+      const lockWarning = refusal && describeShortLock(id, refusal)
       const manifest: Manifest = {
         format: 'holdfast/v1',
         type: 'manifest',
@@ -97,7 +112,7 @@ export function createPublishActivities(services: Services) {
         versions: staged.versions,
         encryption: { recipients: listRecipients(config.encryption) },
         parents,
-        warnings: [...(input.preflightWarnings ?? []), ...staged.warnings],
+        warnings: [...(input.preflightWarnings ?? []), ...staged.warnings, ...(lockWarning ? [lockWarning] : [])],
         omissions: staged.imported ? undefined : (staged.omissions ?? []),
         imported: staged.imported,
         workflowId: input.workflowId,
@@ -105,7 +120,7 @@ export function createPublishActivities(services: Services) {
       }
       const options = { requireCurrent: () => requireCurrentAttempt(), isAbandoned: () => isActivityAbandoned() }
       const all = await catalog.publishBackup(manifest, options)
-      return { id, shrink: guard.shrink, isRetentionDue: isRetentionDue(config, source, all) }
+      return { id, parents, shrink: guard.shrink, isRetentionDue: isRetentionDue(config, source, all), lockWarning }
     },
 
     /** Deletes the objects and incomplete uploads of an unpublished recovery point. Does nothing if it is published. */

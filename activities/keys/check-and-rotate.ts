@@ -76,7 +76,9 @@ async function decryptOldest({ services, context, source, repository }: KeyLocat
   const archived = points.length - readable.length || undefined
   for (const { id } of readable) {
     const { manifest, readOptions } = await openRecoveryPoint(services, { source, id, repository }, context.signal)
-    const [smallest] = listStoredObjects(manifest).filter(({ encryption }) => encryption === 'age').sort((a, b) => a.storedBytes - b.storedBytes)
+    const [smallest] = listStoredObjects(manifest)
+      .filter(({ encryption }) => encryption === 'age')
+      .sort((a, b) => a.storedBytes - b.storedBytes)
     if (!smallest) continue
     context.onProgress({ phase: `decrypt ${smallest.key}` })
     const extent = await checkDecryptable(smallest, readOptions).catch((error: unknown) => {

@@ -57,7 +57,14 @@ export async function markPointIfDamaged(services: Services, context: AttemptCon
  * Stores a failed verification record for a recovery point whose restore failed. The recovery point counts as failed until it passes a
  * verification that is at least as thorough as `depth`.
  */
-async function recordFailure(services: Services, context: AttemptContext, restore: FailedRestore, id: string, depth: VerificationDepth, cause: string) {
+async function recordFailure(
+  services: Services,
+  context: AttemptContext,
+  restore: FailedRestore,
+  id: string,
+  depth: VerificationDepth,
+  cause: string,
+) {
   const { source } = restore.manifest
   const { workflowId, runId } = context
   const { catalog } = await openSourceRepository(services, source, restore.repository)

@@ -19,7 +19,10 @@ export interface BackupResult {
   driver: string
   kind: string
   sizeBytes: number
+  /** The bytes that this backup added to the repository. Data that it shares with `parents` is not counted. */
   storedBytes: number
+  /** The recovery points that a restore also reads, oldest first. A delta has one: its full backup. */
+  parents?: string[]
   seconds: number
   warnings: string[]
   /** Data of the source that the backup does not contain. */

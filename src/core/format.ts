@@ -63,6 +63,10 @@ export const capitalize = (text: string): string => text.charAt(0).toUpperCase()
 /** Joins items like `a, b and c`. */
 export const formatList = (items: readonly string[]): string => new Intl.ListFormat('en-GB').format(items)
 
+/** Joins at most three items, like `a, b, c and 4 more`. */
+export const formatShortList = (items: readonly string[]): string =>
+  formatList(items.length > 3 ? [...items.slice(0, 3), `${items.length - 3} more`] : items)
+
 /** Returns the count and the noun, with an `s` appended unless the count is 1. */
 export const plural = (count: number, noun: string): string => `${count} ${noun}${count === 1 ? '' : 's'}`
 

@@ -45,6 +45,8 @@ export interface PlannedBackup {
   kind: PointKind
   /** The current size of the source in bytes. Used as the size estimate only for the first backup, when no earlier backup exists. */
   estimateBytes: number
+  /** The expected stored size in bytes, if the caller knows whether the backup will be a delta. */
+  storedBytes?: number
 }
 
 /**
@@ -56,12 +58,12 @@ export interface PlannedBackup {
 export function checkRepositoryQuota(
   usage: RepositoryUsage,
   points: readonly PointSummary[],
-  { source, kind, estimateBytes }: PlannedBackup,
+  { source, kind, estimateBytes, storedBytes }: PlannedBackup,
 ): string | undefined {
   const { repository, usedBytes, warnBytes, maxBytes } = usage
   const sourcePoints = points.filter((point) => point.source === source)
   const usageText = `the repository ${repository} holds ${formatConfigSize(usedBytes)} of recovery points`
-  const projectedBytes = usedBytes + (estimateStoredBytes(sourcePoints, kind) ?? estimateBytes)
+  const projectedBytes = usedBytes + (storedBytes ?? estimateStoredBytes(sourcePoints, kind) ?? estimateBytes)
   if (maxBytes !== undefined && projectedBytes > maxBytes && !NEVER_REFUSED.includes(kind))
     throw errors.repositoryFull(
       `${usageText}, and this backup would bring it to about ${formatConfigSize(projectedBytes)}: its limit is ${formatConfigSize(maxBytes)}`,

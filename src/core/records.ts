@@ -308,6 +308,8 @@ export interface PointSummary
   omitted?: number
   /** Number of items that the backup left out because they could not be read, if any. */
   unavailable?: number
+  /** The ID of the signing key that can read the chunk index. Absent if the recovery point has no index. */
+  indexKeyId?: string
   /** The pgBackRest label, if any. */
   label?: string
   /** True if the recovery point is protected from deletion, either by a person or automatically because the source shrank. */

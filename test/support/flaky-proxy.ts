@@ -5,12 +5,13 @@ import type { AddressInfo } from 'node:net'
 /**
  * The faults that the proxy can inject.
  * - `busy`: responds with 503 without forwarding.
+ * - `denied`: responds with 403 without forwarding.
  * - `no effect`: responds with 204 without forwarding.
  * - `lost reply`: forwards the request, then closes the connection.
  * - `cut`: closes the connection in the middle of the response.
  * - `silent`: stalls in the middle of the response.
  */
-export type ProxyFault = 'busy' | 'no effect' | 'lost reply' | 'cut' | 'silent'
+export type ProxyFault = 'busy' | 'denied' | 'no effect' | 'lost reply' | 'cut' | 'silent'
 
 export interface FlakyProxy {
   endpoint: string
@@ -23,6 +24,7 @@ export interface FlakyProxy {
 }
 
 const SLOW_DOWN = '<?xml version="1.0"?><Error><Code>SlowDown</Code><Message>Please reduce your request rate.</Message></Error>'
+const ACCESS_DENIED = '<?xml version="1.0"?><Error><Code>AccessDenied</Code><Message>Access Denied</Message></Error>'
 
 export async function startFlakyProxy(upstream: string): Promise<FlakyProxy> {
   const target = new URL(upstream)
@@ -40,8 +42,9 @@ export async function startFlakyProxy(upstream: string): Promise<FlakyProxy> {
     requests.push(`${method} ${url}`)
     headersOf.push(headers)
     const fault = take(method, url)
-    if (fault === 'busy') {
-      incoming.resume().once('end', () => outgoing.writeHead(503, { 'content-type': 'application/xml' }).end(SLOW_DOWN))
+    if (fault === 'busy' || fault === 'denied') {
+      const [status, body] = fault === 'busy' ? [503, SLOW_DOWN] : [403, ACCESS_DENIED]
+      incoming.resume().once('end', () => outgoing.writeHead(status, { 'content-type': 'application/xml' }).end(body))
       return
     }
     if (fault === 'no effect') {

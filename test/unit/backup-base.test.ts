@@ -1,127 +1,190 @@
-/**
- * Tests the selection of a backup's base. The fake driver represents any driver that shares objects: each table is a word that is stored
- * once.
- */
-import { afterEach, describe, expect, it, vi } from 'vitest'
-import { createBackupActivities } from '../../activities/backup/backup.ts'
-import { createPublishActivities } from '../../activities/backup/publish.ts'
-import type { Services } from '../../activities/runtime/services.ts'
-import { blake3Hex } from '../../src/repository/catalog/signing.ts'
-import { logicalSource } from '../../src/config/schema.ts'
-import type { PointKind } from '../../src/core/ids.ts'
+/** Tests the choice between a full backup and a backup that builds on an earlier one. */
+import { mkdtemp, rm } from 'node:fs/promises'
+import { tmpdir } from 'node:os'
+import { join } from 'node:path'
+import { afterAll, afterEach, beforeAll, beforeEach, describe, expect, it, vi } from 'vitest'
 import type { Manifest } from '../../src/core/records.ts'
-import { planRetention } from '../../src/core/retention-policy.ts'
-import type { BackupRequest } from '../../src/drivers/job.ts'
-import { createMemoryStore } from '../support/memory-store.ts'
-import type { ObjectInfo, Store } from '../../src/repository/stores/store.ts'
+import { manifestKey } from '../../src/repository/catalog/layout.ts'
+import { readObject, type Store } from '../../src/repository/stores/store.ts'
 import { inActivity } from '../support/activity.ts'
-import { catalogOn, buildTestVerificationRecord, putArtifact } from '../support/catalog.ts'
+import { type Identity, makeIdentity } from '../support/age.ts'
+import { buildTestVerificationRecord, keysIn } from '../support/catalog.ts'
+import { createDeltaSource, source } from '../support/delta-source.ts'
+import { createMemoryStore } from '../support/memory-store.ts'
 
-const source = 'orders'
-const orders = logicalSource.parse({ driver: 'postgres-logical', connection: '${env:UNUSED}', repository: 'hot' })
+let dir: string
+let identity: Identity
+beforeAll(async () => {
+  dir = await mkdtemp(join(tmpdir(), 'holdfast-base-'))
+  identity = await makeIdentity(dir)
+})
+afterAll(() => rm(dir, { recursive: true, force: true }))
+beforeEach(() => void vi.useFakeTimers({ toFake: ['Date'] }))
 afterEach(() => void vi.useRealTimers())
 
-async function storeTables(store: Store, tables: string[], { id, base }: BackupRequest) {
-  const stored = new Map(base?.artifacts.map((artifact) => [artifact.contentBlake3, artifact]))
-  const artifacts = tables.map(async (table) => {
-    const contentBlake3 = blake3Hex(Buffer.from(table))
-    return stored.get(contentBlake3) ?? { ...(await putArtifact(store, source, id, table)), role: 'archive-data', contentBlake3 }
-  })
-  const consistency = { time: new Date().toISOString() }
-  return { artifacts: await Promise.all(artifacts), consistency, sizeBytes: 100, fileCount: tables.length, warnings: [] }
-}
+const HOUR_MS = 3_600_000
 
-/** Simulates one backup per day. The store adds `info` to the metadata of every object. */
-function daily({ incremental = false, info = {} as Partial<ObjectInfo> } = {}) {
-  vi.useFakeTimers({ toFake: ['Date'] })
-  const memory = createMemoryStore()
-  const store: Store = { ...memory, head: (key) => memory.head(key).then((found) => found && { ...found, ...info }) }
-  const catalog = catalogOn(store)
-  const preflight = vi.fn(async () => ({ versions: {}, checks: [] }))
-  const backUp = async (kind: PointKind, tables = ['same']): Promise<Manifest> => {
-    vi.setSystemTime(Date.now() + 86_400_000)
-    const services = {
-      config: { sources: { orders }, repositories: {}, encryption: { recipients: ['age1test'] } },
-      store: async () => store,
-      catalog: async () => catalog,
-      limits: () => ({}),
-      driver: async () => ({
-        sharesObjects: true,
-        isIncremental: incremental,
-        preflight,
-        backup: (_: unknown, request: BackupRequest) => storeTables(store, tables, request),
-      }),
-    } as unknown as Services
-    const place = { source, kind, versions: {}, id: await catalog.reserveId(source, kind, new Date()) }
-    const staged = await inActivity(() => createBackupActivities(services).dump(place))
-    await inActivity(() => createPublishActivities(services).publish({ ...place, ...staged, tags: [], workflowId: 'w', runId: 'r' }))
-    return (await catalog.readManifest(source, place.id)).manifest
+/** Opens a source whose backups are `hours` apart. */
+function open(options: Partial<Parameters<typeof createDeltaSource>[0]> = {}, hours = 1) {
+  const orders = createDeltaSource({ identity, ...options })
+  const backUp: typeof orders.backUp = (...args) => {
+    vi.setSystemTime(Date.now() + hours * HOUR_MS)
+    return orders.backUp(...args)
   }
-  const failVerification = async (manifest: Manifest) =>
-    catalog.appendVerification(
-      buildTestVerificationRecord(manifest, (await catalog.readManifest(source, manifest.id)).digest, { ok: false }),
-    )
-  return { store, catalog, backUp, failVerification, preflight }
+  const failVerification = async (manifest: Manifest) => {
+    const catalog = orders.catalogOf('hot')
+    const { digest } = await catalog.readManifest(source, manifest.id)
+    await catalog.appendVerification(buildTestVerificationRecord(manifest, digest, { ok: false }))
+  }
+  return { ...orders, backUp, failVerification }
 }
+type Orders = ReturnType<typeof open>
+type Point = Awaited<ReturnType<Orders['backUp']>>
+
+const archivedStore = (memory = createMemoryStore()): Store => ({
+  ...memory,
+  head: (key) => memory.head(key).then((found) => found && { ...found, storageClass: 'DEEP_ARCHIVE' }),
+})
 
 it('the backup activity does not repeat the preflight that the workflow has already run', async () => {
-  const { backUp, preflight } = daily()
-  await backUp('scheduled')
-  expect(preflight).not.toHaveBeenCalled()
+  const { backUp, state } = open()
+  await backUp()
+  expect(state.preflights).toBe(0)
 })
 
-describe('a dump', () => {
-  it('keeps at most one older dump from being pruned, whichever tables change on which days', async () => {
-    const { catalog, backUp } = daily()
-    for (let day = 0; day < 20; day++) {
-      const tables = [0, 1, 2].map((table) => `${table}-${Math.floor((day + table) / 3)}`)
-      await backUp('scheduled', ['same', ...tables])
+describe('a delta', () => {
+  it('needs only the last full backup, stores little, and is taken without a private key', async () => {
+    const { backUp, config, isRestorable } = open()
+    config.encryption.identityFile = undefined
+    const [full, , second] = [await backUp(), await backUp(), await backUp()]
+    expect(second).toMatchObject({ parents: [full.id], warnings: [] })
+    expect(second.storedBytes).toBeLessThan(full.storedBytes / 20)
+    config.encryption.identityFile = identity.file
+    expect(await isRestorable(second)).toBe(true)
+  })
+
+  it('is followed by a full backup after the interval, even if the schedule is a minute early', async () => {
+    const { backUp } = open({ settings: { deltas: { fullEvery: '2d' } } }, 24 - 1 / 120)
+    const points = [await backUp(), await backUp(), await backUp(), await backUp()]
+    expect(points.map(({ parents }) => parents)).toEqual([[], [points[0]?.id], [], [points[2]?.id]])
+    expect(points[2]).toMatchObject({ warnings: [], note: expect.stringContaining('deltas.fullEvery') })
+  })
+
+  it('is followed by a full backup if it is no longer small', async () => {
+    const { backUp } = open()
+    const [full, small, large] = [await backUp(), await backUp('scheduled', 450_000), await backUp('scheduled', 650_000)]
+    expect([small.parents, large.parents]).toEqual([[full.id], [full.id]])
+    expect(await backUp()).toMatchObject({ parents: [], warnings: [], note: expect.stringContaining('deltas.maxSize') })
+  })
+
+  it('that shares nothing with its base is followed by a new base', async () => {
+    const { backUp, state } = open()
+    await backUp()
+    await backUp('scheduled', state.data.length)
+    const full = await backUp()
+    expect((await backUp()).parents).toEqual([full.id])
+  })
+
+  it('is not taken if deltas are disabled', async () => {
+    const { backUp, config } = open()
+    await backUp()
+    Object.assign(config.sources[source]?.deltas ?? {}, { enabled: false })
+    const next = await backUp()
+    expect([next.parents, next.chunkIndex]).toEqual([[], undefined])
+  })
+
+  it.each(['pre_restore', 'pre_migration'] as const)('is neither taken for a backup of kind %s nor built on it', async (kind) => {
+    const { backUp } = open()
+    const [full, safety, next] = [await backUp(), await backUp(kind), await backUp()]
+    expect([safety.parents, safety.chunkIndex, next.parents]).toEqual([[], undefined, [full.id]])
+  })
+
+  it('builds on a backup of kind full, which never is a delta', async () => {
+    const { backUp } = open()
+    await backUp()
+    const full = await backUp('full')
+    expect([full.parents, (await backUp()).parents]).toEqual([[], [full.id]])
+  })
+
+  it('of a driver with incremental backups builds on an incremental backup that became a full one', async () => {
+    const { backUp } = open({ flags: { isIncremental: true } })
+    const [first, second, scheduled] = [await backUp('incremental'), await backUp('incremental'), await backUp('scheduled')]
+    expect([first.parents, second.parents, scheduled.parents]).toEqual([[], [first.id], []])
+  })
+
+  it('is not built on a base with other recipients, or in an archive storage class', async () => {
+    const [rekeyed, archived] = [open(), open({ hot: archivedStore() })]
+    for (const { backUp } of [rekeyed, archived]) await backUp()
+    rekeyed.config.encryption.recipients = [(await makeIdentity(dir, 'other')).recipient]
+    for (const { backUp } of [rekeyed, archived]) expect(await backUp()).toMatchObject({ parents: [], warnings: [] })
+  })
+
+  it('builds on the last full backup of its own signing key if workers with two keys alternate', async () => {
+    const { backUp, state } = open()
+    const points: Point[] = []
+    for (const key of ['first', 'second', 'first', 'second'] as const) {
+      state.signingKey = key
+      points.push(await backUp())
     }
-    expect(planRetention(await catalog.listPoints(source), { keepLast: 1 }, new Date(), { healthy: true }).keep).toHaveLength(2)
+    expect(points.map(({ parents }) => parents)).toEqual([[], [], [points[0]?.id], [points[1]?.id]])
+    expect(points.map(({ warnings }) => warnings)).toEqual([[], [expect.stringContaining('needs the signing key test-key')], [], []])
   })
 
-  it.each(['pre_restore', 'pre_migration', 'full'] as const)('of kind %s depends on no other recovery point', async (kind) => {
-    const { backUp } = daily()
-    await backUp('scheduled')
-    expect((await backUp(kind)).parents).toEqual([])
+  it('is not published if the deletion of its base has begun', async () => {
+    const { backUp, state, hot } = open()
+    const full = await backUp()
+    state.beforePublish = () => hot.delete(manifestKey(source, full.id))
+    await expect(backUp()).rejects.toMatchObject({ code: 'INTEGRITY', message: expect.stringContaining(`its base ${full.id} was deleted`) })
+    expect((await keysIn(hot)).filter((key) => key.endsWith('manifest.json'))).toEqual([])
   })
 
-  it('never depends on a safety backup, which would then be retained and replicated with it', async () => {
-    const { backUp } = daily()
-    await backUp('pre_restore')
-    expect((await backUp('scheduled')).parents).toEqual([])
-  })
-
-  it('does not reuse a locked object, whose lock would expire before its own', async () => {
-    const { backUp } = daily({ info: { retainUntil: new Date() } })
-    await backUp('scheduled')
-    expect((await backUp('scheduled')).parents).toEqual([])
+  it('counts against the quota with the size of the last delta, and a full backup with that of the last full backup', async () => {
+    const { backUp, activities } = open({ repository: { limit: { max: '2MB' } } })
+    const preflight = () => inActivity(() => activities.preflight({ source, kind: 'scheduled' }))
+    await backUp()
+    await preflight()
+    await backUp()
+    vi.setSystemTime(Date.now() + 7 * 24 * HOUR_MS)
+    await expect(preflight()).rejects.toMatchObject({ code: 'REPOSITORY_FULL' })
   })
 })
 
-describe.each(['scheduled', 'incremental'] as const)('a backup of kind %s stores everything again', (kind) => {
-  const incremental = kind === 'incremental'
+const corrupt = async (store: Store, key = '') => store.put(key, (await readObject(store, key)).reverse(), { ifAbsent: false })
+
+it.each<[string, (orders: Orders, full: Point, delta: Point) => Promise<unknown>]>([
+  ['an object of the base is missing', ({ hot }, full) => hot.delete(full.key)],
+  ['an object of the base is corrupt', ({ hot }, full) => corrupt(hot, full.key)],
+  ['the manifest of the base is missing', ({ hot }, full) => hot.delete(manifestKey(source, full.id))],
+  ['the index is missing', ({ hot }, full) => hot.delete(full.chunkIndex?.key ?? '')],
+  ['the index is corrupt', ({ hot }, full) => corrupt(hot, full.chunkIndex?.key)],
+  ['the base failed verification', ({ failVerification }, full) => failVerification(full)],
+  ['a delta failed verification', ({ failVerification }, _, delta) => failVerification(delta)],
+])('one full backup with a warning is taken if %s', async (_, damage) => {
+  const orders = open()
+  const [full, delta] = [await orders.backUp(), await orders.backUp()]
+  await damage(orders, full, delta)
+  const next = await orders.backUp()
+  expect(next).toMatchObject({ parents: [], warnings: [expect.stringContaining(full.id)] })
+  expect(await orders.backUp()).toMatchObject({ parents: [next.id], warnings: [] })
+})
+
+describe("an engine's own incremental backup stores everything again", () => {
+  const flags = { isIncremental: true, sharesObjects: true, usesDeltas: false }
 
   it('with a warning if an object of its base is missing', async () => {
-    const { store, backUp } = daily({ incremental })
-    const key = (await backUp(kind)).artifacts[0]?.key ?? ''
-    await store.delete(key)
-    const next = await backUp(kind)
+    const { hot, backUp } = open({ flags })
+    const { key } = await backUp('incremental')
+    await hot.delete(key)
+    const next = await backUp('incremental')
     expect(next).toMatchObject({ parents: [], warnings: [expect.stringContaining(key)] })
-    expect(await backUp(kind)).toMatchObject({ parents: [next.id], warnings: [] })
-  })
-
-  it('if its base would have to be retrieved from archive storage', async () => {
-    const { backUp } = daily({ incremental, info: { storageClass: 'DEEP_ARCHIVE' } })
-    await backUp(kind)
-    expect((await backUp(kind)).parents).toEqual([])
+    expect(await backUp('incremental')).toMatchObject({ parents: [next.id], warnings: [] })
   })
 
   it.each([0, 1, 2])('if recovery point %i of three that share objects failed verification', async (index) => {
-    const { backUp, failVerification } = daily({ incremental })
-    const chain = [await backUp(kind), await backUp(kind), await backUp(kind)]
+    const { backUp, failVerification } = open({ flags })
+    const chain = [await backUp('incremental'), await backUp('incremental'), await backUp('incremental')]
     await failVerification(chain[index] as Manifest)
-    const next = await backUp(kind)
-    expect([next.parents, (await backUp(kind)).parents]).toEqual([[], [next.id]])
+    const next = await backUp('incremental')
+    expect([next.parents, (await backUp('incremental')).parents]).toEqual([[], [next.id]])
   })
 })

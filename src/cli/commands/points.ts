@@ -2,12 +2,21 @@
 import type { OptionValues } from 'commander'
 import { loadConfig } from '../../config/load.ts'
 import type { ImportResult, ReplicationReport } from '../../contract/results.ts'
-import { abbreviateRecipient, formatBytes } from '../../core/format.ts'
+import { describeParents } from '../../core/delta-policy.ts'
+import { abbreviateRecipient, formatBytes, formatShortList } from '../../core/format.ts'
 import { errors, EXIT } from '../../core/errors.ts'
 import { POINT_KINDS } from '../../core/ids.ts'
 import { omissionLines } from '../../core/omissions.ts'
-import type { Hold, Manifest, PointSummary, VerificationRecord } from '../../core/records.ts'
+import {
+  type Artifact,
+  type Hold,
+  listStoredObjects,
+  type Manifest,
+  type PointSummary,
+  type VerificationRecord,
+} from '../../core/records.ts'
 import { findShrinkHold, findUnacceptedShrink, shrinkWarning } from '../../core/shrink.ts'
+import { listOwnerIds } from '../../repository/catalog/layout.ts'
 import { listRecoveryPoints, type LocatedPoint, openPoint, type PointListing } from '../../status/list-points.ts'
 import { computeSourceStats } from '../../status/growth-stats.ts'
 import { formatPruned, formatWarnings, type Lines } from '../../temporal/runs/format.ts'
@@ -107,8 +116,10 @@ function showPoint(context: CommandContext, { source, recoveryPoint: id, reposit
     ])
     const storageClasses = points.find((point) => point.id === id)?.storageClasses
     const shrink = findUnacceptedShrink(points)
-    context.output.result({ manifest, digest, repository, replicas: others, storageClasses, verifications, holds, readers }, [
+    const dependents = points.filter(({ parents }) => parents.includes(id)).map((point) => point.id)
+    context.output.result({ manifest, digest, repository, replicas: others, storageClasses, dependents, verifications, holds, readers }, [
       ...formatManifest(manifest),
+      dependents.length > 0 ? `base of ${formatShortList(dependents)}` : undefined,
       storageClasses && `storage classes: ${storageClasses.join(', ')}`,
       others.length > 0 ? `in ${repository}; also in ${others.join(', ')}` : undefined,
       ...readers.map((recipient) => `readable with the key ${abbreviateRecipient(recipient)}`),
@@ -165,26 +176,38 @@ function formatPointTable(points: LocatedPoint[]): string[] {
     point.tags.join(','),
     point.repositories?.join(',') ?? '',
     point.storageClasses?.join(',') ?? '',
+    point.parents[0] ?? '',
   ])
   const repositoryHeading = points.some(({ repositories }) => repositories) ? 'in' : ''
   const classHeading = points.some(({ storageClasses }) => storageClasses) ? 'class' : ''
-  return formatColumns([['source', 'id', 'kind', 'stored', 'verification', 'hold', 'tags', repositoryHeading, classHeading], ...rows])
+  const baseHeading = points.some(({ parents }) => parents.length > 0) ? 'delta of' : ''
+  const headings = ['source', 'id', 'kind', 'stored', 'verification', 'hold', 'tags', repositoryHeading, classHeading, baseHeading]
+  return formatColumns([headings, ...rows])
 }
 
 function formatManifest(manifest: Manifest): Lines {
-  const { consistency, reference } = manifest
+  const { consistency, reference, chunkIndex } = manifest
+  const delta = reference ? undefined : describeParents(manifest.parents)
   return [
     `${manifest.source} ${manifest.id} (${manifest.driver}, ${manifest.kind})`,
     `created ${manifest.createdAt}, completed ${manifest.completedAt}, signed by ${manifest.signature?.keyId}`,
     manifest.description && `description: ${manifest.description}`,
     `${formatBytes(manifest.sizeBytes)} in ${manifest.fileCount} files, ${formatBytes(manifest.storedBytes)} compressed and encrypted`,
+    delta && `${delta}; a restore reads ${formatBytes(listStoredObjects(manifest).reduce((sum, { storedBytes }) => sum + storedBytes, 0))}`,
     `consistent at ${[consistency.lsn, consistency.restorePoint, consistency.time].filter(Boolean).join(', ')}`,
     reference && `engine ${reference.engine}: ${reference.label}, WAL ${reference.walStart} to ${reference.walStop}`,
-    ...manifest.artifacts.map((a) => `artifact ${a.part} (${a.role}): ${formatBytes(a.storedBytes)}, blake3 ${a.blake3.slice(0, 16)}…`),
+    ...manifest.artifacts.map((artifact) => formatArtifact(artifact, manifest.id)),
+    chunkIndex && `chunk index for later deltas: ${formatBytes(chunkIndex.storedBytes)}`,
     ...Object.entries(manifest.versions).map(([name, version]) => `version ${name}: ${version}`),
     ...formatWarnings(manifest.warnings),
     ...omissionLines(manifest.omissions),
   ]
+}
+
+function formatArtifact({ key, part, role, storedBytes, blake3, bases = [] }: Artifact, id: string): string {
+  const [owner = id] = listOwnerIds([key])
+  const origin = owner !== id ? `, stored in ${owner}` : bases.length > 0 ? ', a delta' : ''
+  return `artifact ${part} (${role}): ${formatBytes(storedBytes)}${origin}, blake3 ${blake3.slice(0, 16)}…`
 }
 
 function formatVerificationRecord({ depth, ok, completedAt, checks }: VerificationRecord): string[] {

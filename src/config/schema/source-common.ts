@@ -83,6 +83,19 @@ export const buildStallTimeoutSchema = (fallback: string) =>
 /** The default time after which a restored instance is removed (`instanceExpiry`). */
 export const DEFAULT_INSTANCE_EXPIRY = '24h'
 
+const deltas = z
+  .strictObject({
+    enabled: z.boolean().default(true).describe('false makes every backup a full backup'),
+    fullEvery: duration.default('7d').describe('age of the last full backup at which the next one is taken'),
+    maxSize: z
+      .string()
+      .regex(/^([1-9][0-9]?|100)%$/, 'must be a percentage from 1% to 100%')
+      .default('50%')
+      .describe('stored size of a delta, relative to its full backup, above which the next backup is a full backup'),
+  })
+  .prefault({})
+  .describe('store only the changes since the last full backup, if the driver supports it')
+
 /** The settings that all sources share. Every driver includes them in its source schema. */
 export const commonSourceFields = {
   host: taskHost.optional(),
@@ -94,6 +107,7 @@ export const commonSourceFields = {
     .describe('URL to ping after each backup, in the style of Healthchecks, including /start and /fail. May be a secret reference'),
   replicas: replicaTargets,
   retention: retention.prefault({}),
+  deltas,
   shrinkThreshold: z
     .string()
     .regex(/^([1-9][0-9]?%|off)$/, 'must be a percentage from 1% to 99%, or off')

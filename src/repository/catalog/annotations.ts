@@ -12,7 +12,16 @@ import {
 import type { RotatedHeaderLookup } from '../stream/key-rotation.ts'
 import { listObjects, putOnce, type Store } from '../stores/store.ts'
 import { mapConcurrently } from '../../process/concurrency.ts'
-import { dataPrefix, holdsPrefix, listOwnerIds, manifestKey, parsePointKey, rotationsPrefix, timestampedKey, verificationsPrefix } from './layout.ts'
+import {
+  dataPrefix,
+  holdsPrefix,
+  listOwnerIds,
+  manifestKey,
+  parsePointKey,
+  rotationsPrefix,
+  timestampedKey,
+  verificationsPrefix,
+} from './layout.ts'
 import { readManifest, pointNotFoundError } from './manifests.ts'
 import { type CatalogContext, misplacedRecordError, readRecord, signRecord, type CatalogReadContext } from './signed-records.ts'
 

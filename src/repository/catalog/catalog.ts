@@ -36,6 +36,7 @@ export function createCatalog(context: CachingContext) {
      */
     checkRepositoryId: async (maxAgeMs?: number) => context.store.checkId?.(maxAgeMs),
 
+    getSigningKeyId: () => requireSigner(context).keyId,
     /** Returns the secret of the chunk indexes. */
     getIndexSecret: () => requireSigner(context).deriveSecret('holdfast v1 chunk index'),
     reserveId: bind(reserveId),

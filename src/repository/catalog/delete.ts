@@ -4,6 +4,7 @@
  * The manifest is deleted first, so an interruption never leaves a listed recovery point that cannot be restored.
  */
 import { errors, type HoldfastError, ignoreErrorCodes } from '../../core/errors.ts'
+import { formatShortList } from '../../core/format.ts'
 import { readObject, abortPendingUploads, type Store } from '../stores/store.ts'
 import {
   manifestKey,
@@ -132,9 +133,9 @@ async function requireNoDependents(context: CachingContext, source: string, id: 
 
 /** Creates the POINT_PROTECTED error for a recovery point that other recovery points depend on. `dependents` has their IDs. */
 export function pointNeededError(id: string, dependents: readonly string[]): HoldfastError {
-  const names = dependents.join(', ')
-  const message = `Cannot delete ${id}: ${names} need${dependents.length === 1 ? 's' : ''} it`
-  return errors.pointProtected(message, { object: id, next: `delete ${names} first` })
+  const names = formatShortList(dependents)
+  const message = `Cannot delete ${id}: it is the base of ${names}, which cannot be restored without it`
+  return errors.pointProtected(message, { object: id, next: `delete ${names} first, or let retention prune them together with their base` })
 }
 
 /** Creates the POINT_PROTECTED error for a recovery point that is on hold. */

@@ -8,6 +8,9 @@ const DAY_MS = 86_400_000
 /** Covers the time until the new manifest is written, and the difference between the clocks of the worker and the store. */
 const MARGIN_MS = 3_600_000
 
+/** A call of `extendLocks` covers the objects that are written within this time. */
+export const LOCK_EXTENSION_VALID_MS = MARGIN_MS / 2
+
 /** Objects of published recovery points of one source. */
 export interface SharedObjects {
   source: string
@@ -48,6 +51,10 @@ export async function extendLocks(store: Store, { source, keys }: SharedObjects)
 }
 
 const isActive = (lock?: ObjectLock): lock is ObjectLock => lock !== undefined && lock.until > new Date()
+
+/** Describes a refusal of `extendLocks` for a recovery point that is published nevertheless. */
+export const describeShortLock = (id: string, refusal: string): string =>
+  `the object lock of the base of ${id} ends too early: ${refusal}. ${LOCK_PERMISSIONS_HINT}`
 
 /** The advice for a refusal that `extendLocks` has reported. */
 export const LOCK_PERMISSIONS_HINT = 'Allow s3:GetBucketObjectLockConfiguration, s3:GetObjectRetention and s3:PutObjectRetention'

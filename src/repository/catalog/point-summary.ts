@@ -19,6 +19,7 @@ export function summarizePoint(manifest: Manifest, verifications: VerificationRe
     fileCount: manifest.fileCount,
     tags: manifest.tags,
     parents: manifest.parents,
+    indexKeyId: manifest.chunkIndex && manifest.signature?.keyId,
     description: manifest.description,
     schemaVersion: manifest.schemaVersion,
     label: manifest.reference?.label,

@@ -9,7 +9,7 @@ import { errors, ignoreErrorCodes } from '../../core/errors.ts'
 import { isRestoreDepth, listStoredObjects, VERIFICATION_DEPTHS } from '../../core/records.ts'
 import { readObject, type Store, abortPendingUploads, compareKeys, listObjects, type StoreReader } from '../stores/store.ts'
 import { mapConcurrently } from '../../process/concurrency.ts'
-import { extendLocks, LOCK_PERMISSIONS_HINT } from './extend-locks.ts'
+import { describeShortLock, extendLocks } from './extend-locks.ts'
 import { type ReplicateObjectsOptions, type ReplicationTotals, replicateObjects } from './replicate-objects.ts'
 import { dataPrefix, manifestKey, pointPrefix, sourcePrefix, isManifest, listPointObjects, type PointObject } from './layout.ts'
 import { type PublishOptions, readManifest, writeManifest } from './manifests.ts'
@@ -65,12 +65,14 @@ export async function replicatePoint(
   const objects = listStoredObjects(manifest)
   const sent = await replicateObjects(from.store, to, objects, { ...options, isPublished })
   // The index is needed only if the replica repository becomes the source's own, and its loss then costs one full backup.
-  const index = manifest.chunkIndex && await replicateObjects(from.store, to, [manifest.chunkIndex], { ...options, onProgress: undefined }).catch(
-    ignoreErrorCodes('INTEGRITY', 'POINT_ARCHIVED', 'OBJECT_LOCKED'),
-  )
+  const index =
+    manifest.chunkIndex &&
+    (await replicateObjects(from.store, to, [manifest.chunkIndex], { ...options, onProgress: undefined }).catch(
+      ignoreErrorCodes('INTEGRITY', 'POINT_ARCHIVED', 'OBJECT_LOCKED'),
+    ))
   const problems = await replicateOwnAnnotations()
   const refusal = await extendLocks(to, { source, keys: objects.map((object) => object.key).filter(isPublished) })
-  if (refusal) problems.push(`the base of ${id} is not locked as long as ${id}: ${refusal}. ${LOCK_PERMISSIONS_HINT}`)
+  if (refusal) problems.push(describeShortLock(id, refusal))
   const isCreated = await writeManifest(to, manifest, bytes, { requireCurrent: options.requireCurrent, next: 'replicate it again' })
   if (!isCreated && !(await readObject(to, key)).equals(bytes)) throw manifestConflictError(to, key)
   return { id, objects: sent.objects + (index?.objects ?? 0), bytes: sent.bytes + (index?.bytes ?? 0), problems }

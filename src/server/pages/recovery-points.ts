@@ -1,6 +1,7 @@
 /** Renders the recovery points of a source as a paged table with actions, and as plots. */
 import { html } from 'ghtml'
 import { z } from 'zod'
+import { describeParents } from '../../core/delta-policy.ts'
 import { formatBytes, getLocalTimeZone, plural } from '../../core/format.ts'
 import type { PointKind } from '../../core/ids.ts'
 import type { SourceOverview } from '../../status/health.ts'
@@ -66,9 +67,12 @@ function renderRow(point: LocatedPoint, source: SourceOverview, context: FormCon
   ]
 }
 
-/** Renders the kind of a recovery point. A safety backup stands out, because it holds the data that a restore replaced. */
-export const renderKind = ({ kind }: LocatedPoint): string =>
-  kind === 'pre_restore' ? html`!${badge('warn', KIND_LABELS[kind])} <small class="quiet">of replaced data</small>` : KIND_LABELS[kind]
+/** Renders the kind of a recovery point, and its base. A safety backup stands out, because it holds the data that a restore replaced. */
+export function renderKind({ kind, parents }: LocatedPoint): string {
+  if (kind === 'pre_restore') return html`!${badge('warn', KIND_LABELS[kind])} <small class="quiet">of replaced data</small>`
+  const delta = describeParents(parents)
+  return delta ? html`${KIND_LABELS[kind]} <small class="quiet">${delta}</small>` : KIND_LABELS[kind]
+}
 
 /** Renders the verification state of a recovery point. Only a test restore counts as verified. */
 export function verificationBadge({ verified, verification }: LocatedPoint): string {

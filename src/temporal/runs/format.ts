@@ -1,4 +1,5 @@
 /** Formats the names and results of runs as text for the terminal, the web UI and notifications. */
+import { describeParents } from '../../core/delta-policy.ts'
 import { isPartOfDrill } from '../../contract/drills.ts'
 import type { FailbackReport, FailoverReport, LostWrites, StandbyReport } from '../../contract/failover.ts'
 import type { WorkflowType } from '../../contract/inputs.ts'
@@ -53,8 +54,9 @@ export const formatWarnings = (warnings: readonly string[] = []): string[] => wa
 
 function formatBackupResult(result: BackupResult): Lines {
   const { id, storedBytes, seconds, warnings, omissions, notes = [], verification, replicas = [], pruned } = result
+  const delta = describeParents(result.parents)
   return [
-    `Recovery point ${id}: ${formatBytes(storedBytes)} stored in ${formatDuration(seconds)}`,
+    `Recovery point ${id}: ${formatBytes(storedBytes)} stored in ${formatDuration(seconds)}${delta ? `, as a ${delta}` : ''}`,
     ...formatWarnings(warnings),
     ...omissionLines(omissions),
     ...notes.map((note) => `note: ${note}`),

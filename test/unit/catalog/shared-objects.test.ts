@@ -42,7 +42,7 @@ it('an untrusted child also protects its parent, because its signing key may be 
   expect((await catalog.listPoints('orders')).map(({ id }) => id)).toEqual([FULL])
   await expect(catalog.deletePoint('orders', FULL)).rejects.toMatchObject({
     code: 'POINT_PROTECTED',
-    message: `Cannot delete ${FULL}: ${NEXT} needs it`,
+    message: `Cannot delete ${FULL}: it is the base of ${NEXT}, which cannot be restored without it`,
   })
   expect(await keysIn(store, dataPrefix('orders', FULL))).toHaveLength(1)
   await store.delete(manifestKey('orders', NEXT))

@@ -1,0 +1,72 @@
+/** Decides from the listing of a source whether a backup is a full backup, or which earlier recovery point it builds on. */
+import { parseDurationSeconds, plural } from './format.ts'
+import type { PointKind } from './ids.ts'
+import type { PointSummary } from './records.ts'
+import { isFutureDated, newestFirst } from './select-point.ts'
+
+/** The `deltas` setting of a source. */
+export interface DeltaSettings {
+  enabled: boolean
+  /** The maximum age of a base, such as `7d`. */
+  fullEvery: string
+  /** The maximum stored size of a delta relative to its base, such as `50%`. */
+  maxSize: string
+}
+
+/** The kinds that are neither deltas nor bases. A safety backup may soon be the only copy of the data, and has its own retention. */
+const ISOLATED_KINDS: readonly PointKind[] = ['pre_restore', 'pre_migration', 'imported']
+
+/** Returns true if later backups may build on a full backup of this kind. */
+export const canBeBase = (kind: PointKind): boolean => !ISOLATED_KINDS.includes(kind)
+
+/** Returns true if a backup of this kind may build on an earlier one. `isIncremental` is the driver's flag of that name. */
+export const canUseBase = (kind: PointKind, isIncremental: boolean): boolean =>
+  isIncremental ? kind === 'incremental' || kind === 'differential' : kind !== 'full' && canBeBase(kind)
+
+/** The base of a backup, or else the reason for a full backup: a `note` if it is routine, and a `warning` if it needs attention. */
+export interface BasePlan {
+  base?: PointSummary
+  note?: string
+  warning?: string
+}
+
+/** A backup that is due at the end of the interval may start slightly earlier than its base did. 0.1% of 7 days is 10 minutes. */
+const INTERVAL_TOLERANCE = 0.999
+
+/**
+ * Selects the base of a delta: the newest full backup, unless a new one is due.
+ *
+ * @param keyId - The signing key of this worker. Only the key that signed a full backup can read its chunk index, so workers with different
+ *   keys have separate bases.
+ * @param now - Epoch milliseconds.
+ */
+export function planDelta(all: readonly PointSummary[], settings: DeltaSettings, keyId: string, now: number): BasePlan {
+  if (!settings.enabled) return {}
+  const points = all.filter((point) => canBeBase(point.kind) && !isFutureDated(point, now)).sort(newestFirst)
+  const lost = points[0]?.parents.find((parent) => !all.some(({ id }) => id === parent))
+  if (lost) return { warning: `${lost}, the base of ${points[0]?.id}, is missing or not trusted` }
+  const fulls = points.filter(({ parents }) => parents.length === 0)
+  // A full backup without an index also ends the search. Otherwise a damaged base before it would cause a warning in every backup.
+  const base = fulls.find(({ indexKeyId = keyId }) => indexKeyId === keyId)
+  if (!base && fulls[0])
+    return { warning: `the chunk index of ${fulls[0].id} needs the signing key ${fulls[0].indexKeyId}, and this worker has ${keyId}` }
+  if (!base?.indexKeyId) return {}
+  const deltas = points.filter(({ parents }) => parents.includes(base.id))
+  const failed = [base, ...deltas].find(({ verification }) => verification?.ok === false)
+  if (failed) return { warning: `the verification of ${failed.id} failed, so the data of ${base.id} may be damaged` }
+  if (now - Date.parse(base.createdAt) >= parseDurationSeconds(settings.fullEvery) * 1000 * INTERVAL_TOLERANCE)
+    return { note: `${base.id} has reached the age of ${settings.fullEvery} (deltas.fullEvery)` }
+  if (deltas[0] && deltas[0].storedBytes * 100 > base.storedBytes * Number.parseInt(settings.maxSize, 10))
+    return { note: `the delta ${deltas[0].id} exceeded ${settings.maxSize} of its base (deltas.maxSize)` }
+  return { base }
+}
+
+/** Returns the newest recovery point that resembles the next backup in size: a delta of `base`, or without a base a full backup. */
+export function findSimilarPoint(points: readonly PointSummary[], base: PointSummary | undefined): PointSummary | undefined {
+  return points.toSorted(newestFirst).find(({ parents }) => (base ? parents.includes(base.id) : parents.length === 0))
+}
+
+/** Describes the recovery points that a backup builds on, oldest first, like `delta of 20251018_214530_manual`. Undefined if none. */
+export function describeParents([full, ...later]: readonly string[] = []): string | undefined {
+  return full && `delta of ${full}${later.length > 0 ? ` and ${plural(later.length, 'later backup')}` : ''}`
+}
