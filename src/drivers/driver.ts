@@ -41,8 +41,8 @@ export interface Driver<C> {
   /** True if the driver takes backups of the kinds `incremental` and `differential`. */
   isIncremental?: boolean
   /**
-   * True if a backup may reuse the stored objects of an earlier backup (`BackupRequest.base`) instead of uploading the same data again. In
-   * a driver that sets `isIncremental`, only incremental and differential backups reuse objects.
+   * True if a backup of the kind `incremental` builds on the previous backup (`BackupRequest.base`) with the engine's own method, and lists
+   * that backup's objects among its artifacts.
    */
   sharesObjects?: boolean
   /**
@@ -50,8 +50,6 @@ export interface Driver<C> {
    * driver that sets `isIncremental`, only incremental and differential backups are deltas.
    */
   usesDeltas?: boolean
-  /** If set, only artifacts with this role are reused, so an earlier backup without such artifacts is not offered as a base. */
-  sharedRole?: string
   /** True if the driver starts servers in `job.dir`. Holdfast then stops all processes in that directory before removing the directory. */
   startsServers?: boolean
   /** Lists the external programs that the source needs, for `holdfast doctor`. */

@@ -110,8 +110,8 @@ export interface BackupRequest {
    */
   recordedLabels?: readonly string[]
   /**
-   * An earlier recovery point whose stored objects this backup may reuse. Absent if the driver does not share objects, or if no recovery
-   * point is suitable, for example after a change of encryption keys.
+   * An earlier recovery point whose stored objects this backup may reuse. Absent if the driver sets neither `sharesObjects` nor
+   * `usesDeltas`, or if this is a full backup.
    */
   base?: Manifest
   /** Reads the artifacts of the base recovery point. Fails with KEY_MISSING on a worker that has no age identity to decrypt them. */

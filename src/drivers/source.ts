@@ -60,7 +60,6 @@ export function openSource<C extends { driver: string }>(driver: Driver<C>, sour
     isIncremental: driver.isIncremental ?? false,
     sharesObjects: driver.sharesObjects ?? false,
     usesDeltas: driver.usesDeltas ?? false,
-    sharedRole: driver.sharedRole,
     /** The options that a restore to a new instance or a restore in place supports. */
     restoreOptions: [...new Set([...(driver.restoreOptions ?? []), ...(driver.inPlace?.restoreOptions ?? [])])],
     partsHint: driver.partsHint,

@@ -43,7 +43,8 @@ describe('object lock', () => {
     await server.createBucket(bucket, { objectLock: days !== undefined })
     const options = { bucket, region: 'us-east-1', prefix: '', endpoint: proxy.endpoint, credentials: { ...server } }
     const [store, client] = [createS3Store(options), createS3Client(options)]
-    cleanup.add(async () => [store.close(), client.destroy()])
+    cleanup.add(async () => store.close())
+    cleanup.add(async () => client.destroy())
     const retainFor = (Days: number) => {
       const ObjectLockConfiguration = { ObjectLockEnabled: 'Enabled', Rule: { DefaultRetention: { Mode: 'COMPLIANCE', Days } } } as const
       return client.send(new PutObjectLockConfigurationCommand({ Bucket: bucket, ObjectLockConfiguration }))
