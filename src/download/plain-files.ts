@@ -1,10 +1,11 @@
 /** Downloads the artifacts of a recovery point as plain files, and generates the commands that load them by hand. */
-import { mkdir } from 'node:fs/promises'
+import { mkdir, rename, rm, writeFile } from 'node:fs/promises'
 import { dirname, join, relative, resolve } from 'node:path'
 import { errors } from '../core/errors.ts'
 import type { Artifact, Manifest } from '../core/records.ts'
 import { quoteShellArg } from '../core/shell.ts'
 import { listRecordedExtensions } from '../postgres/extensions.ts'
+import { readSegments } from '../repository/delta/segments.ts'
 import type { ArtifactSource } from '../repository/stream/artifact-source.ts'
 import type { Progress } from '../core/progress.ts'
 import { createArchiveFile, findSplitArchive } from '../drivers/postgres-logical/dump/split-archive.ts'
@@ -26,14 +27,40 @@ export async function restoreFiles(manifest: Manifest, source: ArtifactSource, {
     await download()
     files.push(file)
   }
-  for (const artifact of pieces ? pieces.others : manifest.artifacts) {
-    const file = resolveArtifactPath(artifact, into)
-    onProgress({ phase: `download ${artifact.part}`, totalBytes: artifact.storedBytes })
+  for (const { part, key, segments } of listPlainFiles(pieces?.others ?? manifest.artifacts)) {
+    const file = resolveArtifactPath({ part, key }, into)
+    onProgress({ phase: `download ${part}`, totalBytes: segments.reduce((sum, { storedBytes }) => sum + storedBytes, 0) })
     await mkdir(dirname(file), { recursive: true, mode: 0o700 })
-    await source.toFile(artifact, file)
+    await (segments.length === 1 ? source.toFile(segments[0], file) : joinSegments(source, segments, file))
     files.push(file)
   }
   return { files, next: listManualSteps(manifest, into) }
+}
+
+/** A downloaded file, and the artifacts whose contents it consists of. `key` is that of the first artifact. */
+type PlainFile = Pick<Artifact, 'part' | 'key'> & { segments: [Artifact, ...Artifact[]] }
+
+/** Lists the files to download. The segments of a folder's tar archive become one file. */
+export function listPlainFiles(artifacts: readonly Artifact[]): PlainFile[] {
+  const files = new Map<string, PlainFile>()
+  for (const artifact of artifacts) {
+    const part = artifact.role === 'tree' ? artifact.part.replace(/\/\d+$/, '') : artifact.part
+    const file = files.get(part)
+    if (file) file.segments.push(artifact)
+    else files.set(part, { part, key: artifact.key, segments: [artifact] })
+  }
+  return [...files.values()]
+}
+
+/** Writes to a temporary name first, so that `file` is never incomplete. */
+async function joinSegments(source: ArtifactSource, segments: readonly Artifact[], file: string): Promise<void> {
+  const partial = `${file}.partial`
+  try {
+    await writeFile(partial, readSegments(source, segments))
+    await rename(partial, file)
+  } finally {
+    await rm(partial, { force: true })
+  }
 }
 
 /**
@@ -41,7 +68,7 @@ export async function restoreFiles(manifest: Manifest, source: ArtifactSource, {
  *
  * @throws INTEGRITY if the artifact's name points outside that directory.
  */
-export function resolveArtifactPath({ part, key }: Artifact, into: string): string {
+export function resolveArtifactPath({ part, key }: Pick<Artifact, 'part' | 'key'>, into: string): string {
   const file = resolve(into, part)
   if (relative(into, file).startsWith('..') || file === into)
     throw errors.integrity(`the part ${key} refers to a file outside its folder`, { object: key })
@@ -115,11 +142,11 @@ const TAR = "tar --extract --numeric-owner --same-permissions --acls --xattrs --
 
 /** Returns the commands that extract a backup of the `files` driver. Only root can restore file ownership. */
 function listExtractCommands({ artifacts }: Manifest, into: string): string[] {
-  const found = artifacts.find(({ role }) => role === 'tree')
+  const [found] = listPlainFiles(artifacts.filter(({ role }) => role === 'tree'))
   if (!found) return []
   const [file, tree] = [quoteShellArg(join(into, found.part)), quoteShellArg(join(into, 'tree'))]
-  const open =
-    found['inner'] === 'gpg' ? `gpg --decrypt ${file} | zstd -d | ${TAR} --directory=${tree}` : `${TAR} --directory=${tree} --file=${file}`
+  const isGpg = found.segments[0]['inner'] === 'gpg'
+  const open = isGpg ? `gpg --decrypt ${file} | zstd -d | ${TAR} --directory=${tree}` : `${TAR} --directory=${tree} --file=${file}`
   return [`mkdir ${tree}`, open]
 }
 

@@ -8,8 +8,9 @@ import { ZipFile } from 'yazl'
 import { omissionLines } from '../core/omissions.ts'
 import type { Manifest } from '../core/records.ts'
 import { findSplitArchive, streamArchive } from '../drivers/postgres-logical/dump/split-archive.ts'
+import { readSegments } from '../repository/delta/segments.ts'
 import type { ArtifactSource } from '../repository/stream/artifact-source.ts'
-import { listManualSteps, resolveArtifactPath } from './plain-files.ts'
+import { listManualSteps, listPlainFiles, resolveArtifactPath } from './plain-files.ts'
 
 const DATA_DIR = 'data'
 
@@ -34,8 +35,10 @@ export function streamPointAsZip(manifest: Manifest, source: ArtifactSource, fol
   const dataDir = posix.join('/', folder, DATA_DIR)
   const pieces = findSplitArchive(manifest)
   if (pieces) addFile(`${folder}/${DATA_DIR}/database`, async () => Readable.from(streamArchive(pieces, source), { objectMode: false }))
-  for (const artifact of pieces?.others ?? manifest.artifacts)
-    addFile(resolveArtifactPath(artifact, dataDir).slice(1), () => source.read(artifact))
+  for (const file of listPlainFiles(pieces?.others ?? manifest.artifacts))
+    addFile(resolveArtifactPath(file, dataDir).slice(1), async () =>
+      Readable.from(readSegments(source, file.segments), { objectMode: false }),
+    )
   zip.end()
   return output
 }

@@ -1,10 +1,9 @@
 /** Tests that a files backup reproduces the tree, applies the filters, and reports files that change while they are read. */
 import { execFileSync } from 'node:child_process'
 import { randomBytes } from 'node:crypto'
-import { appendFileSync, createReadStream, rmSync, truncateSync } from 'node:fs'
+import { appendFileSync, createReadStream, rmSync, truncateSync, writeFileSync } from 'node:fs'
 import { chmod, link, readFile, rm, utimes, writeFile } from 'node:fs/promises'
 import { join } from 'node:path'
-import { Readable } from 'node:stream'
 import { blake3 } from '@napi-rs/blake-hash'
 import { beforeEach, describe, expect, it } from 'vitest'
 import type { Manifest } from '../../src/core/records.ts'
@@ -13,7 +12,7 @@ import { type TreeEntry, readEntries } from '../../src/drivers/files/tree-index.
 import { toText, toFsPath } from '../../src/drivers/files/paths.ts'
 import { getIndexPath, getTreePath } from '../../src/drivers/files/extract.ts'
 import { SELECT_ALL, walkTree } from '../../src/drivers/files/selection.ts'
-import { archiveTree, parseTarMessages } from '../../src/drivers/files/tar.ts'
+import { parseTarMessages } from '../../src/drivers/files/tar.ts'
 import { createArtifactSource } from '../../src/repository/stream/artifact-source.ts'
 import { contextFor, failures, nextRequest, takePoint } from '../conformance/driver.ts'
 import { dir, driverOf, put, repository, root, useFolder } from '../support/files/in-place.ts'
@@ -22,11 +21,11 @@ import { describeTree, fillTree } from '../support/files/tree.ts'
 useFolder()
 const take = (more: object = {}, context = contextFor()) => takePoint(driverOf(more), repository, nextRequest(), context)
 
-async function restored(manifest: Manifest, parts?: string[]): Promise<string> {
+async function restored(manifest: Manifest): Promise<string> {
   const into = join(dir, 'restored')
   const source = createArtifactSource({ store: repository.store, identityFile: repository.identity.file })
-  const { target } = await driverOf().restore(contextFor(), manifest, source, { dir: into, ...(parts && { choice: { parts } }) })
-  if (!parts) expect(failures(await driverOf().verify(contextFor(), manifest, target, { depth: 'full', checks: [] }))).toEqual([])
+  const { target } = await driverOf().restore(contextFor(), manifest, source, { dir: into })
+  expect(failures(await driverOf().verify(contextFor(), manifest, target, { depth: 'full', checks: [] }))).toEqual([])
   return getTreePath(into)
 }
 
@@ -183,7 +182,7 @@ describe('a tree that changes while it is read', () => {
     let acted = false
     const context = contextFor()
     const onProgress = (progress: Progress) => {
-      if (acted || progress.phase !== 'tree.tar' || (progress.bytes ?? 0) < bytes) return
+      if (acted || progress.phase !== 'tree.tar/000001' || (progress.bytes ?? 0) < bytes) return
       acted = true
       act()
     }
@@ -277,10 +276,9 @@ it('writes the index as JSON lines with the path, type, mode, size and digest of
   ])
 })
 
-it('reports only the vanished path if it is the 4096th of the list', async () => {
-  const paths = Array.from({ length: 4100 }, (_, number) => `f${number}`)
-  for (const path of paths.toSpliced(4095, 1)) await writeFile(join(root, path), '')
-  const vanished: string[] = []
-  await collect(archiveTree({ root, list: Readable.from(paths), onEntry: () => {}, onVanished: (path) => vanished.push(path) }))
-  expect(vanished).toEqual(['f4095'])
+it('keeps hard links between files that different runs of tar read', async () => {
+  for (let number = 0; number < 4100; number++) writeFileSync(join(root, `f${number}`), '')
+  await link(join(root, 'f0'), join(root, 'z'))
+  const index = await indexOf(await take())
+  expect([index.length, index.at(-1)]).toMatchObject([4102, { path: 'z', type: 'hard link', target: 'f0' }])
 })

@@ -1,11 +1,12 @@
 /** Runs the examples in the READMEs of the files and command drivers verbatim. */
-import { mkdir, readFile, writeFile } from 'node:fs/promises'
+import { randomBytes } from 'node:crypto'
+import { copyFile, mkdir, readFile, writeFile } from 'node:fs/promises'
 import { join } from 'node:path'
 import { expect, it } from 'vitest'
 import { parse } from 'yaml'
 import { lookUpProgram } from '../../scripts/toolbox/find.ts'
 import { runLedger, ledgerCommandLine, ledgerCommands, ledgerContents, TOKEN } from '../../scripts/sources/command.ts'
-import { listManualSteps } from '../../src/download/plain-files.ts'
+import { listManualSteps, restoreFiles } from '../../src/download/plain-files.ts'
 import { sourceSchema } from '../../src/config/schema.ts'
 import type { Manifest } from '../../src/core/records.ts'
 import { commandSource } from '../../src/drivers/command/config.ts'
@@ -17,7 +18,8 @@ import { run } from '../../src/process/run.ts'
 import { quoteShellArg } from '../../src/core/shell.ts'
 import { nextRequest, openTestSource, takePoint } from '../conformance/driver.ts'
 import { dir, repository, root, useFolder } from '../support/files/in-place.ts'
-import { describeTree, fillTree } from '../support/files/tree.ts'
+import { describeTree, fillTree, waitUntilSettled } from '../support/files/tree.ts'
+import { commandOf } from '../support/format.ts'
 
 const readmes = {
   files: await readFile('src/drivers/files/README.md', 'utf8'),
@@ -53,20 +55,38 @@ it.each(['files', 'command'] as const)('the README of the %s driver shows valid 
 it('the documented commands restore a tree and its index with age, zstd and tar', async () => {
   await fillTree(root)
   const driver = openTestSource(filesDriver, filesSource.parse({ driver: 'files', repository: 'hot', root }))
-  const manifest = await takePoint(driver, repository, nextRequest())
-  await fetchAll(manifest)
-  await mkdir(join(dir, 'restored'))
-  await shell(blocks('files', 'sh restore')[0] ?? 'exit 1')
-  expect(await describeTree(join(dir, 'restored'))).toBe(await describeTree(root))
-  const lines = (await readFile(join(dir, 'index.jsonl'), 'utf8')).trimEnd().split('\n')
-  expect(lines.length).toBe((await describeTree(root)).trimEnd().split('\n').length)
-
-  // The commands that an offline restore prints also restore the tree.
-  const source = createArtifactSource({ store: repository.store, identityFile: repository.identity.file })
-  for (const artifact of manifest.artifacts) await source.toFile(artifact, join(dir, artifact.part))
-  await shell(listManualSteps(manifest, dir).join('\n'))
-  expect(await describeTree(join(dir, 'tree'))).toBe(await describeTree(root))
+  // The archive has several segments, and one of them is not compressed.
+  await writeFile(join(root, 'noise'), randomBytes(17 * 1024 * 1024))
+  await waitUntilSettled(root)
+  const full = await takePoint(driver, repository, nextRequest())
+  expect(full.artifacts.length).toBeGreaterThan(2)
+  await expectManualRestore(full)
+  await writeFile(join(root, 'logs/app.log'), 'rotated')
+  const delta = await takePoint(driver, repository, { ...nextRequest(), base: full })
+  expect(delta.parents).toEqual([full.id])
+  await expectManualRestore(delta)
 })
+
+/** Restores the recovery point by following FORMAT.md and the README, and by the commands that an offline restore prints. */
+async function expectManualRestore(manifest: Manifest): Promise<void> {
+  const folder = join(dir, manifest.id)
+  await mkdir(join(folder, 'data/tree.tar'), { recursive: true })
+  for (const { key } of manifest.artifacts) await writeFile(join(dir, ...key.split('/').slice(3)), await repository.store.get(key))
+  await writeFile(join(folder, 'manifest.json'), JSON.stringify(manifest))
+  await copyFile(repository.identity.file, join(folder, 'identity.txt'))
+  await shell([`cd ${manifest.id}`, await commandOf('unpack'), blocks('files', 'sh restore')[0] ?? 'exit 1'].join('\n'))
+  const expected = await describeTree(root)
+  expect(await describeTree(join(folder, 'restored'))).toBe(expected)
+  const lines = (await readFile(join(folder, 'plain/index.jsonl'), 'utf8')).trimEnd().split('\n')
+  expect(lines.length).toBe(expected.trimEnd().split('\n').length)
+
+  const into = join(folder, 'offline')
+  const source = createArtifactSource({ store: repository.store, identityFile: repository.identity.file })
+  const { files, next } = await restoreFiles(manifest, source, { into, onProgress: () => {} })
+  expect(files).toEqual([join(into, 'tree.tar'), join(into, 'index.jsonl')])
+  await shell(next.join('\n'))
+  expect(await describeTree(join(into, 'tree'))).toBe(expected)
+}
 
 it.runIf(lookUpProgram('gpg') !== undefined)('the documented commands restore a GPG-encrypted tree with the keyring', async () => {
   await fillTree(root)

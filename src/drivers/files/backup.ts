@@ -1,20 +1,14 @@
 /** Backs up a directory tree as a tar archive, an index and summary counts. The artifacts are streamed without temporary files. */
-import { Readable } from 'node:stream'
-import { Blake3Hasher } from '@napi-rs/blake-hash'
-import { errors, HoldfastError } from '../../core/errors.ts'
-import { VANISHED } from '../../core/omissions.ts'
-import type { Artifact, Inventory } from '../../core/records.ts'
-import { startChain } from '../../process/pipeline.ts'
+import type { Inventory } from '../../core/records.ts'
 import type { BackupJob, BackupOutput } from '../job.ts'
-import { openPartWriter } from '../kit/part-writer.ts'
-import { archiveTree, type TreeArchiveOptions } from './tar.ts'
+import { type ArchiveSection, archiveTree } from './archive.ts'
 import type { FilesSourceConfig } from './config.ts'
 import { commitTree, findGitRepository, readGitState } from './git.ts'
-import { getEncryptCommands } from './gpg.ts'
-import { type BytePath, formatPath, formatPathList } from './paths.ts'
-import { secretContentReason } from './secrets.ts'
-import { createFileSelection, createWalkReport, selectionSettings, walkTree } from './selection.ts'
-import { countEntry, createTreeCounts, formatIndexLine } from './tree-index.ts'
+import { openEncryptedWriter, type StreamWriter } from './gpg.ts'
+import { type BytePath, formatPathList, MAX_LISTED_PATHS } from './paths.ts'
+import { createFileSelection, createWalkReport, selectionSettings } from './selection.ts'
+import { END_OF_ARCHIVE, type TarWarnings } from './tar.ts'
+import { countEntry, createTreeCounts, formatIndexLine, IndexDigest } from './tree-index.ts'
 
 type FilesBackupJob = BackupJob<FilesSourceConfig>
 
@@ -25,7 +19,7 @@ export async function backup(job: FilesBackupJob): Promise<BackupOutput> {
   const gitWarnings = repository && config.git.commit ? await commitTree(config, repository, job.request.id) : []
   const git = repository && (await readGitState(repository))
   const time = new Date().toISOString()
-  const { artifacts, counts, digest, warnings, omissions } = await storeTreeWithoutSecrets(job)
+  const { artifacts, counts, digest, warnings, omissions } = await storeTree(job)
   const inventory: Inventory = { tree: counts, index: { digest } }
   if (git) inventory['git'] = git
   return {
@@ -40,108 +34,104 @@ export async function backup(job: FilesBackupJob): Promise<BackupOutput> {
   }
 }
 
-/** Stores the directory tree. If a large file turns out to contain a secret after its upload has begun, starts again without that file. */
-async function storeTreeWithoutSecrets(job: FilesBackupJob) {
-  const skipped = new Map<BytePath, string>()
-  for (;;) {
-    const skippedBefore = skipped.size
-    try {
-      return await storeTree(job, skipped)
-    } catch (error) {
-      if (skipped.size === skippedBefore || job.signal.aborted) throw error
-    }
-  }
-}
-
-/**
- * Makes one pass over the directory tree, and stores its archive and index.
- *
- * @param skipped - Large files to leave out, each with the kind of secret that it contains. If the pass finds another such file, it adds
- *   the file to this map and throws.
- */
-async function storeTree(job: FilesBackupJob, skipped: Map<BytePath, string>) {
-  const { root, include = [] } = job.config
-  const selection = createFileSelection(job.config)
-  const report = createWalkReport()
-  const { omissions } = report
-  for (const [path, rule] of skipped) omissions.add(secretContentReason(rule), [formatPath(path)])
-  const { changed, isTruncated, ...stored } = await storeArchiveAndIndex(job, {
-    root,
-    list: walkTree(root, selection, report),
-    skipped,
-    isScanned: selection.isScanned,
-    onVanished: (path) => omissions.add(VANISHED, [formatPath(path)]),
-    onSecret(path, rule, isStreamed) {
-      if (!isStreamed) return omissions.add(secretContentReason(rule), [formatPath(path)])
-      skipped.set(path, rule)
-      throw errors.sourceUnfit(`Cannot leave out ${formatPath(path)}: a secret was found after a part of the file had been stored`, {
-        object: root,
-      })
-    },
-  })
-  const warnings: string[] = []
-  if (changed.length > 0)
-    warnings.push(
-      `these files changed while they were read, and may be inconsistent: ${formatPathList(changed)}${isTruncated ? ', and more' : ''}`,
-    )
-  const unmatched = include.filter((pattern) => !report.matched.has(pattern))
-  if (unmatched.length > 0) warnings.push(`no file matches these include patterns: ${unmatched.join(', ')}`)
-  if (stored.counts.files === 0) warnings.push('there was no file to back up')
-  return { ...stored, warnings, omissions: omissions.list() }
-}
+/** Size of one object of the archive. The restore of a single file downloads only the objects that contain the file. */
+const SEGMENT_BYTES = 16 * 1024 * 1024
 
 /** Number of archived bytes between two progress reports. `PROGRESS_FILES` is the equivalent number of files. */
 const PROGRESS_BYTES = 8 * 1024 * 1024
 const PROGRESS_FILES = 2000
 
 /** Uploads the archive and its index at the same time. */
-async function storeArchiveAndIndex(job: FilesBackupJob, options: Omit<TreeArchiveOptions, 'signal' | 'onEntry'>) {
+async function storeTree(job: FilesBackupJob) {
+  const { root, include = [] } = job.config
   job.onProgress({ phase: 'tree', bytes: 0 })
-  const failed = new AbortController()
-  const signal = AbortSignal.any([job.signal, failed.signal])
-  const index = openPartWriter((stream) => storeArtifact({ ...job, signal }, 'index.jsonl', 'index', stream))
-  const hasher = new Blake3Hasher()
+  const tree = openWriter(job, 'tree.tar', 'tree', SEGMENT_BYTES)
+  const index = openWriter(job, 'index.jsonl', 'index')
+  const report = createWalkReport()
+  const changed = new ChangedFiles()
+  const digest = new IndexDigest()
   const counts = createTreeCounts()
   let reported = { ...counts }
-  const onEntry: TreeArchiveOptions['onEntry'] = (entry) => {
-    countEntry(counts, entry)
-    if (counts.bytes - reported.bytes > PROGRESS_BYTES || counts.files - reported.files > PROGRESS_FILES) {
+  try {
+    const sections = archiveTree({
+      root,
+      report,
+      signal: job.signal,
+      selection: createFileSelection(job.config),
+      isStored: (identity) => tree.has(identity) && index.has(identity),
+      onWarnings: (warnings) => changed.add(warnings),
+    })
+    for await (const section of sections) {
+      writeSection(tree, index, section)
+      await tree.drain()
+      if (!section.entry) continue
+      await index.drain()
+      digest.add(section.entry)
+      countEntry(counts, section.entry)
+      if (counts.bytes - reported.bytes <= PROGRESS_BYTES && counts.files - reported.files <= PROGRESS_FILES) continue
       reported = { ...counts }
       job.onProgress({ phase: 'tree', bytes: counts.bytes })
     }
-    const line = formatIndexLine(entry)
-    hasher.update(line)
-    return index.write(line)
-  }
-  let tarWarnings = { changed: [] as BytePath[], isTruncated: false }
-  async function* archive() {
-    tarWarnings = yield* archiveTree({ ...options, signal, onEntry })
-  }
-  const stream = Readable.from(archive(), { objectMode: false })
-  try {
-    const artifacts = [await storeArtifact({ ...job, signal }, 'tree.tar', 'tree', stream), await index.end()]
-    return { artifacts, counts, digest: hasher.digest('hex'), ...tarWarnings }
+    tree.append(END_OF_ARCHIVE)
+    const artifacts = (await Promise.all([tree.end(), index.end()])).flat()
+    const warnings = changed.listWarnings()
+    const unmatched = include.filter((pattern) => !report.matched.has(pattern))
+    if (unmatched.length > 0) warnings.push(`no file matches these include patterns: ${unmatched.join(', ')}`)
+    if (counts.files === 0) warnings.push('there was no file to back up')
+    return { artifacts, counts, digest: digest.hex(), warnings, omissions: report.omissions.list() }
   } catch (error) {
-    // If the archive failed, the error of the upload is only a consequence.
-    const rootCause = stream.errored instanceof HoldfastError ? stream.errored : error
-    failed.abort(rootCause)
-    await index.abort(rootCause)
-    throw rootCause
+    await Promise.all([tree.abort(error), index.abort(error)])
+    throw error
   }
 }
 
-async function storeArtifact(
-  { config: { gpg }, sink, signal }: FilesBackupJob,
-  part: string,
-  role: string,
-  stream: Readable,
-): Promise<Artifact> {
-  const chain = gpg && startChain(getEncryptCommands(gpg), { stdin: stream, signal })
-  try {
-    const artifact = await sink.storeStream({ part: gpg ? `${part}.zst.gpg` : part, role, required: true, stream: chain?.stdout ?? stream })
-    return gpg ? { ...artifact, inner: 'gpg', innerRecipients: gpg.recipients } : artifact
-  } finally {
-    stream.destroy()
-    await chain?.stop()
+function openWriter(job: FilesBackupJob, part: string, role: string, segmentBytes?: number): StreamWriter {
+  const { gpg } = job.config
+  return gpg ? openEncryptedWriter(job, gpg, part, role) : job.sink.openChunked({ part, role, required: true, segmentBytes })
+}
+
+/**
+ * From this size, the content of a file is a chunk of its own, so that it is found again after the file was moved or touched. A smaller
+ * file is not worth the additional entries in the chunk index.
+ */
+const SEPARATE_CONTENT_BYTES = 4 * 1024
+/** From this size, the content of a file is cut into content-defined chunks, so that only its changed parts are stored. */
+const CHUNKED_CONTENT_BYTES = 256 * 1024
+
+/** Appends a section to the archive. The last section of a member also adds its line to the index, under the same identity. */
+function writeSection(tree: StreamWriter, index: StreamWriter, { header, body, entry, identity, isStored }: ArchiveSection): void {
+  if (isStored && identity !== undefined) {
+    tree.reuse(identity)
+    index.reuse(identity)
+    return
+  }
+  const size = entry?.size ?? Number.POSITIVE_INFINITY
+  if (header) tree.append(header)
+  if (header && size >= SEPARATE_CONTENT_BYTES) tree.cut()
+  for (const bytes of body) {
+    if (size >= CHUNKED_CONTENT_BYTES) tree.write(bytes)
+    else tree.append(bytes)
+  }
+  if (!entry) return
+  tree.endItem(identity)
+  index.append(Buffer.from(formatIndexLine(entry)))
+  index.endItem(identity)
+}
+
+/** Counts the files that changed while tar read them, and keeps the first names. */
+class ChangedFiles {
+  readonly #paths: BytePath[] = []
+  #count = 0
+  #isTruncated = false
+
+  add({ changed, isTruncated }: TarWarnings): void {
+    this.#paths.push(...changed.slice(0, MAX_LISTED_PATHS - this.#paths.length))
+    this.#count += changed.length
+    this.#isTruncated ||= isTruncated
+  }
+
+  listWarnings(): string[] {
+    const names = `${formatPathList(this.#paths, this.#count)}${this.#isTruncated ? ', and more' : ''}`
+    return this.#count === 0 ? [] : [`these files changed while they were read, and may be inconsistent: ${names}`]
   }
 }

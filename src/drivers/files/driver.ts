@@ -11,6 +11,7 @@ export const driver: Driver<FilesSourceConfig> = {
   backup,
   restore,
   verify,
+  usesDeltas: true,
   restoreOptions: ['parts', 'into'],
   partsHint: 'files or folders, like etc/nginx',
   inPlace,

@@ -6,19 +6,22 @@ import { mkdir, rm, rmdir } from 'node:fs/promises'
 import { join } from 'node:path'
 import { Readable } from 'node:stream'
 import { pipeline } from 'node:stream/promises'
+import { Blake3Hasher } from '@napi-rs/blake-hash'
 import { errors, HoldfastError, ignoreErrno } from '../../core/errors.ts'
 import type { Manifest } from '../../core/records.ts'
 import { startChain } from '../../process/pipeline.ts'
+import type { ByteRange } from '../../repository/delta/instructions.ts'
+import { readRanges, readSegments } from '../../repository/delta/segments.ts'
 import type { RestoreJob } from '../job.ts'
-import { digestOfFile } from '../kit/digest.ts'
 import { requireFreeSpace } from '../kit/free-space.ts'
 import { requireArtifactByRole } from '../kit/manifest.ts'
-import { filterTar } from '../kit/tar-reader.ts'
-import { tarExtractCommand } from './tar.ts'
+import { filterItems } from '../kit/sorted-index.ts'
+import { hashZeros, readTar } from '../kit/tar-reader.ts'
+import { END_OF_ARCHIVE, formatMember, tarExtractCommand } from './tar.ts'
 import type { FilesSourceConfig } from './config.ts'
 import { readDecrypted } from './gpg.ts'
 import { type BytePath, compilePatterns, formatPath, listAncestors, matchPathOrAncestor, toFsPath } from './paths.ts'
-import { entryFromMember, readEntries, type TreeEntry } from './tree-index.ts'
+import { digestIndex, entryFromMember, readEntries, type TreeEntry } from './tree-index.ts'
 
 /** A job that reads a recovery point of files. */
 export type TreeReadJob = Omit<RestoreJob<FilesSourceConfig>, 'dir'>
@@ -53,7 +56,7 @@ export async function extractTree(job: TreeReadJob, dir: string): Promise<Reques
   job.onProgress({ phase: 'index' })
   const index = requireArtifactByRole(manifest, 'index')
   await pipeline(readDecrypted(job, index), createWriteStream(getIndexPath(dir)), { signal })
-  if ((await digestOfFile(getIndexPath(dir))) !== getRecordedIndexDigest(manifest))
+  if ((await digestIndex(readIndexFile(dir))) !== getRecordedIndexDigest(manifest))
     throw errors.integrity(`the index of ${manifest.source}/${manifest.id} does not match its manifest`, { object: index.key })
 
   const requested = await resolveRequestedPaths(job.options.parts, () => readIndexFile(dir))
@@ -81,31 +84,76 @@ async function removeLinkTarget(folder: string, path: BytePath, { isExtracted }:
 /** Number of extracted bytes between two progress reports. */
 const PROGRESS_BYTES = 8 * 1024 * 1024
 
-async function* readCheckedArchive(job: TreeReadJob, dir: string, { isExtracted }: RequestedPaths): AsyncGenerator<Buffer> {
-  const index = readIndexFile(dir)
-  let reportedBytes = 0
-  let bytes = 0
-  job.onProgress({ phase: 'tree', bytes: 0 })
+/** Minimum size of a write to tar. Without this batching, each small file would cause several writes. */
+const OUTPUT_CHUNK_BYTES = 256 * 1024
+
+/** Yields a tar archive of the requested members, and compares each member with its index entry. */
+async function* readCheckedArchive(job: TreeReadJob, dir: string, requested: RequestedPaths): AsyncGenerator<Buffer> {
+  const index = filterItems(readIndexFile(dir), ({ path }) => requested.isExtracted(path))
+  const hasher = new Blake3Hasher()
+  const output: Buffer[] = []
+  let [bytes, yieldedBytes, reportedBytes] = [0, 0, 0]
+  let isExtracted = false
+  let expected: TreeEntry | undefined
+  job.onProgress({ phase: 'tree', bytes })
   try {
-    yield* filterTar(readDecrypted(job, requireArtifactByRole(job.manifest, 'tree')), {
-      begin: ({ path }) => (isExtracted(path) ? 'pass' : 'drop'),
-      async end(member, digest) {
-        const { value } = await index.next()
-        const found = entryFromMember(member, digest)
-        if (!value || COMPARED_FIELDS.some((field) => value[field] !== found[field]))
-          throw errors.integrity(`${formatPath(member.path)} in the archive differs from the index`, { object: formatPath(member.path) })
-        bytes += member.size
-        if (bytes - reportedBytes > PROGRESS_BYTES) {
-          reportedBytes = bytes
-          job.onProgress({ phase: 'tree', bytes })
-        }
-        return true
-      },
-    })
+    for await (const piece of readTar(readArchive(job, dir, requested))) {
+      if (piece.kind === 'header') isExtracted = requested.isExtracted(piece.member.path)
+      if (!piece.member || !isExtracted) continue
+      if (piece.kind === 'header') {
+        expected = (await index.next()).value
+        for (; expected && expected.path !== piece.member.path && isPlainParent(expected, requested); expected = (await index.next()).value)
+          output.push(formatMember(expected))
+      } else if (piece.kind === 'data') hasher.update(piece.bytes)
+      else if (piece.kind === 'hole') await hashZeros(hasher, piece.length)
+      else if (piece.kind === 'end') {
+        const digest = piece.member.type === 'file' ? hasher.digest('hex') : undefined
+        requireSameEntry(expected, entryFromMember(piece.member, digest))
+        hasher.reset()
+      }
+      output.push(piece.bytes)
+      bytes += piece.bytes.length
+      if (bytes - yieldedBytes < OUTPUT_CHUNK_BYTES) continue
+      yieldedBytes = bytes
+      yield Buffer.concat(output.splice(0))
+      if (bytes - reportedBytes < PROGRESS_BYTES) continue
+      reportedBytes = bytes
+      job.onProgress({ phase: 'tree', bytes })
+    }
     if (!(await index.next()).done) throw errors.integrity('the archive has fewer files than its index', { object: getIndexPath(dir) })
+    // The marker is written only now, because the digest of an object is checked at its end.
+    yield Buffer.concat([...output, END_OF_ARCHIVE])
   } finally {
     await index.return(undefined)
   }
+}
+
+/** True for a parent directory of a requested path that can be created from its index entry. Its member may be in a distant object. */
+const isPlainParent = ({ path, type, attributes }: TreeEntry, { isRequested }: RequestedPaths): boolean =>
+  type === 'folder' && attributes === undefined && !isRequested(path)
+
+/** Yields a tar archive that contains at least the requested members. Downloads only their objects, unless the archive is a GPG message. */
+async function* readArchive(job: TreeReadJob, dir: string, requested: RequestedPaths): AsyncGenerator<Buffer> {
+  const first = requireArtifactByRole(job.manifest, 'tree')
+  const segments = job.manifest.artifacts.filter(({ role }) => role === 'tree')
+  if (first['inner'] === 'gpg') return yield* readDecrypted(job, first)
+  if (requested.isWhole) return yield* readSegments(job.artifacts, segments)
+  const ranges: ByteRange[] = []
+  let offset = 0
+  for await (const entry of readIndexFile(dir)) {
+    const [start, last] = [offset, ranges.at(-1)]
+    offset += entry.tarBytes ?? 0
+    if (!requested.isExtracted(entry.path) || isPlainParent(entry, requested)) continue
+    if (last?.end === start) last.end = offset
+    else ranges.push({ start, end: offset })
+  }
+  yield* readRanges(job.artifacts, segments, ranges)
+  yield END_OF_ARCHIVE
+}
+
+function requireSameEntry(indexed: TreeEntry | undefined, archived: TreeEntry): void {
+  if (indexed && COMPARED_FIELDS.every((field) => indexed[field] === archived[field])) return
+  throw errors.integrity(`${formatPath(archived.path)} in the archive differs from the index`, { object: formatPath(archived.path) })
 }
 
 const COMPARED_FIELDS = ['path', 'type', 'mode', 'uid', 'gid', 'size', 'mtime', 'target', 'attributes', 'blake3'] as const

@@ -6,7 +6,10 @@ import { errors, HoldfastError } from '../../core/errors.ts'
 import type { Artifact } from '../../core/records.ts'
 import { startChain } from '../../process/pipeline.ts'
 import type { Command } from '../../process/command.ts'
-import type { RestoreJob } from '../job.ts'
+import { noteProgress } from '../../process/watchdog.ts'
+import type { ChunkWriter } from '../../repository/delta/chunk-writer.ts'
+import type { BackupJob, RestoreJob } from '../job.ts'
+import { openPartWriter } from '../kit/part-writer.ts'
 import type { FilesSourceConfig } from './config.ts'
 
 type GpgConfig = NonNullable<FilesSourceConfig['gpg']>
@@ -18,12 +21,38 @@ export const gpgCommand = (gpg: GpgConfig | undefined, args: string[]): Command 
 })
 
 /** Returns the commands that compress a stream and encrypt it with GPG. The configured recipient keys are used without a trust check. */
-export function getEncryptCommands(gpg: GpgConfig): Command[] {
+function getEncryptCommands(gpg: GpgConfig): Command[] {
   const recipients = gpg.recipients.flatMap((recipient) => ['--recipient', recipient])
   return [
     { program: 'zstd', args: ['-q', '-3', '-c'] },
     gpgCommand(gpg, ['--trust-model', 'always', '--compress-algo', 'none', '--encrypt', ...recipients]),
   ]
+}
+
+export type StreamWriter = Pick<ChunkWriter, 'write' | 'append' | 'cut' | 'endItem' | 'has' | 'reuse' | 'drain' | 'end' | 'abort'>
+
+/** Opens a stream that is stored whole, as one GPG message. A delta cannot copy from such a message. */
+export function openEncryptedWriter({ sink, signal }: BackupJob<unknown>, gpg: GpgConfig, part: string, role: string): StreamWriter {
+  const writer = openPartWriter(async (stdin) => {
+    const chain = startChain(getEncryptCommands(gpg), { stdin, signal })
+    try {
+      const artifact = await sink.storeStream({ part: `${part}.zst.gpg`, role, required: true, stream: chain.stdout })
+      return { ...artifact, inner: 'gpg', innerRecipients: gpg.recipients }
+    } finally {
+      await chain.stop()
+    }
+  })
+  const pending: Buffer[] = []
+  const append = (bytes: Buffer) => void pending.push(bytes)
+  const drain = async () => {
+    noteProgress()
+    for (const bytes of pending.splice(0)) await writer.write(bytes)
+  }
+  const end = async () => {
+    await drain()
+    return [await writer.end()]
+  }
+  return { write: append, append, cut() {}, endItem() {}, has: () => false, reuse: () => 0, drain, end, abort: writer.abort }
 }
 
 /** Yields the content of an artifact, decrypting it if it is a GPG message. Throws KEY_MISSING if the keyring lacks the secret key. */

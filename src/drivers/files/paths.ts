@@ -25,11 +25,13 @@ export function formatPath(path: BytePath): string {
 }
 
 /**
- * Returns the absolute path as a buffer for `fs` calls. The result is typed as a string, because the type declarations of some `fs`
- * functions omit their support for buffers.
+ * Returns the absolute path for `fs` calls, as a buffer unless the path is ASCII. The result is typed as a string, because the type
+ * declarations of some `fs` functions omit their support for buffers.
  */
-export const toFsPath = (root: string, path: BytePath): string =>
-  (path === '.' ? root : Buffer.concat([Buffer.from(`${root}/`), toBytes(path)])) as string
+export function toFsPath(root: string, path: BytePath): string {
+  if (path === '.') return root
+  return (PRINTABLE_ASCII.test(path) ? `${root}/${path}` : Buffer.concat([Buffer.from(`${root}/`), toBytes(path)])) as string
+}
 
 export const joinBytePath = (folder: BytePath, name: BytePath): BytePath => (folder === '.' ? name : `${folder}/${name}`)
 export const getParent = (path: BytePath): BytePath => {
@@ -76,6 +78,7 @@ export function compilePatterns(texts: readonly string[]): PathPatterns {
   const compiled = texts.map(compilePattern)
   return {
     match(path) {
+      if (compiled.length === 0) return undefined
       const text = toText(path)
       const name = text.slice(text.lastIndexOf('/') + 1)
       return compiled.find(({ anchored, matches }) => matches(anchored ? text : name))?.text
@@ -99,7 +102,10 @@ export function matchPathOrAncestor(patterns: PathPatterns, path: BytePath): str
 function compilePattern(text: string): { text: string; anchored: boolean; base: string; matches(path: string): boolean } {
   const pattern = text.replace(/^\.?\/+/, '').replace(/\/+$/, '')
   const anchored = /^\.?\//.test(text) || pattern.includes('/')
-  return { text, anchored, base: anchored ? picomatch.scan(pattern).base : '', matches: picomatch(pattern, GLOB_OPTIONS) }
+  // The expression is several times as fast as picomatch's own matcher, which also accepts a path that equals the pattern.
+  const expression = picomatch.makeRe(pattern, GLOB_OPTIONS)
+  const matches = (path: string) => path === pattern || expression.test(path)
+  return { text, anchored, base: anchored ? picomatch.scan(pattern).base : '', matches }
 }
 
 /** True if `path` is `folder` or lies inside it. Both must be absolute, or both relative. */

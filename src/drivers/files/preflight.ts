@@ -6,7 +6,7 @@ import { requiredCheck, warningCheck } from '../kit/checks.ts'
 import type { FilesSourceConfig } from './config.ts'
 import { findGitRepository } from './git.ts'
 import { gpgCommand } from './gpg.ts'
-import { createFileSelection, createWalkReport, statTree } from './selection.ts'
+import { createFileSelection, createWalkReport, walkTree } from './selection.ts'
 
 /** Maximum number of files to inspect in the checks before a backup. The limit keeps the checks fast for a large directory tree. */
 const MAX_SAMPLED_FILES = 50_000
@@ -18,10 +18,11 @@ export async function preflight({ config, signal, onProgress }: Job<FilesSourceC
   const report = createWalkReport()
   let files = 0
   let estimateBytes = 0
-  for await (const { type, size } of statTree(root, createFileSelection(config), report)) {
+  for await (const { stat } of walkTree(root, createFileSelection(config), report)) {
     signal.throwIfAborted()
-    if (type === 'file') files += 1
-    estimateBytes += size
+    if (!stat.isFile()) continue
+    files += 1
+    estimateBytes += Number(stat.size)
     if (files === MAX_SAMPLED_FILES) break
   }
   const isComplete = files < MAX_SAMPLED_FILES

@@ -2,6 +2,7 @@
  * Detects secrets by file name and content, and defines the reasons for omitting such files. The rules are narrow to avoid false positives,
  * and results never contain the matched text.
  */
+import { crc32 } from 'node:zlib'
 import { excludedBy, type OmissionReason } from '../../core/omissions.ts'
 
 /**
@@ -29,7 +30,7 @@ export const SECRET_NAMES = [
   '**/.docker/config.json',
 ]
 
-/** Maximum size of a file that is buffered until its secret scan is complete. A larger file is streamed during the scan. */
+/** Maximum size of a file that is buffered until its secret scan is complete. A larger file is scanned before it is archived. */
 export const MAX_BUFFERED_SCAN_BYTES = 8 * 1024 * 1024
 
 const SECRET_RULES = [
@@ -51,6 +52,9 @@ const SECRET_RULES = [
   { name: 'SendGrid key', pattern: /(?<![A-Za-z0-9])SG\.[A-Za-z0-9_-]{22}\.[A-Za-z0-9_-]{43}(?![A-Za-z0-9_-])/ },
 ]
 
+/** Changes whenever the rules change, so that files that passed older rules are scanned again. */
+export const SECRET_RULES_VERSION = crc32(SECRET_RULES.map(({ pattern }) => pattern).join('\n')).toString(16)
+
 /** A quick test for text that may contain a secret. It is about four times as fast as the full rules, and most files do not match it. */
 const PREFILTER =
   /-----BEGIN |AGE-SECRET-KEY-1|A[KS]IA|[Ss][Ee][Cc][Rr][Ee][Tt]|gh[pousr]_|github_pat_|glpat-|xox[abeprs]-|[sr]k_live_|AIza|hv[sb]\.|npm_|pypi-AgEI|SG\./
@@ -71,10 +75,30 @@ export class SecretScanner {
 
   add(bytes: Buffer): void {
     if (this.found !== undefined) return
-    const text = this.#tail + bytes.toString('latin1')
-    this.found = detectSecret(text)
-    this.#tail = text.slice(-OVERLAP_BYTES)
+    // A chunk without text can only complete a secret that began in the previous chunk.
+    const end = hasAsciiRun(bytes) ? bytes.length : MIN_SECRET_BYTES
+    this.found = detectSecret(this.#tail + bytes.toString('latin1', 0, end))
+    this.#tail = (this.#tail + bytes.toString('latin1', Math.max(0, bytes.length - OVERLAP_BYTES))).slice(-OVERLAP_BYTES)
   }
+}
+
+/** Every rule matches at least this many consecutive ASCII characters. */
+const MIN_SECRET_BYTES = 20
+
+/**
+ * Returns true if `bytes` has `MIN_SECRET_BYTES` consecutive ASCII characters, which compressed or encrypted data rarely has. Such a run
+ * covers the first 8 bytes of some 12-byte block, so only those bytes are tested at first.
+ */
+function hasAsciiRun(bytes: Buffer): boolean {
+  const view = new DataView(bytes.buffer, bytes.byteOffset, bytes.length)
+  for (let at = 0, last = bytes.length - 8; at <= last; at += 12) {
+    if (((view.getInt32(at, true) | view.getInt32(at + 4, true)) & 0x80808080) !== 0) continue
+    let [start, end] = [at, at + 8]
+    while (start > 0 && view.getInt8(start - 1) >= 0) start -= 1
+    while (end < bytes.length && end - start < MIN_SECRET_BYTES && view.getInt8(end) >= 0) end += 1
+    if (end - start >= MIN_SECRET_BYTES) return true
+  }
+  return false
 }
 
 const INCLUDE_SECRETS_HINT =

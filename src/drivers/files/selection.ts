@@ -1,9 +1,10 @@
 /** Decides which files belong to a source (by include and exclude patterns, secret names and age), and walks the tree to list them. */
-import type { BigIntStats, Dirent } from 'node:fs'
+import { type BigIntStats, constants, type Dirent, lstatSync } from 'node:fs'
 import { lstat, opendir, readlink } from 'node:fs/promises'
+import { setImmediate } from 'node:timers/promises'
 import { parseDurationSeconds } from '../../core/format.ts'
 import { errors, type HoldfastError, messageOf } from '../../core/errors.ts'
-import { createOmissions, excludedBy, type OmissionCollector, type OmissionReason } from '../../core/omissions.ts'
+import { createOmissions, excludedBy, type OmissionCollector, type OmissionReason, VANISHED } from '../../core/omissions.ts'
 import type { Manifest } from '../../core/records.ts'
 import { noteProgress } from '../../process/watchdog.ts'
 import { ifMissing } from '../../repository/stores/missing-files.ts'
@@ -57,7 +58,7 @@ export function createFileSelection({ include, exclude, secrets, maxAge, minAge 
       if (type === 'folder' || secretNames.match(path) === undefined || isAllowed(path)) return undefined
       return secretNameReason({ secrets })
     },
-    isScanned: (path) => secrets.detect && !isAllowed(path),
+    isScanned: (path) => secrets.detect && (secrets.allow.length === 0 || !isAllowed(path)),
     age: maxAge || minAge ? { from: toTime(maxAge), to: toTime(minAge) } : undefined,
   }
 }
@@ -91,8 +92,16 @@ export interface WalkReport {
 
 export const createWalkReport = (): WalkReport => ({ omissions: createOmissions(), matched: new Set() })
 
-interface WalkFrame {
+/** A selected path and its `lstat` result. */
+export interface WalkedPath {
   path: BytePath
+  stat: BigIntStats
+  /** The time just before the `lstat` call, in milliseconds since the Unix epoch. */
+  seenAt: number
+}
+
+interface WalkFrame {
+  folder: WalkedPath
   names: Iterator<string, undefined>
   /** True if an `include` pattern matches the directory or one of its ancestors, so that all its contents are included. */
   isIncluded: boolean
@@ -101,20 +110,24 @@ interface WalkFrame {
 
 /**
  * Yields the selected paths in walk order: a directory before its contents, and siblings in byte order. Keeps only the listings of the
- * current directory and its ancestors in memory. A subdirectory that vanishes is treated as empty.
+ * current directory and its ancestors in memory. A path that vanishes during the walk is reported as an omission.
  */
-export async function* walkTree(root: string, selection: FileSelection, report = createWalkReport()): AsyncGenerator<BytePath> {
+export async function* walkTree(root: string, selection: FileSelection, report = createWalkReport()): AsyncGenerator<WalkedPath> {
   const { include, age } = selection
-  const frames: WalkFrame[] = [{ path: '.', names: await readSortedNames(root, '.'), isIncluded: !include }]
+  const timeSlice = new TimeSlice()
+  const top = await openFolder(root, '.', !include)
+  if (!top) throw missingRootError(root)
+  const frames = [top]
   yield* takeUnyieldedFolders(frames)
   for (let frame = frames.at(-1); frame; frame = frames.at(-1)) {
+    if (timeSlice.isOver()) await timeSlice.renew()
     const item = frame.names.next().value
     if (item === undefined) {
       frames.pop()
       continue
     }
     const type = TYPE_BY_LETTER[item.slice(-1)]
-    const path = joinBytePath(frame.path, item.slice(0, -2))
+    const path = joinBytePath(frame.folder.path, item.slice(0, -2))
     const omit = (reason: OmissionReason) => report.omissions.add(reason, [`${formatPath(path)}${type === 'folder' ? '/' : ''}`])
     const pattern = include?.match(path)
     const isIncluded = frame.isIncluded || pattern !== undefined
@@ -126,66 +139,108 @@ export async function* walkTree(root: string, selection: FileSelection, report =
     }
     if (pattern !== undefined) report.matched.add(pattern)
     if (type === 'folder') {
-      frames.push({ path, names: await readSortedNames(root, path), isIncluded })
+      const opened = await openFolder(root, path, isIncluded)
+      if (opened) frames.push(opened)
+      else omit(VANISHED)
       // Any other directory is yielded only if it has a selected file.
-      if (isIncluded && !age) yield* takeUnyieldedFolders(frames)
+      if (opened && isIncluded && !age) yield* takeUnyieldedFolders(frames)
     } else if (type === undefined) omit({ cause: 'unsupported', reason: 'sockets and devices hold no data' })
-    else if (age && !(await isWithinAge(root, path, age))) omit(excludedBy('minAge or maxAge'))
     else {
-      yield* takeUnyieldedFolders(frames)
-      yield path
+      const file = statFile(root, path)
+      if (!file) omit(VANISHED)
+      else if (age && !hasAge(file.stat, age)) omit(excludedBy('minAge or maxAge'))
+      else {
+        if (!frame.isYielded) yield* takeUnyieldedFolders(frames)
+        yield file
+      }
     }
   }
 }
 
-function* takeUnyieldedFolders(frames: WalkFrame[]): Generator<BytePath> {
+function* takeUnyieldedFolders(frames: WalkFrame[]): Generator<WalkedPath> {
   for (const frame of frames) {
-    if (!frame.isYielded) yield frame.path
+    if (!frame.isYielded) yield frame.folder
     frame.isYielded = true
+  }
+}
+
+const TIME_SLICE_MS = 20
+
+/** Limits how long synchronous file system calls block the event loop. They cost a fraction of the CPU time of asynchronous calls. */
+class TimeSlice {
+  #start = performance.now()
+
+  isOver = (): boolean => performance.now() - this.#start > TIME_SLICE_MS
+
+  async renew(): Promise<void> {
+    noteProgress()
+    await setImmediate()
+    this.#start = performance.now()
   }
 }
 
 const TYPE_BY_LETTER: Record<string, TarMemberType> = { d: 'folder', f: 'file', l: 'link', p: 'fifo' }
 
 /** Returns the letter for a file type: `d` (directory), `f` (file), `l` (symlink), `p` (FIFO), or `?` (socket or device). */
-function getTypeLetter(entry: Dirent | BigIntStats): string {
+function getTypeLetter(entry: Dirent): string {
   if (entry.isDirectory()) return 'd'
   if (entry.isFile()) return 'f'
   if (entry.isSymbolicLink()) return 'l'
   return entry.isFIFO() ? 'p' : '?'
 }
 
-/**
- * Returns the sorted names in a directory, each followed by NUL and a type letter. One string per entry keeps memory use low for large
- * directories.
- */
-async function readSortedNames(root: string, folder: BytePath): Promise<WalkFrame['names']> {
-  const names: string[] = []
+/** Returns undefined if the file is missing. */
+function statFile(root: string, path: BytePath): WalkedPath | undefined {
   try {
-    // Latin-1 maps each byte of a name to one character. The `Dirent` type does not reflect the encoding.
-    const entries = await opendir(toFsPath(root, folder), { encoding: 'latin1', bufferSize: 1024 })
-    for await (const entry of entries) {
-      noteProgress()
-      names.push(`${entry.name}\0${getTypeLetter(entry)}`)
-    }
+    const seenAt = Date.now()
+    return { path, stat: lstatSync(toFsPath(root, path), { bigint: true }), seenAt }
   } catch (error) {
-    if (isMissingPathError(error) && folder !== '.') return [].values()
-    throw unreadableDirError(root, folder, error)
+    if (isMissingPathError(error)) return undefined
+    throw unreadablePathError(root, path, error)
   }
-  return names.sort().values()
+}
+
+/**
+ * Lists a directory, or returns undefined if it is missing. Each name is followed by NUL and a type letter, because one string per entry
+ * keeps memory use low for large directories. The first calls are asynchronous, so that an unresponsive mount does not block the worker.
+ */
+async function openFolder(root: string, path: BytePath, isIncluded: boolean): Promise<WalkFrame | undefined> {
+  // The trailing slash resolves a root that is a symbolic link.
+  const fsPath = path === '.' ? `${root}/` : toFsPath(root, path)
+  try {
+    const seenAt = Date.now()
+    const stat = await lstat(fsPath, { bigint: true })
+    if (!stat.isDirectory()) return undefined
+    // Latin-1 maps each byte of a name to one character. The `Dirent` type does not reflect the encoding.
+    const entries = await opendir(fsPath, { encoding: 'latin1', bufferSize: 1024 })
+    const names: string[] = []
+    const timeSlice = new TimeSlice()
+    try {
+      for (let entry = await entries.read(); entry; entry = entries.readSync()) {
+        names.push(`${entry.name}\0${getTypeLetter(entry)}`)
+        if (timeSlice.isOver()) await timeSlice.renew()
+      }
+    } finally {
+      entries.closeSync()
+    }
+    return { folder: { path, stat, seenAt }, names: names.sort().values(), isIncluded }
+  } catch (error) {
+    if (isMissingPathError(error)) return undefined
+    throw unreadablePathError(root, path, error)
+  }
 }
 
 /** True if the error means that the path is missing, or that an ancestor is no longer a directory. */
 const isMissingPathError = (error: unknown): boolean => ['ENOENT', 'ENOTDIR'].includes((error as NodeJS.ErrnoException).code ?? '')
 
-function unreadableDirError(root: string, folder: BytePath, cause: unknown): HoldfastError {
-  const path = folder === '.' ? root : `${root}/${formatPath(folder)}`
-  if (isMissingPathError(cause))
-    return errors.sourceUnreachable(`Cannot back up ${path}: there is no such folder`, {
-      object: path,
-      cause,
-      next: 'correct the root setting of the source, or mount its disk',
-    })
+const missingRootError = (root: string): HoldfastError =>
+  errors.sourceUnreachable(`Cannot back up ${root}: there is no such folder`, {
+    object: root,
+    next: 'correct the root setting of the source, or mount its disk',
+  })
+
+function unreadablePathError(root: string, relative: BytePath, cause: unknown): HoldfastError {
+  const path = relative === '.' ? root : `${root}/${formatPath(relative)}`
   return errors.sourceUnfit(`Cannot read ${path}: ${messageOf(cause)}`, {
     object: path,
     cause,
@@ -193,41 +248,52 @@ function unreadableDirError(root: string, folder: BytePath, cause: unknown): Hol
   })
 }
 
-export async function isWithinAge(root: string, path: BytePath, { from, to }: NonNullable<FileSelection['age']>): Promise<boolean> {
+type AgeRange = NonNullable<FileSelection['age']>
+
+const hasAge = ({ mtimeNs }: BigIntStats, { from, to }: AgeRange): boolean =>
+  (from === undefined || mtimeNs >= from) && (to === undefined || mtimeNs <= to)
+
+export async function isWithinAge(root: string, path: BytePath, age: AgeRange): Promise<boolean> {
   const stat = await statIfExists(root, path)
-  return stat !== undefined && (from === undefined || stat.mtimeNs >= from) && (to === undefined || stat.mtimeNs <= to)
+  return stat !== undefined && hasAge(stat, age)
 }
 
 /** Returns the `lstat` result, or undefined if the path does not exist. */
 export const statIfExists = (root: string, path: BytePath): Promise<BigIntStats | undefined> =>
   lstat(toFsPath(root, path), { bigint: true }).catch(ifMissing(undefined))
 
-/** Number of concurrent `lstat` calls. */
-const STAT_BATCH_SIZE = 64
-
 /** Yields index entries for the selected paths, without reading file contents. */
 export async function* statTree(root: string, selection: FileSelection, report?: WalkReport): AsyncGenerator<TreeEntry> {
-  const batch: BytePath[] = []
-  const statBatch = async () => {
-    const entries = await Promise.all(batch.splice(0).map((path) => statEntry(root, path)))
-    noteProgress()
-    return entries.filter((entry) => entry !== undefined)
+  for await (const { path, stat } of walkTree(root, selection, report)) {
+    const entry = await addLinkTarget(root, entryFromStat(path, stat))
+    if (entry) yield entry
   }
-  for await (const path of walkTree(root, selection, report)) {
-    batch.push(path)
-    if (batch.length === STAT_BATCH_SIZE) yield* await statBatch()
-  }
-  yield* await statBatch()
 }
 
 /** Returns the current entry for a path, without a content hash. Returns undefined if the path is missing or is a socket. */
 export async function statEntry(root: string, path: BytePath): Promise<TreeEntry | undefined> {
   const stat = await statIfExists(root, path)
-  if (!stat || stat.isSocket()) return undefined
-  const type = TYPE_BY_LETTER[getTypeLetter(stat)] ?? 'device'
-  const target = type === 'link' ? await readlink(toFsPath(root, path), { encoding: 'latin1' }).catch(() => undefined) : undefined
-  if (type === 'link' && target === undefined) return undefined
+  return !stat || stat.isSocket() ? undefined : addLinkTarget(root, entryFromStat(path, stat))
+}
+
+/** Adds the target to the entry of a symbolic link. Returns undefined if the link has vanished. */
+async function addLinkTarget(root: string, entry: TreeEntry): Promise<TreeEntry | undefined> {
+  if (entry.type !== 'link') return entry
+  const target = await readlink(toFsPath(root, entry.path), { encoding: 'latin1' }).catch(() => undefined)
+  return target === undefined ? undefined : { ...entry, target }
+}
+
+/** Returns the fields of an entry that `lstat` provides. */
+export function entryFromStat(path: BytePath, stat: BigIntStats): TreeEntry {
+  const mode = Number(stat.mode)
+  const type = TYPE_BY_MODE[mode & constants.S_IFMT] ?? 'device'
   const size = type === 'file' ? Number(stat.size) : 0
-  const mode = Number(stat.mode) & 0o7777
-  return { path, type, mode, uid: Number(stat.uid), gid: Number(stat.gid), size, mtime: formatNanoseconds(stat.mtimeNs), target }
+  return { path, type, mode: mode & 0o7777, uid: Number(stat.uid), gid: Number(stat.gid), size, mtime: formatNanoseconds(stat.mtimeNs) }
+}
+
+const TYPE_BY_MODE: Record<number, TarMemberType> = {
+  [constants.S_IFDIR]: 'folder',
+  [constants.S_IFREG]: 'file',
+  [constants.S_IFLNK]: 'link',
+  [constants.S_IFIFO]: 'fifo',
 }

@@ -1,113 +1,80 @@
-/**
- * Runs GNU tar to archive or extract a directory tree, and interprets its messages.
- *
- * Index entries are computed from the tar stream itself, so they match the archive even if a file changes during the backup.
- */
-import { Readable } from 'node:stream'
-import { errors, HoldfastError } from '../../core/errors.ts'
+/** Runs GNU tar to archive or extract a directory tree, and interprets its messages. */
+import { errors, type HoldfastError } from '../../core/errors.ts'
 import { type ChainStageResult, startChain } from '../../process/pipeline.ts'
 import type { Command } from '../../process/command.ts'
-import { filterTar, type TarMemberAction, type TarVisitor } from '../kit/tar-reader.ts'
-import { type BytePath, formatPath, toBytes } from './paths.ts'
-import { MAX_BUFFERED_SCAN_BYTES, SecretScanner } from './secrets.ts'
-import { entryFromMember, type TreeEntry } from './tree-index.ts'
+import { BLOCK_BYTES, readTar, roundUpToBlock, type TarPiece } from '../kit/tar-reader.ts'
+import { type BytePath, toBytes } from './paths.ts'
+import type { TreeEntry } from './tree-index.ts'
 
-export interface TreeArchiveOptions {
+export interface TarOptions {
   root: string
-  list: AsyncIterable<BytePath>
   signal?: AbortSignal
-  /** Files to leave out of the archive, because an earlier pass over the directory tree found secrets in them. */
-  skipped?: ReadonlyMap<BytePath, unknown>
-  /** Returns true if the file must be scanned for secrets. By default, no file is scanned. */
-  isScanned?(path: BytePath): boolean
-  /** Called and awaited for each archived entry, in archive order. */
-  onEntry(entry: TreeEntry): void | Promise<void>
-  /**
-   * Called for each file in which the scan finds a secret. `rule` names the kind of secret. If `isStreamed` is false, the file is left out
-   * of the archive. If true, the file was too large to buffer during the scan, and the archive already contains it.
-   */
-  onSecret?(path: BytePath, rule: string, isStreamed: boolean): void
-  /** Called for a path that was deleted after the directory listing, before tar could read it. */
-  onVanished?(path: BytePath): void
+  /** Called after each successful run of tar. */
+  onWarnings?(warnings: TarWarnings): void
 }
 
-/** Archives the listed paths with tar and yields the archive. The return value lists the files that changed while tar read them. */
-export async function* archiveTree(options: TreeArchiveOptions): AsyncGenerator<Buffer, TarWarnings> {
-  const { root, signal } = options
-  /** The paths that were sent to tar and have not yet appeared in its output, in the order in which they were sent. */
-  const pending = new Set<BytePath>()
-  const stdin = Readable.from(streamFileList(options, pending), { objectMode: false })
+export type MemberPiece = Exclude<TarPiece, { kind: 'trailer' }>
+
+/**
+ * Archives the paths with tar, and yields the pieces of the archive. Members keep the order of `paths`, and a path that has vanished has
+ * no member. Throws after the last member if tar could not read a file.
+ */
+export async function* readWithTar(
+  paths: readonly BytePath[],
+  { root, signal, onWarnings }: TarOptions,
+): AsyncGenerator<MemberPiece, void> {
+  if (paths.length === 0) return
+  const stdin = toBytes(`${paths.join('\0')}\0`)
   // Whether exit codes 1 and 2 are errors depends on the messages that tar printed.
-  const chain = startChain([tarCreateCommand(root)], { stdin, accept: [0, 1, 2], signal })
+  const chain = startChain([{ ...tarCreateCommand(root), stdin }], { accept: [0, 1, 2], signal })
   try {
-    yield* filterTar(chain.stdout, createArchiveVisitor(options, pending))
+    for await (const piece of readTar(chain.stdout)) if (piece.member) yield piece
     await chain.done
-    for (const path of pending) options.onVanished?.(path)
-    return parseTarMessages(chain.ended()[0] as ChainStageResult, root)
+    const warnings = parseTarMessages(chain.ended()[0] as ChainStageResult, root)
+    onWarnings?.(warnings)
   } catch (error) {
     await chain.stop()
     if (signal?.aborted) throw error
-    if (stdin.errored instanceof HoldfastError) throw stdin.errored
     // If tar exited by itself, its messages explain the failure better, so throw those first.
     const [end] = chain.ended()
     if (end && end.exitCode !== null) parseTarMessages(end, root)
     throw error
   } finally {
+    chain.stdout.destroy()
     await chain.stop()
   }
 }
 
-const FILE_LIST_CHUNK_BYTES = 4096
+/** The two blocks of zeros that end a tar archive. */
+export const END_OF_ARCHIVE = Buffer.alloc(2 * BLOCK_BYTES)
 
-async function* streamFileList({ list, skipped }: TreeArchiveOptions, pending: Set<BytePath>): AsyncGenerator<Buffer> {
-  let names = ''
-  for await (const path of list) {
-    if (skipped?.has(path)) continue
-    pending.add(path)
-    names += `${path}\0`
-    if (names.length < FILE_LIST_CHUNK_BYTES) continue
-    yield toBytes(names)
-    names = ''
-  }
-  yield toBytes(names)
+/** Returns the tar member of a hard link, or of a directory without extended attributes. An index entry describes these completely. */
+export function formatMember({ path, type, target = '', mode, uid, gid, mtime }: TreeEntry): Buffer {
+  const records = Object.entries({ path, ...(target && { linkpath: target }), uid, gid, mtime }).map(([key, value]) => {
+    const record = ` ${key}=${value}\n`
+    // The length of a pax record includes its own digits.
+    return `${record.length + String(record.length + String(record.length).length).length}${record}`
+  })
+  const text = records.join('')
+  const pax = formatHeader('x', PAX_HEADER_NAME, 0o644, text.length, '')
+  const header = formatHeader(type === 'folder' ? '5' : '1', path, mode, 0, target)
+  return Buffer.concat([pax, toBytes(text.padEnd(roundUpToBlock(text.length), '\0')), header])
 }
 
-function createArchiveVisitor({ isScanned, onEntry, onSecret, onVanished }: TreeArchiveOptions, pending: Set<BytePath>): TarVisitor {
-  const queue = pending.values()
-  /**
-   * The files that were left out because they contain a secret, each with the kind of secret. Hard links to these files are left out too.
-   */
-  const omitted = new Map<BytePath, string>()
-  let scanner: SecretScanner | undefined
-  let action: TarMemberAction = 'pass'
-  return {
-    begin({ path, type, storedSize }) {
-      if (!pending.has(path))
-        throw errors.unexpected(`tar archived ${formatPath(path)}, which was not on its list`, { object: formatPath(path) })
-      // Tar keeps the order of its list, so a path that it skipped has vanished.
-      for (let oldest = queue.next().value; oldest !== undefined; oldest = queue.next().value) {
-        pending.delete(oldest)
-        if (oldest === path) break
-        onVanished?.(oldest)
-      }
-      scanner = type === 'file' && storedSize > 0 && isScanned?.(path) ? new SecretScanner() : undefined
-      action = type === 'hard link' || (scanner && storedSize <= MAX_BUFFERED_SCAN_BYTES) ? 'hold' : 'pass'
-      return action
-    },
-    content: (bytes) => scanner?.add(bytes),
-    async end(member, digest) {
-      const rule = member.type === 'hard link' ? omitted.get(member.target ?? '') : scanner?.found
-      if (rule !== undefined) {
-        omitted.set(member.path, rule)
-        onSecret?.(member.path, rule, action === 'pass')
-        if (action === 'hold') return false
-      }
-      await onEntry(entryFromMember(member, digest))
-      return true
-    },
-  }
+/** Returns a ustar header block. The owner, the time and the full names must be in pax records. */
+function formatHeader(type: string, name: BytePath, mode: number, size: number, target: BytePath): Buffer {
+  const block = Buffer.alloc(BLOCK_BYTES)
+  const octal = (value: number, digits: number) => `${value.toString(8).padStart(digits, '0')}\0`
+  block.write(name, 0, 100, 'latin1')
+  block.write(`${octal(mode, 7)}${octal(0, 7)}${octal(0, 7)}${octal(size, 11)}${octal(0, 11)}${' '.repeat(8)}${type}`, 100, 'latin1')
+  block.write(target, 157, 100, 'latin1')
+  block.write('ustar\u000000', 257, 'latin1')
+  const checksum = block.reduce((sum, byte) => sum + byte, 0)
+  block.write(octal(checksum, 6), 148, 'latin1')
+  return block
 }
 
+const PAX_HEADER_NAME = 'PaxHeader'
 const ATTRIBUTE_ARGS = ['--acls', '--xattrs', '--xattrs-include=*']
 
 /**
@@ -123,6 +90,12 @@ function tarCreateCommand(root: string): Command {
       '--format=pax',
       // Access and change times would make two archives of the same tree differ.
       '--pax-option=delete=atime,delete=ctime',
+      // Identical pax headers compress better.
+      `--pax-option=exthdr.name=${PAX_HEADER_NAME},exthdr.mtime=0`,
+      // Writes 128 KiB at a time instead of 10 KiB.
+      '--blocking-factor=256',
+      // A tree is archived by several runs of tar, so the caller detects hard links.
+      '--hard-dereference',
       '--numeric-owner',
       ...ATTRIBUTE_ARGS,
       '--sparse',
@@ -162,7 +135,7 @@ export function tarExtractCommand(folder: string): Command {
   }
 }
 
-interface TarWarnings {
+export interface TarWarnings {
   /** Files that changed while tar read them, and whose archived content may be inconsistent. */
   changed: BytePath[]
   /** True if tar's messages were truncated, so that the list of changed files may be incomplete. */
@@ -171,7 +144,7 @@ interface TarWarnings {
 
 /** Matches tar's warning about a file that changed during the read. The program name at the start of the message may be a full path. */
 const FILE_CHANGED_MESSAGE = /^\S*tar: (.*): (?:file changed as we read it|File shrank by \d+ bytes?; padding with zeros)$/s
-/** Matches tar's message about a file that was deleted before tar could read it. The `onVanished` callback reports such files. */
+/** Matches tar's message about a file that was deleted before tar could read it. */
 const FILE_MISSING_MESSAGE = /: No such file or directory$|: File removed before we read it$/s
 const EXIT_STATUS_MESSAGE = /^\S*tar: Exiting with failure status due to previous errors$/
 const READ_FAILED_MESSAGE = /^\S*tar: (.*): Cannot (?:open|read|stat|readlink|savedir): (.*)$/s

@@ -3,6 +3,7 @@
  * before its contents.
  */
 import { isUtf8 } from 'node:buffer'
+import { Blake3Hasher } from '@napi-rs/blake-hash'
 import { mergeJoin, parseLines } from '../kit/sorted-index.ts'
 import type { TarMember } from '../kit/tar-reader.ts'
 import { type BytePath, compareWalkOrder, fromText, toBytes } from './paths.ts'
@@ -11,6 +12,8 @@ import { type BytePath, compareWalkOrder, fromText, toBytes } from './paths.ts'
 export interface TreeEntry extends Omit<TarMember, 'storedSize' | 'sparse'> {
   /** BLAKE3 hash of the file's content. Absent if the content was not read. */
   blake3?: string
+  /** Length of the member in the tar archive, in bytes. The lengths of all earlier entries add up to the member's offset. */
+  tarBytes?: number
 }
 
 export function entryFromMember({ path, type, mode, uid, gid, size, mtime, target, attributes }: TarMember, blake3?: string): TreeEntry {
@@ -56,6 +59,26 @@ function parseIndexLine(line: string): TreeEntry {
 
 /** Parses an index stream in constant memory. */
 export const readEntries = (stream: AsyncIterable<Buffer>): AsyncGenerator<TreeEntry> => parseLines(stream, parseIndexLine)
+
+/**
+ * Computes the digest of an index that the manifest records. It covers only fields that `lstat` provides, because a delta backup does not
+ * read the lines that it reuses. A restore uses it to check that the reused lines describe the files that the backup saw.
+ */
+export class IndexDigest {
+  readonly #hasher = new Blake3Hasher()
+
+  add({ path, type, mode, uid, gid, size, mtime }: TreeEntry): void {
+    this.#hasher.update(`${path}\0${type} ${mode} ${uid} ${gid} ${size} ${mtime}\n`)
+  }
+
+  hex = (): string => this.#hasher.digest('hex')
+}
+
+export async function digestIndex(entries: AsyncIterable<TreeEntry>): Promise<string> {
+  const digest = new IndexDigest()
+  for await (const entry of entries) digest.add(entry)
+  return digest.hex()
+}
 
 /** Pairs index entries with the entries on disk by path, as a full outer join. Both streams must be sorted by `compareWalkOrder`. */
 export const joinTrees = (expected: AsyncIterable<TreeEntry>, actual: AsyncIterable<TreeEntry> | undefined) =>

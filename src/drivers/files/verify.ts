@@ -8,13 +8,12 @@ import { run } from '../../process/run.ts'
 import { pathExists } from '../../repository/stores/missing-files.ts'
 import type { UserDefinedCheck, VerifyJob } from '../job.ts'
 import { equalCheck, runCheck } from '../kit/checks.ts'
-import { digestOfFile } from '../kit/digest.ts'
-import { archiveTree } from './tar.ts'
+import { archiveTree } from './archive.ts'
 import type { FilesSourceConfig } from './config.ts'
-import { getIndexPath, getRecordedIndexDigest, readIndexFile } from './extract.ts'
+import { getRecordedIndexDigest, readIndexFile } from './extract.ts'
 import { type BytePath, formatPathList, isWithin, MAX_LISTED_PATHS } from './paths.ts'
-import { SELECT_ALL, statTree, walkTree } from './selection.ts'
-import { countEntry, createTreeCounts, joinTrees, type TreeEntry } from './tree-index.ts'
+import { SELECT_ALL, statTree } from './selection.ts'
+import { countEntry, createTreeCounts, digestIndex, joinTrees, type TreeEntry } from './tree-index.ts'
 
 type FilesVerifyJob = VerifyJob<FilesSourceConfig>
 
@@ -22,7 +21,7 @@ const NOT_RECORDED = 'recorded in the manifest'
 
 export async function verify(job: FilesVerifyJob): Promise<VerificationCheck[]> {
   const digest = getRecordedIndexDigest(job.manifest) ?? NOT_RECORDED
-  const index = await runCheck(job, 'index', digest, () => digestOfFile(getIndexPath(job.dir)))
+  const index = await runCheck(job, 'index', digest, () => digestIndex(readIndexFile(job.dir)))
   const checks = [index]
   try {
     if (index.ok) checks.push(...(await checkTree(job)))
@@ -48,15 +47,13 @@ const PROGRESS_ENTRIES = 2000
 
 /** Yields an index entry with a content hash for each path of a tree on disk. The tree is read through tar, as in a backup. */
 export async function* hashTree({ signal, onProgress }: DriverContext, root: string): AsyncGenerator<TreeEntry> {
-  const ready: TreeEntry[] = []
   let count = 0
-  const onEntry = (entry: TreeEntry) => {
-    ready.push(entry)
+  for await (const { entry } of archiveTree({ root, selection: SELECT_ALL, signal })) {
+    if (!entry) continue
     count += 1
     if (count % PROGRESS_ENTRIES === 0) onProgress({ phase: 'compare' })
+    yield entry
   }
-  for await (const _ of archiveTree({ root, list: walkTree(root, SELECT_ALL), signal, onEntry })) yield* ready.splice(0)
-  yield* ready
 }
 
 /** The properties that are compared for each path, keyed by the name of their check. */
@@ -71,7 +68,7 @@ const FULL_PROPERTIES: EntryProperties = {
 }
 
 const PROPERTIES: Record<'restore' | 'full' | 'partial', EntryProperties> = {
-  // Hard links are compared as regular files, because only the tar pass detects them.
+  // Hard links are compared as regular files, because only `hashTree` detects them.
   restore: { types: ({ type, target }) => (type === 'link' ? `link ${target}` : type.replace('hard link', 'file')) },
   full: FULL_PROPERTIES,
   // A partial restore changes the modification times of directories.

@@ -1,4 +1,4 @@
-/** A streaming parser and filter for tar archives in the ustar and pax formats, with support for GNU tar's sparse files. */
+/** A streaming parser for tar archives in the ustar and pax formats, with support for GNU tar's sparse files. */
 import { setImmediate } from 'node:timers/promises'
 import { Blake3Hasher } from '@napi-rs/blake-hash'
 import { errors, type HoldfastError } from '../../core/errors.ts'
@@ -81,78 +81,19 @@ async function readSparseMap(reader: ByteReader) {
   return { segments, bytes: Buffer.from(text, 'latin1') }
 }
 
-/** The action for a tar member: forward it (`pass`), omit it (`drop`), or buffer it until `TarVisitor.end` decides (`hold`). */
-export type TarMemberAction = 'pass' | 'drop' | 'hold'
-
-/** Callbacks that decide which members of a tar archive `filterTar` keeps. */
-export interface TarVisitor {
-  begin(member: TarMember): TarMemberAction | Promise<TarMemberAction>
-  /** Receives a file's data in chunks, without the holes of a sparse file. */
-  content?(bytes: Buffer): void
-  /**
-   * Called after an archive member was read.
-   *
-   * @param digest - The BLAKE3 hash of the member's content. Undefined unless the member is a regular file.
-   * @returns True to write a buffered member to the output. Ignored unless `begin` requested buffering by returning `hold`.
-   */
-  end(member: TarMember, digest: string | undefined): boolean | undefined | Promise<boolean | undefined>
-}
-
-/** Minimum size of an output chunk of the tar filter. Without this batching, each small file would cause several writes. */
-const OUTPUT_CHUNK_BYTES = 256 * 1024
-
-/**
- * Calls `visitor` for each member, and yields a tar stream of the members that the visitor keeps. The hash of a sparse file includes its
- * holes as zeros.
- *
- * @throws INTEGRITY if the archive is truncated or has an invalid header.
- */
-export async function* filterTar(stream: AsyncIterable<Buffer>, visitor: TarVisitor): AsyncGenerator<Buffer> {
-  let output: Buffer[] = []
-  let outputBytes = 0
-  const forward = (bytes: Buffer) => {
-    output.push(bytes)
-    outputBytes += bytes.length
-  }
-  let action: TarMemberAction = 'drop'
-  let held: Buffer[] = []
-  let hasher: Blake3Hasher | undefined
-  for await (const piece of readTar(stream)) {
-    if (piece.kind === 'header') {
-      action = await visitor.begin(piece.member)
-      hasher = piece.member.type === 'file' ? new Blake3Hasher() : undefined
-    } else if (piece.kind === 'data') {
-      hasher?.update(piece.bytes)
-      visitor.content?.(piece.bytes)
-    } else if (piece.kind === 'hole') await hashZeros(hasher, piece.length)
-    else if (piece.kind === 'end') {
-      if (await visitor.end(piece.member, hasher?.digest('hex'))) held.forEach(forward)
-      held = []
-      action = 'drop'
-    }
-    if (action === 'pass') forward(piece.bytes)
-    else if (action === 'hold') held.push(piece.bytes)
-    if (outputBytes < OUTPUT_CHUNK_BYTES) continue
-    yield output.length === 1 && output[0] ? output[0] : Buffer.concat(output)
-    output = []
-    outputBytes = 0
-  }
-  // The end marker is written only after the whole input was read, because the producer may report an error only then.
-  yield Buffer.concat([...output, Buffer.alloc(2 * BLOCK_BYTES)])
-}
-
 const ZEROS = Buffer.alloc(1024 * 1024)
 /** Number of zero bytes to hash between yields to the event loop, so that a large hole in a sparse file does not block the worker. */
 const YIELD_AFTER_BYTES = 64 * 1024 * 1024
 
-async function hashZeros(hasher: Blake3Hasher | undefined, count: number): Promise<void> {
+/** Adds the hole of a sparse file to the hash of its content. */
+export async function hashZeros(hasher: Blake3Hasher, count: number): Promise<void> {
   for (let done = 0; done < count; done += ZEROS.length) {
-    hasher?.update(ZEROS.subarray(0, Math.min(ZEROS.length, count - done)))
+    hasher.update(ZEROS.subarray(0, Math.min(ZEROS.length, count - done)))
     if (done % YIELD_AFTER_BYTES === 0) await setImmediate()
   }
 }
 
-const BLOCK_BYTES = 512
+export const BLOCK_BYTES = 512
 
 export type TarMemberType = 'file' | 'folder' | 'link' | 'hard link' | 'fifo' | 'device'
 
@@ -190,7 +131,7 @@ const MEMBER_TYPES: Readonly<Record<string, TarMemberType>> = {
   '4': 'device',
 }
 
-const roundUpToBlock = (size: number): number => Math.ceil(size / BLOCK_BYTES) * BLOCK_BYTES
+export const roundUpToBlock = (size: number): number => Math.ceil(size / BLOCK_BYTES) * BLOCK_BYTES
 const isEndMarker = (block: Buffer): boolean => block.every((byte) => byte === 0)
 
 /** Returns whether a block is a pax extended header, and the size of the data after it. Throws INTEGRITY if its checksum is wrong. */
@@ -263,7 +204,9 @@ const CHECKSUM_OFFSET = 148
 
 function requireValidChecksum(block: Buffer): void {
   let sum = 0
-  for (let at = 0; at < BLOCK_BYTES; at += 1) sum += at >= CHECKSUM_OFFSET && at < CHECKSUM_OFFSET + 8 ? 0x20 : (block[at] ?? 0)
+  for (let at = 0; at < BLOCK_BYTES; at += 1) sum += block[at] ?? 0
+  // The checksum field itself counts as spaces.
+  for (let at = CHECKSUM_OFFSET; at < CHECKSUM_OFFSET + 8; at += 1) sum += 0x20 - (block[at] ?? 0)
   if (readNumberField(block, CHECKSUM_OFFSET, 8) !== sum) throw corruptArchiveError('a header with a wrong checksum')
 }
 
@@ -272,8 +215,15 @@ function requireValidChecksum(block: Buffer): void {
  * values that are too large for octal.
  */
 function readNumberField(block: Buffer, offset: number, length: number): number {
+  if (((block[offset] ?? 0) & 0x80) === 0) {
+    let octal = 0
+    for (let at = offset; at < offset + length; at += 1) {
+      const digit = (block[at] ?? 0) - 0x30
+      if (digit >= 0 && digit < 8) octal = 8 * octal + digit
+    }
+    return octal
+  }
   const field = block.subarray(offset, offset + length)
-  if (((field[0] ?? 0) & 0x80) === 0) return Number.parseInt(field.toString('latin1').replaceAll('\0', ' ').trim() || '0', 8)
   let value = BigInt((field[0] ?? 0) & 0x7f)
   for (const byte of field.subarray(1)) value = value * 256n + BigInt(byte)
   const bits = BigInt(8 * length - 1)
@@ -281,9 +231,9 @@ function readNumberField(block: Buffer, offset: number, length: number): number 
 }
 
 function readTextField(block: Buffer, offset: number, length: number): string {
-  const field = block.subarray(offset, offset + length)
-  const end = field.indexOf(0)
-  return field.toString('latin1', 0, end < 0 ? length : end)
+  let end = offset
+  while (end < offset + length && block[end] !== 0) end += 1
+  return block.toString('latin1', offset, end)
 }
 
 function corruptArchiveError(problem: string): HoldfastError {

@@ -7,6 +7,7 @@ import { filesSource } from '../../../src/drivers/files/config.ts'
 import { driver } from '../../../src/drivers/files/driver.ts'
 import { openSource } from '../../../src/drivers/source.ts'
 import { createArtifactSink } from '../../../src/repository/stream/artifact-sink.ts'
+import { openDeltas } from '../deltas.ts'
 import { createMemoryStore } from '../memory-store.ts'
 
 const [root = '', files = '0'] = process.argv.slice(2)
@@ -29,7 +30,7 @@ const store = {
 const config = filesSource.parse({ driver: 'files', repository: 'hot', root })
 const orchestrator = { address: '', namespace: '' }
 const source = openSource(driver, { source: 'many', config, connection: '', secret: async () => '', orchestrator })
-const sink = createArtifactSink({ store, prefix: 'probe/', attempt: 1, recipients: [] })
+const sink = createArtifactSink({ store, prefix: 'probe/', attempt: 1, recipients: [], deltas: await openDeltas(store) })
 const context = { signal: new AbortController().signal, onProgress: () => {} }
 const { inventory } = await source.backup(context, { id: '20260101_000000_manual', kind: 'manual', attempt: 1 }, sink)
 process.stdout.write(

@@ -2,7 +2,10 @@
 import { execFileSync } from 'node:child_process'
 import { chmod, link, mkdir, symlink, utimes, writeFile } from 'node:fs/promises'
 import { join } from 'node:path'
+import { getIdentity } from '../../../src/drivers/files/archive.ts'
+import { SELECT_ALL, walkTree } from '../../../src/drivers/files/selection.ts'
 import { run } from '../../../src/process/run.ts'
+import { until } from '../../../src/process/wait.ts'
 
 /** The interpreter itself: `python3` may be a wrapper script that costs more than the interpreter. */
 const PYTHON = execFileSync('python3', ['-c', 'import sys; print(sys.executable)'], { encoding: 'utf8' }).trim()
@@ -43,6 +46,15 @@ export async function fillTree(root: string): Promise<void> {
   execFileSync('dd', ['if=/dev/zero', `of=${join(root, 'holes')}`, 'bs=1', 'count=1', 'seek=5000000'], { stdio: 'ignore' })
   execFileSync('mkfifo', [join(root, 'fifo')])
   setAttribute(join(root, 'env.example'), 'user.origin', 'line\nbreak\0end')
+}
+
+/** Waits until the last change to the tree is old enough for a backup to trust the timestamps. */
+export async function waitUntilSettled(root: string): Promise<void> {
+  const isSettled = async () => {
+    for await (const walked of walkTree(root, SELECT_ALL)) if (getIdentity(walked, false) === undefined) return false
+    return true
+  }
+  await until(isSettled, { timeoutMs: 30_000, label: `the timestamps in ${root} to settle` })
 }
 
 /** Uses Python, because Node has no API for extended attributes. */

@@ -105,7 +105,10 @@ it.each([
 /** Truncates every artifact in the source repository by one byte. */
 async function damage(): Promise<void> {
   const folder = join(hot(), dataPrefix('conf', ID))
-  for (const name of await readdir(folder)) await truncate(join(folder, name), (await stat(join(folder, name))).size - 1)
+  for (const name of await readdir(folder, { recursive: true })) {
+    const found = await stat(join(folder, name))
+    if (found.isFile()) await truncate(join(folder, name), found.size - 1)
+  }
 }
 
 it.each([

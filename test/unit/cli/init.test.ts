@@ -52,7 +52,7 @@ describe('holdfast init', () => {
     const source = sources['holdfast-config']
     if (source?.driver !== 'files') throw new Error('the configuration is no source')
     const found: string[] = []
-    for await (const path of walkTree(source.root, createFileSelection(source))) found.push(path)
+    for await (const { path } of walkTree(source.root, createFileSelection(source))) found.push(path)
     expect(found).toEqual(['.', 'holdfast.yaml'])
   })
 
