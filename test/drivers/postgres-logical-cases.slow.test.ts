@@ -206,7 +206,7 @@ describe('a failed dump', () => {
     const binDir = await programsWith(`case "$*" in *--snapshot*) ${POSTGRES_BIN}/pg_dump "$@" | head -c 2000000; kill -KILL $$;; esac`)
     try {
       await expect(
-        takePoint(driverOf({ binDir, parts: ['database'] }, undefined, { splitSizes }), repository, request),
+        takePoint(driverOf({ binDir, parts: ['database'], tables: ['bulk'] }, undefined, { splitSizes }), repository, request),
       ).rejects.toMatchObject({
         code: 'PROCESS_FAILED',
         message: expect.stringContaining('SIGKILL'),

@@ -36,7 +36,7 @@ describe('logical backup, restore and verification', () => {
     )
     expect(failures(checks)).toEqual([])
     expect(rows).toEqual([{ memory: '5MB', about: 'a shop', clerk: true }])
-    expect(keys).toEqual(['database.zst.age', 'globals.zst.age', 'settings.zst.age'])
+    expect(keys).toEqual(['chunk-index', 'database.zst.age', 'globals.zst.age', 'settings.zst.age'])
     expect(Object.keys(manifest.content?.tables ?? {})).toContain('sales.events_rest')
   })
 

@@ -78,9 +78,11 @@ export function startDump(job: DumpJob, { contents, selection, script, ...part }
     if (contents === 'database') return storeArchive(archive, { sink, sizes: getSplitSizes(config) })
     const stdin = Readable.from(copyArchive(archive), { objectMode: false })
     if (!script) return [await sink.storeChunked({ ...part, stream: stdin })]
-    const toScript = startChain([{ program: join(job.binDir, 'pg_restore'), args: ['--file=-'] }], { signal, stdin })
+    // pg_restore exits without waiting for the end of its input, which a pipeline accepts only from a later stage.
+    const restore = { program: join(job.binDir, 'pg_restore'), args: ['--file=-'], hasBulkOutput: true }
+    const toScript = startChain([{ program: 'cat', args: [] }, restore], { signal, stdin })
     const artifact = await sink.storeChunked({ ...part, stream: toScript.stdout }).finally(() => toScript.stop())
-    reportWarnings(job, toScript.ended()[0]?.stderr ?? '')
+    reportWarnings(job, toScript.ended()[1]?.stderr ?? '')
     return [artifact]
   })
 }
