@@ -82,7 +82,7 @@ interface DataLink {
 }
 
 /** Lists the links in the first two levels of PostgreSQL's own entries, such as `pg_wal`, `base/pgsql_tmp` and `pg_tblspc/16384`. */
-export async function listDataLinks(dataDir: string): Promise<DataLink[]> {
+async function listDataLinks(dataDir: string): Promise<DataLink[]> {
   const names: string[] = []
   for (const entry of await readdir(dataDir, { withFileTypes: true }).catch(ifMissing([]))) {
     if (!CLUSTER_ENTRIES.has(entry.name)) continue
