@@ -4,9 +4,10 @@ import { hostname } from 'node:os'
 import { basename, join } from 'node:path'
 import type { VerificationResult } from '../../src/contract/results.ts'
 import { ERRORS, hasErrorCode, HoldfastError } from '../../src/core/errors.ts'
-import { listStoredObjects, type VerificationCheck, type VerificationDepth } from '../../src/core/records.ts'
+import { type Artifact, listStoredObjects, type VerificationCheck, type VerificationDepth } from '../../src/core/records.ts'
+import { mapConcurrently } from '../../src/process/concurrency.ts'
 import { parsePointKey } from '../../src/repository/catalog/layout.ts'
-import { readAndDiscardArtifact } from '../../src/repository/stream/artifact-source.ts'
+import { DOWNLOAD_CONCURRENCY, readAndDiscardArtifact } from '../../src/repository/stream/artifact-source.ts'
 import { instanceDir } from '../restore/instance-dirs.ts'
 import { recordInstance, recordUnfinishedInstance } from '../restore/instance-records.ts'
 import { createRetrievalActivities } from '../restore/retrieve-archived.ts'
@@ -203,17 +204,16 @@ async function checkObjectMetadata({ store, manifest }: VerificationJob): Promis
 }
 
 async function checkObjectContents({ store, manifest, readOptions }: VerificationJob): Promise<VerificationCheck[]> {
-  const checks: VerificationCheck[] = []
-  for (const artifact of manifest.artifacts) {
+  const check = async (artifact: Artifact): Promise<VerificationCheck> => {
     try {
       await readAndDiscardArtifact(store, artifact, readOptions)
-      checks.push({ name: `read ${artifact.part}`, ok: true, expected: artifact.blake3, actual: artifact.blake3 })
+      return { name: `read ${artifact.part}`, ok: true, expected: artifact.blake3, actual: artifact.blake3 }
     } catch (error) {
       if (!hasErrorCode(error, 'INTEGRITY', 'NOT_FOUND')) throw error
-      checks.push(failedCheck(`read ${artifact.part}`, artifact.blake3, error.message))
+      return failedCheck(`read ${artifact.part}`, artifact.blake3, error.message)
     }
   }
-  return checks
+  return mapConcurrently(manifest.artifacts, check, DOWNLOAD_CONCURRENCY)
 }
 
 async function checkEngineRepository({ services, context, source, manifest, depth }: VerificationJob): Promise<VerificationCheck[]> {

@@ -5,7 +5,8 @@ import type { Manifest } from '../../src/core/records.ts'
 import type { Source } from '../../src/drivers/source.ts'
 import { rocksdbSource } from '../../src/drivers/rocksdb/config.ts'
 import { driver as rocksdbDriver } from '../../src/drivers/rocksdb/driver.ts'
-import { createArtifactSource } from '../../src/repository/stream/artifact-source.ts'
+import { createArtifactSource, DOWNLOAD_CONCURRENCY, readAndDiscardArtifact } from '../../src/repository/stream/artifact-source.ts'
+import { mapConcurrently } from '../../src/process/concurrency.ts'
 import { run } from '../../src/process/run.ts'
 import { createFolderStore } from '../../src/repository/stores/folder.ts'
 import type { Store } from '../../src/repository/stores/store.ts'
@@ -14,7 +15,7 @@ import { findProgram } from '../toolbox/find.ts'
 import { ENGINES } from '../toolbox/programs.ts'
 import type { Bench } from './bench.ts'
 import { measureInRounds, formatBusyCores, formatCpuComparison } from './rounds.ts'
-import { buildComparisonRow } from './rows.ts'
+import { type BenchRow, buildComparisonRow, median, round } from './rows.ts'
 import { createAgeIdentity, takeBackup, openBenchSource } from './source.ts'
 
 const VALUE_BYTES = 1000
@@ -83,8 +84,21 @@ async function benchBackup(bench: Bench, { driver, store, recipient, shell }: Ro
   const names = { name: `backup of a RocksDB store of ${formatMegabytes(bench.size)}`, limit }
   const against = 'ldb checkpoint, and tar | zstd -3 | age into a file'
   const { backup = [], 'bare backup': bare = [] } = samples.seconds
-  bench.add(buildComparisonRow({ ...names, against }, backup, bare, { factor: 1.05, plusSeconds: 2 }))
+  bench.add(buildComparisonRow({ ...names, against }, backup, bare, { factor: 0.8 }))
+  bench.add(buildSecondsRow(bench, { ...names, name: 'backup' }, backup, 5))
   return manifest as Manifest
+}
+
+/** Builds a row for a goal of the Meridian plan, which gives its times in seconds per GB. */
+function buildSecondsRow({ size }: Bench, { name, limit }: { name: string; limit: string }, seconds: number[], goal: number): BenchRow {
+  return {
+    name: `seconds per GB for the ${name} of a RocksDB store of ${formatMegabytes(size)}`,
+    against: 'the time in the Meridian plan',
+    value: round((median(seconds) * 1e9) / size, 2),
+    goal,
+    goalText: String(goal),
+    limit,
+  }
 }
 
 async function benchRestore(bench: Bench, { driver, store, identityFile, shell }: RocksdbFixture, manifest: Manifest): Promise<void> {
@@ -98,6 +112,8 @@ async function benchRestore(bench: Bench, { driver, store, identityFile, shell }
     const failed = checks.filter(({ ok }) => !ok)
     if (failed.length > 0) throw new Error(`the verification failed: ${failed.map(({ name, actual }) => `${name}: ${actual}`).join('; ')}`)
   }
+  const readObjects = () =>
+    mapConcurrently(manifest.artifacts, (object) => readAndDiscardArtifact(store, object, { identityFile, signal }), DOWNLOAD_CONCURRENCY)
   const after = () => driver.destroy({ dir })
   const samples = await measureInRounds(
     [
@@ -109,9 +125,12 @@ async function benchRestore(bench: Bench, { driver, store, identityFile, shell }
       },
       { name: 'restore', run: restore, after },
       { name: 'verification', run: verify, after },
+      { name: 'checksums', run: readObjects },
     ],
     { ...bench, warm: bench.size < SKIP_WARM_UP_BYTES },
   )
+  const limit = `${formatBusyCores(samples, 'checksums', cores)}; depth read: every object is hashed, decrypted and decompressed`
+  bench.add(buildSecondsRow(bench, { name: 'checksum verification', limit }, samples.seconds['checksums'] ?? [], 2))
   for (const [operation, reads] of [
     ['restore', 'the digest of each file is checked during the download'],
     ['verification', 'the restore, a second digest of each file, and reading every key'],

@@ -1,15 +1,18 @@
-import { mkdir, mkdtemp, readdir, readFile, rm, stat, writeFile } from 'node:fs/promises'
+import { randomBytes } from 'node:crypto'
+import { mkdir, mkdtemp, readdir, readFile, rm, stat, utimes, writeFile } from 'node:fs/promises'
 import { tmpdir } from 'node:os'
 import { dirname, join } from 'node:path'
 import { afterAll, afterEach, beforeAll, beforeEach, describe, expect, it } from 'vitest'
 import { parse } from 'yaml'
 import { resolveRetentionRules } from '../../src/config/merge-retention-settings.ts'
 import { sourceSchema } from '../../src/config/schema.ts'
-import type { Manifest } from '../../src/core/records.ts'
+import { type Artifact, listStoredObjects, type Manifest } from '../../src/core/records.ts'
+import { digestOfFile } from '../../src/drivers/kit/digest.ts'
 import { createArtifactSource } from '../../src/repository/stream/artifact-source.ts'
 import { run } from '../../src/process/run.ts'
 import { until } from '../../src/process/wait.ts'
 import { contextFor, failures, nextRequest, openRepository, type Repository, takePoint } from '../conformance/driver.ts'
+import { commandOf } from '../support/format.ts'
 import { LDB, ldb, makeStore, type Store } from '../support/rocksdb.ts'
 
 let repository: Repository
@@ -49,6 +52,7 @@ const restoreAndVerify = async (
   const { driver, target } = await restored(manifest, more)
   return driver.verify(contextFor(), manifest, target, { depth, checks })
 }
+const largestOf = ({ artifacts }: Manifest) => artifacts.toSorted((a, b) => (b.plainBytes ?? 0) - (a.plainBytes ?? 0))[0] as Artifact
 const uploadedParts = ({ id, artifacts }: Manifest) => artifacts.filter(({ key }) => key.includes(`/${id}/`)).map(({ part }) => part)
 
 describe('an incremental RocksDB backup', () => {
@@ -59,30 +63,77 @@ describe('an incremental RocksDB backup', () => {
     expect(uploadedParts(next).filter((part) => part.endsWith('.sst')).length).toBeLessThan(
       next.artifacts.filter(({ role }) => role === 'sst').length,
     )
-    const big = full.artifacts.toSorted((a, b) => (b.plainBytes ?? 0) - (a.plainBytes ?? 0))[0]
-    expect(next.artifacts).toContainEqual(big)
+    // The full backup is of another copy of the store, so the file is found by its content.
+    expect(next.artifacts).toContainEqual(largestOf(full))
     expect(next.storedBytes).toBeLessThan(full.storedBytes / 2)
     const { target } = await restored(next)
     expect(await store.contents(target.connection)).toBe(contents)
     expect(failures(await restoreAndVerify(next))).toEqual([])
   })
 
-  it('does not reuse a base file that has the same name but different content', async () => {
-    const differs = structuredClone(full)
-    // Simulates a recreated store: the same file names with different contents.
-    for (const artifact of differs.artifacts) artifact.contentBlake3 = '0'.repeat(64)
-    const next = await take({}, differs)
-    expect(uploadedParts(next).sort()).toEqual(next.artifacts.map(({ part }) => part).sort())
-    expect(new Set(next.artifacts.map(({ part }) => part)).size).toBe(next.artifacts.length)
+  it('does not read the SST files of its full backup, and still records the checksum of the whole directory', async () => {
+    const base = await take()
+    await store.put('k2', 'v2')
+    const driver = store.driver()
+    const read = new Set<string>()
+    const backup: typeof driver.backup = (context, request, sink) =>
+      driver.backup(context, request, {
+        ...sink,
+        openChunked(part) {
+          const writer = sink.openChunked(part)
+          const append = writer.append.bind(writer)
+          return Object.assign(writer, { append: (bytes: Buffer) => read.add(part.part) && append(bytes) })
+        },
+      })
+    const next = await takePoint({ ...driver, backup }, repository, { ...nextRequest(), kind: 'incremental', base })
+    expect(read).toContain('CURRENT')
+    expect(next.artifacts).toContainEqual(largestOf(base))
+    expect(base.artifacts.filter(({ role, part }) => role === 'sst' && read.has(part))).toEqual([])
+    expect(failures(await restoreAndVerify(next))).toEqual([])
   })
 
-  it('reuses content that the base has under another name, and records the current name', async () => {
-    const renamed = structuredClone(full)
-    for (const artifact of renamed.artifacts) artifact.part = `old-${artifact.part}`
-    const next = await take({}, renamed)
-    expect(uploadedParts(next)).toEqual([])
-    expect(next.artifacts.every(({ part }) => !part.startsWith('old-'))).toBe(true)
-    expect(failures(await restoreAndVerify(next))).toEqual([])
+  it('stores the files of a recreated store that have the same names, sizes, inodes and modification times', async () => {
+    const path = join(store.dir, 'recreated')
+    await mkdir(path)
+    const recreate = async (value: string) => {
+      const origin = join(store.dir, value)
+      await ldb(origin, '--create_if_missing', 'put', 'key', value)
+      await ldb(origin, 'compact')
+      const identities: string[] = []
+      for (const name of await readdir(origin)) {
+        // Overwriting a file keeps its inode.
+        await writeFile(join(path, name), await readFile(join(origin, name)))
+        await utimes(join(path, name), 1e9, 1e9)
+        const { size, ino } = await stat(join(path, name))
+        if (name.endsWith('.sst')) identities.push(`${name} ${size} ${ino}`)
+      }
+      return identities
+    }
+    const identities = await recreate('old')
+    const base = await take({ path })
+    expect(identities).toHaveLength(1)
+    expect(await recreate('new')).toEqual(identities)
+    const { target } = await restored(await take({ path }, base))
+    expect(await ldb(target.connection, 'get', 'key')).toBe('new\n')
+  })
+
+  it('reads an SST file again if it was modified', async () => {
+    const base = await take()
+    const { part, plainBytes } = largestOf(base)
+    const path = join(store.path, part)
+    // The changed byte is not in the end of the file, which is always read.
+    expect(plainBytes).toBeGreaterThan(100_000)
+    await writeFile(path, (await readFile(path)).fill(0, 10_000, 10_100))
+    const next = await take({}, base)
+    expect(next.artifacts.find((artifact) => artifact.part === part)?.contentBlake3).toBe(await digestOfFile(path))
+  })
+
+  it('does not compress a blob file that is incompressible', async () => {
+    await writeFile(join(store.path, '000999.blob'), randomBytes(100_000))
+    const manifest = await take({ checkpoint: { command: ['cp', '-r', '{path}', '{checkpoint}'] } }, full)
+    expect(manifest.artifacts.find(({ role }) => role === 'blob')?.compression).toBe('none')
+    expect(largestOf(full).compression).toBe('zstd')
+    expect(failures(await restoreAndVerify(manifest))).toEqual([])
   })
 })
 
@@ -100,7 +151,7 @@ describe('RocksDB verification', () => {
 
   it('detects a flipped byte by reading the data, without comparing digests', async () => {
     const { driver, target } = await restored(full)
-    const big = full.artifacts.toSorted((a, b) => (b.plainBytes ?? 0) - (a.plainBytes ?? 0))[0]?.part ?? ''
+    const big = largestOf(full).part
     const bytes = await readFile(join(target.connection, big))
     bytes[50_000] = (bytes[50_000] ?? 0) ^ 0xff
     await writeFile(join(target.connection, big), bytes)
@@ -258,20 +309,18 @@ describe('the RocksDB README', () => {
   })
 
   it('has a script that restores an incremental recovery point manually', async () => {
-    const dir = scratch
     await store.put('k2', 'v2')
     const manifest = await take({}, full)
-    for (const { key } of manifest.artifacts) {
-      const chunks: Buffer[] = []
-      for await (const chunk of await repository.store.get(key)) chunks.push(Buffer.from(chunk as Buffer))
-      await mkdir(dirname(join(dir, 'repository', key)), { recursive: true })
-      await writeFile(join(dir, 'repository', key), Buffer.concat(chunks))
+    for (const { key } of listStoredObjects(manifest)) {
+      await mkdir(dirname(join(scratch, key)), { recursive: true })
+      await writeFile(join(scratch, key), await repository.store.get(key))
     }
-    await writeFile(join(dir, 'manifest.json'), JSON.stringify(manifest))
-    await writeFile(join(dir, 'key.txt'), await readFile(repository.identity.file))
-    const { stdout } = await run({ program: 'sh', args: ['-e', '-c', block('sh')], cwd: dir })
+    const cwd = join(scratch, 'holdfast/v1/orders', manifest.id)
+    await writeFile(join(cwd, 'manifest.json'), JSON.stringify(manifest))
+    await writeFile(join(cwd, 'identity.txt'), await readFile(repository.identity.file))
+    const { stdout } = await run({ program: 'sh', args: ['-e', '-c', `${await commandOf('unpack')}${block('sh')}`], cwd })
     expect(stdout).toContain('{default, users}')
-    expect(await store.contents(join(dir, 'restored'))).toBe(await store.contents())
+    expect(await store.contents(join(cwd, 'plain'))).toBe(await store.contents())
   })
 
   it('describes how the checksum of the whole directory is computed', async () => {

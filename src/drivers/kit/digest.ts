@@ -1,7 +1,23 @@
 /** BLAKE3 digests of files and of unordered collections. */
+import { type FileHandle, open } from 'node:fs/promises'
 import { blake3, Blake3Hasher } from '@napi-rs/blake-hash'
 import { errors, messageOf } from '../../core/errors.ts'
-import { readChunks } from '../../process/watchdog.ts'
+import { noteProgress } from '../../process/watchdog.ts'
+
+/**
+ * Yields the content of a file in chunks of up to 1 MiB. Each chunk is overwritten by the next one, which saves an allocation, and counts as
+ * progress.
+ */
+export async function* readIntoOneBuffer(file: FileHandle, signal?: AbortSignal): AsyncGenerator<Buffer> {
+  const buffer = Buffer.allocUnsafeSlow(1024 * 1024)
+  for (;;) {
+    signal?.throwIfAborted()
+    const { bytesRead } = await file.read(buffer)
+    if (bytesRead === 0) return
+    noteProgress()
+    yield buffer.subarray(0, bytesRead)
+  }
+}
 
 /**
  * Returns the BLAKE3 of a file as 64 hex digits, without loading the file into memory.
@@ -12,7 +28,12 @@ import { readChunks } from '../../process/watchdog.ts'
 export async function digestOfFile(path: string, signal?: AbortSignal): Promise<string> {
   const hasher = new Blake3Hasher()
   try {
-    for await (const chunk of readChunks(path, signal)) hasher.update(chunk)
+    const file = await open(path)
+    try {
+      for await (const chunk of readIntoOneBuffer(file, signal)) hasher.update(chunk)
+    } finally {
+      await file.close()
+    }
   } catch (error) {
     if (signal?.aborted) throw errors.cancelled(`reading ${path} was cancelled`, { object: path, cause: error })
     throw errors.processFailed(`Cannot read ${path}: ${messageOf(error)}`, { object: path, cause: error })

@@ -1,42 +1,37 @@
 /**
- * Stores each file of a RocksDB checkpoint as an artifact. An incremental backup uploads only the files whose content is not in its base
- * backup.
+ * Stores each file of a RocksDB checkpoint as an artifact. An incremental backup does not read the SST and blob files that its full backup
+ * already has.
  */
-import { createReadStream } from 'node:fs'
+import { type FileHandle, open } from 'node:fs/promises'
 import { join } from 'node:path'
+import { Readable } from 'node:stream'
+import { blake3 } from '@napi-rs/blake-hash'
 import { errors, hasErrorCode } from '../../core/errors.ts'
 import type { Artifact, Inventory } from '../../core/records.ts'
+import { mapOrdered, runAllOrStop } from '../../process/concurrency.ts'
 import type { BackupJob, BackupOutput } from '../job.ts'
-import { digestOfFile } from '../kit/digest.ts'
+import { readIntoOneBuffer } from '../kit/digest.ts'
 import { sumFacts } from '../kit/manifest.ts'
 import type { Checkpoint } from './checkpoint.ts'
 import type { RocksdbSourceConfig } from './config.ts'
 import { estimateKeyCount, listColumnFamilies } from './ldb.ts'
-import { computeDirectoryDigest, listStoreFiles, type RocksdbFile, sumFileSizes } from './store-directory.ts'
+import { computeDirectoryDigest, IMMUTABLE_FILE, listStoreFiles, type RocksdbFile, sumFileSizes } from './store-directory.ts'
 
 type RocksdbBackupJob = BackupJob<RocksdbSourceConfig>
 
 const UNCOMPARED_WARNING = 'the checkpoint was not compared with the source, which was flushed or compacted during every attempt to read it'
 
 export async function backup(job: RocksdbBackupJob): Promise<BackupOutput> {
-  const { id, base, snapshot } = job.request
+  const { id, snapshot } = job.request
   const { checkpoint: folder, at, walDir, isRawCopy, isUncompared } = snapshot as Checkpoint
   const files = await listStoreFiles(folder)
   const totalBytes = sumFileSizes(files)
-  // The key is the size and the digest. Names are not reliable, because a recreated store restarts its file numbering.
-  const reusable = new Map(base?.artifacts.map((artifact) => [`${artifact.plainBytes} ${artifact.contentBlake3}`, artifact]))
-  const artifacts: Artifact[] = []
-  let bytes = 0
-  let storedBytes = 0
-  for (const file of files) {
-    job.onProgress({ phase: 'upload', bytes, totalBytes, parts: artifacts.length })
-    const reused = base && reusable.get(`${file.bytes} ${await digestOfFile(join(folder, file.name), job.signal)}`)
-    const artifact = reused ?? (await uploadFile(job, folder, file))
-    artifacts.push({ ...artifact, part: file.name, role: getFileRole(file.name) })
-    bytes += file.bytes
-    if (!reused) storedBytes += artifact.storedBytes
-  }
-  const { families, warnings = [] } = await inspectColumnFamilies(job, folder, isRawCopy)
+  const failed = new AbortController()
+  const stoppable = { ...job, signal: AbortSignal.any([job.signal, failed.signal]) }
+  const [artifacts, { families, warnings = [] }] = await runAllOrStop(
+    [() => storeFiles(stoppable, folder, files), () => inspectColumnFamilies(stoppable, folder, isRawCopy)],
+    async () => failed.abort(),
+  )
   const checksum = computeDirectoryDigest(artifacts.map(({ part, contentBlake3 = '' }) => ({ name: part, blake3: contentBlake3 })))
   return {
     artifacts,
@@ -44,21 +39,79 @@ export async function backup(job: RocksdbBackupJob): Promise<BackupOutput> {
     inventory: { folder: { files: files.length, bytes: totalBytes, checksum }, ...families },
     counts: families && { keys: sumFacts(families, 'column family ', 'estimated keys') },
     sizeBytes: totalBytes,
-    storedBytes,
     fileCount: files.length,
     warnings: isUncompared && job.config.openCheck === 'ldb' ? [...warnings, UNCOMPARED_WARNING] : warnings,
   }
 }
 
-async function uploadFile({ sink }: RocksdbBackupJob, folder: string, { name, bytes }: RocksdbFile): Promise<Artifact> {
+/** The memory that one upload can use for its parts. */
+const UPLOAD_MEMORY_BYTES = 40 * 1024 * 1024
+/** Two large files are uploaded at the same time, or up to eight small ones. */
+const UPLOAD_LIMITS = {
+  concurrency: 8,
+  weight: ({ bytes }: RocksdbFile) => Math.min(bytes, UPLOAD_MEMORY_BYTES),
+  maxWeight: 2 * UPLOAD_MEMORY_BYTES,
+}
+
+async function storeFiles(job: RocksdbBackupJob, folder: string, files: readonly RocksdbFile[]): Promise<Artifact[]> {
+  const artifacts: Artifact[] = []
+  const progress = { phase: 'upload', bytes: 0, totalBytes: sumFileSizes(files) }
+  job.onProgress({ ...progress, parts: 0 })
+  for await (const artifact of mapOrdered(Readable.from(files), UPLOAD_LIMITS, (file: RocksdbFile) => storeFile(job, folder, file))) {
+    progress.bytes += artifact.plainBytes ?? 0
+    job.onProgress({ ...progress, parts: artifacts.push(artifact) })
+  }
+  return artifacts
+}
+
+/**
+ * Stores one file in chunks of a fixed size. That suits RocksDB, which only appends to its files, and finds a file that was merely copied.
+ * Content-defined chunks would slow down every backup, and save space only after a compaction that merged very few changes.
+ */
+async function storeFile({ sink, signal }: RocksdbBackupJob, folder: string, { name, bytes }: RocksdbFile): Promise<Artifact> {
+  signal.throwIfAborted()
   const path = join(folder, name)
-  const stream = createReadStream(path, { highWaterMark: 1024 * 1024 })
-  const artifact = await sink.storeStream({ part: name, role: getFileRole(name), required: true, stream }).finally(() => stream.destroy())
-  if (artifact.plainBytes === bytes) return artifact
-  throw errors.integrity(`${path} changed during the backup: it had ${bytes} bytes, and ${artifact.plainBytes} were read`, {
-    object: path,
-    next: 'start the backup again',
-  })
+  const isImmutable = IMMUTABLE_FILE.test(name)
+  const writer = sink.openChunked({ part: name, role: getFileRole(name), required: true, compress: isImmutable ? 'auto' : true })
+  const file = await open(path)
+  try {
+    const identity = isImmutable && bytes > 0 ? await identifyFile(file, name) : undefined
+    // A reused file becomes the artifact of the full backup, which has the file's digest.
+    if (identity !== undefined && writer.has(identity)) writer.reuse(identity)
+    else {
+      for await (const chunk of readIntoOneBuffer(file, signal)) {
+        writer.append(chunk)
+        await writer.drain()
+      }
+      // Without this cut, a small file could be found only by its identity, and not by its content.
+      writer.cut()
+      writer.endItem(identity)
+    }
+    if (writer.position !== bytes)
+      throw errors.integrity(`${path} changed during the backup: it had ${bytes} bytes, and ${writer.position} were read`, {
+        object: path,
+        next: 'start the backup again',
+      })
+    return (await writer.end())[0] as Artifact
+  } catch (error) {
+    await writer.abort(error)
+    throw error
+  } finally {
+    await file.close()
+  }
+}
+
+/** The end of an SST file has its properties, which since RocksDB 6.12 include the random ID of the session that wrote the file. */
+const TAIL_BYTES = 64 * 1024
+
+/**
+ * Returns a string that changes if an immutable file is replaced. The ctime cannot be used, because every checkpoint changes it by creating
+ * a hard link. A recreated store repeats file names and may get the same inodes, so the modification time and the file's end are included.
+ */
+async function identifyFile(file: FileHandle, name: string): Promise<string> {
+  const { size, mtimeNs, ino } = await file.stat({ bigint: true })
+  const { buffer, bytesRead } = await file.read(Buffer.allocUnsafe(TAIL_BYTES), { position: Math.max(0, Number(size) - TAIL_BYTES) })
+  return [name, size, mtimeNs, ino, blake3(buffer.subarray(0, bytesRead)).toString('hex')].join(' ')
 }
 
 const ROLES: readonly [RegExp, string][] = [

@@ -1,4 +1,4 @@
-/** The RocksDB driver. It backs up checkpoints with deduplication by file content, and verifies a restored store by reading every key. */
+/** The RocksDB driver. It backs up the files of a checkpoint, and verifies a restored store by reading every key. */
 import type { Driver } from '../driver.ts'
 import { backup } from './backup.ts'
 import { snapshots } from './checkpoint.ts'
@@ -12,7 +12,7 @@ import { verify } from './verify.ts'
 export const driver: Driver<RocksdbSourceConfig> = {
   restoreOptions: ['into'],
   isIncremental: true,
-  sharesObjects: true,
+  usesDeltas: true,
   programs: ({ programs }) => [{ program: programs.ldb, purpose: 'takes checkpoints and reads restored stores' }],
   preflight,
   backup,

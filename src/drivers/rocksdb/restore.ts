@@ -8,6 +8,7 @@ import { quoteShellArg } from '../../core/shell.ts'
 import { forEachConcurrently } from '../../process/concurrency.ts'
 import { renameDurably } from '../../repository/stores/durable-files.ts'
 import { ifMissing } from '../../repository/stores/missing-files.ts'
+import { DOWNLOAD_CONCURRENCY } from '../../repository/stream/artifact-source.ts'
 import type { RestoreJob, RestoreOutput } from '../job.ts'
 import { requireFreeSpace } from '../kit/free-space.ts'
 import { syncFileSystem } from '../kit/scratch-dir.ts'
@@ -16,8 +17,6 @@ import { statIfExists } from './store-directory.ts'
 
 /** A file in the scratch directory that records the staging path, so that cleanup removes the staging directory too. */
 const STAGING_PATH_FILE = 'staging-path'
-/** Number of files to download concurrently. Most files are small, so repository latency dominates. */
-const DOWNLOAD_CONCURRENCY = 4
 
 export async function restore(job: RestoreJob<RocksdbSourceConfig>): Promise<RestoreOutput> {
   const { dir } = job

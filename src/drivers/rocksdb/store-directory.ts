@@ -106,7 +106,7 @@ async function getProcessName(pid: number): Promise<string> {
 export const statIfExists = (path: string): Promise<Stats | undefined> => stat(path).catch(ifMissing(undefined))
 
 /** Files that RocksDB never modifies after it has written them. */
-const IMMUTABLE_FILE = /\.(sst|blob)$/
+export const IMMUTABLE_FILE = /\.(sst|blob)$/
 
 /** Replaces `to` with a clone of a store that is safe to write to. Immutable files are hard-linked if possible; the rest are copied. */
 export async function cloneStoreFiles(from: string, to: string, exclude?: RegExp): Promise<void> {

@@ -4,6 +4,7 @@ import { join } from 'node:path'
 import { messageOf } from '../../core/errors.ts'
 import type { Manifest, VerificationCheck } from '../../core/records.ts'
 import { describeCommand } from '../../process/command.ts'
+import { runAllOrStop } from '../../process/concurrency.ts'
 import { run } from '../../process/run.ts'
 import type { UserDefinedCheck, VerifyJob } from '../job.ts'
 import { describeCorruption, equalCheck } from '../kit/checks.ts'
@@ -35,7 +36,7 @@ export async function verify(job: VerifyJob<RocksdbSourceConfig>): Promise<Verif
 /** Runs the built-in checks, without the user-defined ones. A staged store must pass these before it replaces the live store. */
 export async function checkStore(job: StoreCheckJob, folder: string): Promise<VerificationCheck[]> {
   if (!(await statIfExists(folder))) return [{ name: 'folder', ok: false, expected: folder, actual: missingDirectoryError(folder).message }]
-  return [...(await checkFiles(job, folder)), ...(await checkOpens(job, folder))]
+  return (await runAllOrStop([() => checkFiles(job, folder), () => checkOpens(job, folder)], async () => {})).flat()
 }
 
 /**

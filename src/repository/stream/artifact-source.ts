@@ -23,6 +23,9 @@ export interface ArtifactSource {
   read(artifact: Artifact, ranges?: readonly ByteRange[]): Promise<Readable>
 }
 
+/** Number of artifacts of one recovery point to download at the same time. Each download uses a few MB of memory and two programs. */
+export const DOWNLOAD_CONCURRENCY = 4
+
 /** The store and decryption settings for reading artifacts. */
 export interface ArtifactSourceOptions extends DownloadOptions {
   store: StoreReader
