@@ -125,7 +125,7 @@ describe('a secret in env', () => {
     const wrong = 'wrong-token-2718281828'
     const error = await driverOf({ check: undefined }, {}, wrong)
       .backup(contextFor(), nextRequest(), {
-        storeStream: async ({ stream }: { stream: AsyncIterable<Buffer> }) => {
+        storeChunked: async ({ stream }: { stream: AsyncIterable<Buffer> }) => {
           for await (const _ of stream) void _
           throw new Error('it ended well')
         },

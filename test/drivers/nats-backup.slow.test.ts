@@ -51,9 +51,9 @@ async function take(meanwhile: Record<string, () => Promise<unknown>> = {}, by =
   const sink = createArtifactSink({ store: repository.store, prefix, attempt: 1, recipients: [repository.identity.recipient] })
   const disturbed: ArtifactSink = {
     ...sink,
-    async storeStream(part) {
+    async storeChunked(part) {
       await meanwhile[part.part]?.()
-      return sink.storeStream(part)
+      return sink.storeChunked(part)
     },
   }
   const captured: BackupOutput = await by.backup(context, request, disturbed)

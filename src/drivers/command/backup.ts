@@ -68,7 +68,7 @@ function storeOutput(job: BackupJob<CommandSourceConfig>): Promise<Artifact> {
   return withStreamingCommand(job, 'backup', { target: 'source', point: job.request.id }, async (command, signal) => {
     const chain = startChain([command], { signal })
     try {
-      return await job.sink.storeStream({ part: 'data', role: 'data', required: true, stream: chain.stdout })
+      return await job.sink.storeChunked({ part: 'data', role: 'data', required: true, stream: chain.stdout })
     } catch (error) {
       // Prefer the command's error to the upload's error, regardless of which side failed first.
       await chain.stop()

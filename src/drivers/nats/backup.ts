@@ -104,7 +104,7 @@ async function backUpStream(job: NatsBackupJob, js: JetStream, before: StreamInf
   const consumersBefore = await listConsumers(js, name)
   const withoutConsumers = consumersBefore.some(hasOwnReplicaCount)
   const { response, config, state, stream } = await openSnapshot(js, name, { created, withoutConsumers })
-  const snapshot = await job.sink.storeStream({ ...part('snapshot'), required: true, stream })
+  const snapshot = await job.sink.storeChunked({ ...part('snapshot'), required: true, stream })
 
   // Messages that still exist after the snapshot were present for all of it, so verification can compare them exactly.
   const digestLimit = parseSizeBytes(job.config.digestUpTo)

@@ -139,7 +139,7 @@ async function storeSnapshot({ nodes, sink, onProgress }: Upload, note: Snapshot
   onProgress({ phase: `snapshot of ${collection}`, totalBytes: created.size })
   const part = partName(collection, 'snapshot', shard)
   const artifact = await downloadSnapshot(node, note, created, (stream) =>
-    sink.storeStream({ part, role: 'snapshot', required: true, stream }),
+    sink.storeChunked({ part, role: 'snapshot', required: true, stream }),
   )
   return {
     ...artifact,
@@ -170,7 +170,7 @@ async function scanPoints(
     try {
       const deferred = await countDeferredPoints(upload, note)
       const stream = Readable.from(exportLines(), { objectMode: false })
-      const exported = await upload.sink.storeStream({ part: partName(collection, 'export'), role: 'export', required: !optional, stream })
+      const exported = await upload.sink.storeChunked({ part: partName(collection, 'export'), role: 'export', required: !optional, stream })
       addExportOmissions(upload.omissions, note, Math.max(deferred, await countDeferredPoints(upload, note)))
       return { content: digest.content(), exported }
     } catch (error) {

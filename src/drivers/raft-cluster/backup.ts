@@ -80,7 +80,7 @@ async function storeTar(
 ) {
   const chain = startChain([buildNodeCommand(node, sh`cd ${folder}; tar --create --file=- --format=pax --numeric-owner .`)], { signal })
   try {
-    const artifact = await sink.storeStream({ ...part, stream: chain.stdout })
+    const artifact = await sink.storeChunked({ ...part, stream: chain.stdout })
     await chain.done
     return artifact
   } finally {

@@ -18,6 +18,7 @@ import { verify } from './verify.ts'
 import { listRecoveryWindows, selectBaseBackup } from './wal.ts'
 
 export const driver = ({ wal, keepSnapshots }: RaftClusterConfig): Driver<RaftClusterConfig> => ({
+  usesDeltas: true,
   preflight,
   backup,
   restore,

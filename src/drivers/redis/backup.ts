@@ -3,7 +3,6 @@
  *
  * The inventory and the graph exports are read from the scratch server, so they match the RDB file regardless of concurrent writes.
  */
-import { createReadStream } from 'node:fs'
 import { rm } from 'node:fs/promises'
 import { tmpdir } from 'node:os'
 import { join } from 'node:path'
@@ -11,6 +10,7 @@ import { Readable } from 'node:stream'
 import { errors, hasErrorCode, messageOf } from '../../core/errors.ts'
 import { createOmissions, excludedBy, type OmissionCollector } from '../../core/omissions.ts'
 import type { Artifact, Inventory } from '../../core/records.ts'
+import { readChunks } from '../../process/watchdog.ts'
 import type { Snapshots } from '../capabilities.ts'
 import type { BackupJob, BackupOutput, SnapshotHandle } from '../job.ts'
 import { sumFacts } from '../kit/manifest.ts'
@@ -86,8 +86,8 @@ async function backUpInDirectory(job: RedisBackupJob, dir: string): Promise<Back
   })
   const graphs = inventory && config.graphs.export ? await storeGraphs(job, dir, inventory, omissions) : []
 
-  const stream = createReadStream(rdbPath(dir))
-  const artifacts = [await sink.storeStream({ part: RDB_PART, role: 'rdb', required: true, stream }), ...graphs]
+  const stream = Readable.from(readChunks(rdbPath(dir), job.signal))
+  const artifacts = [await sink.storeChunked({ part: RDB_PART, role: 'rdb', required: true, stream }), ...graphs]
   if (users) artifacts.push(await sink.storeBytes({ part: ACL_PART, role: ACL_PART, required: true, bytes: Buffer.from(users) }))
   return {
     artifacts,
@@ -140,7 +140,7 @@ async function storeGraphs(job: RedisBackupJob, dir: string, inventory: Inventor
       job.onProgress({ phase: graphInventoryKey(graph) })
       const stream = Readable.from(exportGraph(client, graph, job.signal), { objectMode: false })
       try {
-        artifacts.push(await job.sink.storeStream({ part: graphPart(graph), role: 'graph', required, stream }))
+        artifacts.push(await job.sink.storeChunked({ part: graphPart(graph), role: 'graph', required, stream }))
       } catch (error) {
         if (required || job.signal.aborted) throw error
         omissions.add({ cause: 'unavailable', reason: messageOf(error) }, [`the export of ${graphInventoryKey(graph)}`])

@@ -9,6 +9,7 @@ import { restore } from './restore.ts'
 import { verify } from './verify.ts'
 
 export const driver: Driver<RedisSourceConfig> = {
+  usesDeltas: true,
   preflight,
   backup,
   restore,

@@ -21,6 +21,7 @@ const snapshotDir = ({ config, source }: SqliteJob, id: string) => join(config.s
 /** Backs up, verifies and restores one SQLite database file with the sqlite3 program. */
 export const driver: Driver<SqliteConfig> = {
   programs: () => [{ program: 'sqlite3', purpose: 'copies, checks and restores SQLite databases' }],
+  usesDeltas: true,
   inPlace,
 
   async preflight(job) {
@@ -48,7 +49,7 @@ export const driver: Driver<SqliteConfig> = {
     job.onProgress({ phase: 'inventory' })
     const inventory = { ...(await readInventory(job, path)), file: ownership }
     const stream = Readable.from(readChunks(path, job.signal))
-    const artifact = await job.sink.storeStream({ part: DATABASE_PART, role: 'database', required: true, stream })
+    const artifact = await job.sink.storeChunked({ part: DATABASE_PART, role: 'database', required: true, stream })
     const counts = { rows: sumFacts(inventory, 'table ', 'rows') }
     const sizeBytes = artifact.plainBytes ?? 0
     return { artifacts: [artifact], consistency: { time }, inventory, counts, sizeBytes, fileCount: 1, warnings: [] }
