@@ -83,6 +83,13 @@ class UnknownArchiveError extends Error {}
 /** Size of an integer in a pg_dump archive: a sign byte followed by four bytes. */
 export const NUMBER_BYTES = 5
 
+/** Encodes a non-negative integer as in a pg_dump archive. */
+export function encodeNumber(value: number): Buffer {
+  const bytes = Buffer.alloc(NUMBER_BYTES)
+  bytes.writeUInt32LE(value, 1)
+  return bytes
+}
+
 /** The first byte of a data block in the custom format. */
 export const BLOCK_TABLE_DATA = 1
 export const BLOCK_LARGE_OBJECTS = 3
@@ -221,6 +228,55 @@ function readEntry(cursor: Cursor, { minor, format }: ArchiveHeader, patch: Patc
 }
 
 const OFFSET_BYTES = 8
+
+/**
+ * Adds the TABLE DATA entries of several archives to the table of contents of the first, which must define their tables. The entries get
+ * unused IDs and follow the existing data entries, so the data blocks of the archives can be concatenated in the same order.
+ *
+ * @param archives - The header and table of contents of each archive, in the custom format.
+ * @returns The new header and table of contents, and for each archive a map from the old to the new IDs of its added entries.
+ */
+export function addDataEntries(archives: readonly Buffer[]): { contents: Buffer; ids: Map<number, number>[] } {
+  const [main, ...others] = archives.map(splitToc)
+  if (!main) throw new Error('there is no archive')
+  const tableIds = new Map(main.entries.filter(({ kind }) => kind === 'TABLE').map(({ oid, id }) => [oid, id]))
+  let lastId = main.entries.reduce((max, { id, needs }) => needs.reduce((a, b) => Math.max(a, b), Math.max(max, id)), 0)
+  const added: Buffer[] = []
+  const addEntry = ({ id, oid, needs, bytes }: TocEntry & { bytes: Buffer }): [number, number] => {
+    if (!tableIds.has(oid)) throw new Error(`the main archive does not define the table with the OID ${oid}`)
+    // An entry starts with its ID. It ends with its dependencies as texts, a null text, and the data offset.
+    const needsEnd = bytes.length - NUMBER_BYTES - 1 - OFFSET_BYTES
+    const needsStart = needs.reduce((at, other) => at - NUMBER_BYTES - String(other).length, needsEnd)
+    const table = Buffer.from(String(tableIds.get(oid)))
+    const fields = bytes.subarray(NUMBER_BYTES, needsStart)
+    added.push(Buffer.concat([encodeNumber(++lastId), fields, encodeNumber(table.length), table, bytes.subarray(needsEnd)]))
+    return [id, lastId]
+  }
+  const ids = others.map(({ entries }) => new Map(entries.filter(({ kind }) => kind === 'TABLE DATA').map(addEntry)))
+  const postData = main.entries.findIndex(({ section }) => section === 'post-data')
+  const existing = main.entries.map(({ bytes }) => bytes)
+  const at = postData < 0 ? existing.length : postData
+  const entries = [...existing.slice(0, at), ...added, ...existing.slice(at)]
+  return { contents: Buffer.concat([main.header, encodeNumber(entries.length), ...entries]), ids: [new Map(), ...ids] }
+}
+
+/** Splits a complete table of contents into the header, without the number of entries, and the entries with their encoded bytes. */
+function splitToc(contents: Buffer) {
+  const cursor = createCursor(contents, 0)
+  const archive = readArchiveHeader(cursor)
+  const header = contents.subarray(0, cursor.at - NUMBER_BYTES)
+  const entries = Array.from({ length: archive.expected }, () => {
+    const start = cursor.at
+    const entry = readEntry(
+      cursor,
+      archive,
+      () => {},
+      () => undefined,
+    )
+    return { ...entry, bytes: contents.subarray(start, cursor.at) }
+  })
+  return { header, entries }
+}
 
 const READ_CHUNK_BYTES = 1024 * 1024
 

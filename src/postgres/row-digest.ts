@@ -125,6 +125,12 @@ export class RowDigest {
   }
 }
 
+/** Returns the digest of the rows of two tables together, given the result of `RowDigest.digest` for each. */
+export function addRowDigests(first: string, second: string): string {
+  const sumAt = (at: number) => (Number.parseInt(first.slice(at, at + 8), 16) + Number.parseInt(second.slice(at, at + 8), 16)) >>> 0
+  return [0, 8].map((at) => sumAt(at).toString(16).padStart(8, '0')).join('')
+}
+
 function mixOne(state: number, word: number): number {
   const mix = Math.imul(state ^ word, 0x9e3779b1)
   return mix ^ (mix >>> 15)

@@ -196,7 +196,7 @@ describe('logical backup, restore and verification', () => {
     )
     try {
       await replica.start()
-      const driver = driverOf({}, replica.connection('shop'))
+      const driver = driverOf({}, replica.connection('shop'), { minParallelBytes: 8192 })
       expect((await driver.preflight(contextFor())).checks.find(({ name }) => name === 'standby')).toMatchObject({
         ok: false,
         required: false,
@@ -205,6 +205,7 @@ describe('logical backup, restore and verification', () => {
       const { checks, rows, manifest } = await roundTrip(driver, 'select count(*)::int as n from fast')
       expect(manifest.omissions).toContainEqual(expect.objectContaining({ cause: 'unavailable', names: ['public.fast'] }))
       expect([failures(checks), rows]).toEqual([[], [{ n: 0 }]])
+      expect(manifest.artifacts.map(({ part }) => part)).toContainEqual(expect.stringContaining('database/data-1'))
     } finally {
       await replica.destroy()
       await cluster.query('drop table fast', 'shop')

@@ -50,7 +50,7 @@ export async function closeLogicalCases(): Promise<void> {
 export const configOf = (more: Partial<LogicalSourceConfig> = {}): LogicalSourceConfig =>
   logicalSource.parse({ driver: 'postgres-logical', connection: '${env:UNUSED}', repository: 'hot', binDir: CACHED_INITDB_BIN, ...more })
 
-type Tuning = Pick<LogicalSourceConfig, 'lockWaitMs' | 'settleMs' | 'splitSizes'>
+type Tuning = Pick<LogicalSourceConfig, 'lockWaitMs' | 'settleMs' | 'splitSizes' | 'minParallelBytes'>
 
 /** Binds the logical driver to a database. */
 export const openLogicalSource = (config: LogicalSourceConfig, connection: string, tuning: Tuning = {}, source = 'orders'): Source =>

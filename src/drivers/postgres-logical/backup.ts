@@ -1,6 +1,6 @@
 /**
  * Takes a consistent logical backup by running every pg_dump on one exported snapshot. Starts over with a new snapshot if a table is
- * rewritten before pg_dump has locked the table.
+ * rewritten before pg_dump has locked the table, or if a parallel dump cannot start.
  */
 import { mkdir, rm } from 'node:fs/promises'
 import { tmpdir } from 'node:os'
@@ -29,6 +29,7 @@ import {
   startDump,
   storeGlobals,
 } from './dump/pg-dump.ts'
+import { ParallelStartError, planTableGroups, startParallelDump, type TableGroup } from './dump/parallel-dump.ts'
 import { translateDumpError } from './dump/pg-dump-errors.ts'
 import { addDescendants, resolveSelection } from './dump/resolve-selection.ts'
 import { asTableRewrite, repeatedRewriteError, requireSnapshotTables } from './dump/table-locks.ts'
@@ -70,19 +71,25 @@ export async function backUpDatabase(job: BackupJob<LogicalSourceConfig>, extend
   const folder = join(root, `holdfast-dump-${runName}`)
   const stopKeepAlive = keepDirAlive(folder)
   try {
-    for (let snapshots = 1; ; snapshots += 1) {
+    for (let snapshots = 1, jobs = config.jobs; ; snapshots += 1) {
       try {
         await rm(folder, { recursive: true, force: true })
         await mkdir(folder, { recursive: true, mode: 0o700 })
-        const backup = { ...job, applicationName, folder }
+        const backup = { ...job, config: { ...config, jobs }, applicationName, folder }
         return await withClient(connection, { applicationName }, (monitor) => backUpSnapshot(backup, monitor, extend))
       } catch (error) {
         // A session that waits for a lock does not notice that its client has exited, so terminate it. Ignore a failure here, because the
         // original error is more useful.
         await terminateNamedSessions(connection, [applicationName]).catch(() => {})
+        if (error instanceof ParallelStartError) {
+          // A single pg_dump needs fewer sessions and can safely wait for a lock. It repeats the error if the cause is permanent.
+          jobs = 1
+          job.onProgress({ phase: 'snapshot' })
+          continue
+        }
         const rewritten = job.signal.aborted ? undefined : asTableRewrite(error)
         if (!rewritten) throw translateLockTimeout(translateDumpError(error, connection), describeConnection(connection))
-        if (snapshots === MAX_SNAPSHOT_ATTEMPTS) throw repeatedRewriteError(rewritten, connection)
+        if (snapshots >= MAX_SNAPSHOT_ATTEMPTS) throw repeatedRewriteError(rewritten, connection)
         job.onProgress({ phase: 'snapshot' })
       }
     }
@@ -121,10 +128,13 @@ async function backUpSnapshot(
     }
     const selection = await resolveSelection(reader, config)
     const job: DumpJob = { ...backup, signal, binDir, info, snapshot, selection: selection.dump, onWarning }
-    const dumps = startDumps(job)
+    const groups = await planTableGroups(monitor, job, selection.relations)
+    const dumps = startDumps(job, groups)
+    let isReleased = false
     const lockAndStoreExtras = async () => {
       const settings = await readServerSettings(monitor, config.verify.checks, { withDatabase: true })
       await requireSnapshotTables(reader, monitor, applicationName, dumps)
+      isReleased = true
       await Promise.all([closeSession(monitor), ...dumps.map((dump) => dump.release(true))])
       const stored = await storeExtraParts(job, reader, omissions, settings, extend).catch((error: unknown) => {
         // Do not retry with a new snapshot here. Artifacts are already stored, and only a new attempt gets new object names.
@@ -135,7 +145,10 @@ async function backUpSnapshot(
     }
     // Await every task even after a failure. Otherwise its process could use the files of the next snapshot.
     const tasks = [lockAndStoreExtras, ...dumps.map((dump) => () => dump.finished)] as const
-    const [extras, ...dumped] = await runAllOrStop(tasks, () => stopDumps(job, failed, dumps))
+    const [extras, ...dumped] = await runAllOrStop(tasks, () => stopDumps(job, failed, dumps)).catch((cause: unknown) => {
+      const canFallBack = groups.length > 0 && !isReleased && !backup.signal.aborted
+      throw canFallBack ? new ParallelStartError('the parallel dump did not start', { cause }) : cause
+    })
 
     const artifacts = [extras, ...dumped].flatMap((result) => result.artifacts)
     const stats = dumped.map((result) => result.stats)
@@ -190,19 +203,17 @@ function recordMissingParts(omissions: OmissionCollector, config: LogicalSourceC
 }
 
 /**
- * Starts one pg_dump process for each configured part of the backup, such as `database` or `schema`.
+ * Starts one pg_dump process for each configured part of the backup, such as `database` or `schema`, and one for each group of tables.
  *
  * All processes start at once, so that they lock their tables early. If a table were truncated before a process locked it, that process
  * would see an empty table despite the shared snapshot.
  */
-function startDumps(job: DumpJob): RunningDump[] {
-  return [...new Set(listParts(job.config))]
-    .filter(isArchivePart)
-    .map((contents) =>
-      contents === 'database' && job.config.format === 'directory'
-        ? startDirectoryDump(job)
-        : startDump(job, { part: contents, role: contents, required: true, contents, script: contents === 'plain' }),
-    )
+function startDumps(job: DumpJob, groups: readonly TableGroup[]): RunningDump[] {
+  return [...new Set(listParts(job.config))].filter(isArchivePart).map((contents) => {
+    if (contents === 'database' && job.config.format === 'directory') return startDirectoryDump(job)
+    if (contents === 'database' && groups.length > 0) return startParallelDump(job, groups)
+    return startDump(job, { part: contents, role: contents, required: true, contents, script: contents === 'plain' })
+  })
 }
 
 /** Stores the roles, tablespaces and settings, which are not in the snapshot. Also runs the `extend` callback to store additional parts. */

@@ -119,8 +119,14 @@ export const logicalSource = z
       .boolean()
       .default(true)
       .describe('back up role passwords, which requires a superuser. Otherwise you must reset them after a total loss'),
-    format: z.enum(['custom', 'directory']).default('custom').describe('directory: dump in parallel, for large databases'),
-    jobs: z.number().int().min(1).max(32).default(2).describe('number of jobs for a directory dump, a restore and its verification'),
+    format: z.enum(['custom', 'directory']).default('custom').describe('directory: store one file per table, which needs local disk space'),
+    jobs: z
+      .number()
+      .int()
+      .min(1)
+      .max(32)
+      .default(2)
+      .describe('number of tables to read or load at once in a dump, restore or verification'),
     compressionLevel: z.number().int().min(1).max(19).default(3).describe('zstd compression level'),
     events: eventsSchema
       .optional()
@@ -147,6 +153,8 @@ export type LogicalSourceConfig = z.infer<typeof logicalSource> & {
   /** How long a backup waits for open transactions that may still add rows to the event log table. Defaults to 5 seconds. */
   settleMs?: number
   splitSizes?: SplitSizes
+  /** The minimum size in bytes of a table that an additional pg_dump process reads. Defaults to 32 MiB. */
+  minParallelBytes?: number
 }
 
 /** Configuration of an event store, which is a postgres-logical source with an `events` section. */

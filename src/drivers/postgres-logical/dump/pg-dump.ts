@@ -47,10 +47,10 @@ export interface DumpJob extends BackupJob<LogicalSourceConfig>, PgDumpOptions {
 
 export interface RunningDump {
   /**
-   * Resolves to the OIDs of the dumped tables once pg_dump has locked them all. The dump then pauses until `release` is called, so that the
-   * caller can check the tables before anything is uploaded.
+   * Returns one promise per pg_dump process, which resolves to the OIDs of its dumped tables once it has locked them all. The dump then
+   * pauses until `release` is called, so that the caller can check the tables before anything is uploaded.
    */
-  locked(): Promise<readonly number[]>
+  locked(): Promise<readonly number[]>[]
   /** Ends the pause that follows pg_dump's locking of the tables. Uploads the dump if `shouldStore` is true, and otherwise aborts it. */
   release(shouldStore: boolean): Promise<void>
   finished: Promise<{ artifacts: Artifact[]; stats: DumpStats }>
@@ -92,14 +92,19 @@ async function* copyArchive(archive: ArchiveReader): AsyncGenerator<Buffer> {
   for await (const chunk of archive.read()) yield Buffer.from(chunk)
 }
 
+interface ArchiveDump extends RunningDump {
+  /** Resolves when the table of contents was read. */
+  archive: Promise<ArchiveReader>
+}
+
 /** Runs a pg_dump command with the custom format. After the dump was released, `store` must read the archive to its end. */
-function startArchiveDump(job: DumpJob, dump: Command, store: (archive: ArchiveReader) => Promise<Artifact[]>): RunningDump {
+export function startArchiveDump(job: DumpJob, dump: Command, store: (archive: ArchiveReader) => Promise<Artifact[]>): ArchiveDump {
   const { released, release } = createRelease()
-  const locked = Promise.withResolvers<number[]>()
-  locked.promise.catch(() => {})
+  const opened = Promise.withResolvers<ArchiveReader>()
+  opened.promise.catch(() => {})
   const finished = withProgramOutput(dump, job, async ({ chunks, chain }) => {
     const archive = await openArchive(chunks)
-    locked.resolve(listTableOids(archive.entries))
+    opened.resolve(archive)
     await released
     const artifacts = await store(archive).catch((error: unknown) => {
       // If pg_dump failed, its error is the cause of the errors of the programs that read its output.
@@ -108,11 +113,13 @@ function startArchiveDump(job: DumpJob, dump: Command, store: (archive: ArchiveR
     reportWarnings(job, chain.ended()[0]?.stderr ?? '')
     return { artifacts, stats: archive.measure() }
   })
-  finished.catch(locked.reject)
-  return { finished, locked: () => locked.promise, release }
+  finished.catch(opened.reject)
+  return { finished, archive: opened.promise, locked: () => [opened.promise.then(({ entries }) => listTableOids(entries))], release }
 }
 
-const listTableOids = (entries: readonly TocEntry[]): number[] => entries.filter(({ kind }) => kind === 'TABLE DATA').map(({ oid }) => oid)
+/** Returns the OIDs of the tables whose rows an archive contains. */
+export const listTableOids = (entries: readonly TocEntry[]): number[] =>
+  entries.filter(({ kind }) => kind === 'TABLE DATA').map(({ oid }) => oid)
 
 function createRelease(): Pick<RunningDump, 'release'> & { released: Promise<void> } {
   const { promise, resolve, reject } = Promise.withResolvers<void>()
@@ -156,7 +163,7 @@ export function startDirectoryDump(job: DumpJob): RunningDump {
     const userTables = tables.map(({ oid }) => oid).filter((oid) => oid >= FIRST_USER_OID)
     return hasEnded || userTables.length === 0 ? listTableOids(await entries) : userTables
   }
-  return { finished: store(), locked, release }
+  return { finished: store(), locked: () => [locked()], release }
 }
 
 /** Lists the relations that the named sessions have locked, or are waiting for. */
@@ -199,6 +206,15 @@ export function storeGlobals(job: DumpJob): Promise<Artifact> {
  */
 export const archiveCommand = (part: ArchivePart, options: PgDumpOptions, selection?: DumpSelection): Command => ({
   ...pgDumpCommand(options, ['--format=custom', ...ARGS_BY_PART[part]], selection),
+  hasBulkOutput: true,
+})
+
+/**
+ * Builds the pg_dump command that reads only the rows of the tables that match the patterns. `--data-only` would also warn about each
+ * self-referencing foreign key.
+ */
+export const rowsCommand = (options: PgDumpOptions, tables: readonly string[]): Command => ({
+  ...pgDumpCommand(options, ['--format=custom', '--section=data'], { tables }),
   hasBulkOutput: true,
 })
 

@@ -6,7 +6,14 @@ import { open, writeFile } from 'node:fs/promises'
 import { buffer } from 'node:stream/consumers'
 import { errors } from '../../../core/errors.ts'
 import type { Artifact, DumpBlock, Manifest } from '../../../core/records.ts'
-import { BLOCK_TABLE_DATA, createTocParser, type DataOffsetLookup, NUMBER_BYTES, type TocEntry } from '../../../postgres/dump-toc.ts'
+import {
+  BLOCK_TABLE_DATA,
+  createTocParser,
+  type DataOffsetLookup,
+  encodeNumber,
+  NUMBER_BYTES,
+  type TocEntry,
+} from '../../../postgres/dump-toc.ts'
 import { ByteReader } from '../../../process/byte-reader.ts'
 import type { ByteRange } from '../../../repository/delta/instructions.ts'
 import { readRanges } from '../../../repository/delta/segments.ts'
@@ -129,12 +136,6 @@ export async function* encodeBlocks(blocks: readonly LocatedBlock[], data: Async
   } finally {
     await chunks.return?.()
   }
-}
-
-function encodeNumber(value: number): Buffer {
-  const bytes = Buffer.alloc(NUMBER_BYTES)
-  bytes.writeUInt32LE(value, 1)
-  return bytes
 }
 
 export const readTocEntries = async ({ contents }: SplitArchive, source: ArtifactSource): Promise<TocEntry[]> =>

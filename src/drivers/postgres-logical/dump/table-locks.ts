@@ -31,7 +31,7 @@ export async function requireSnapshotTables(
   applicationName: string,
   dumps: readonly RunningDump[],
 ): Promise<void> {
-  const locked = dumps.map((dump) => dump.locked())
+  const locked = dumps.flatMap((dump) => dump.locked())
   await requireNoLockQueue(monitor, applicationName, locked)
   const atSnapshot = await queryRows<{ oid: string; file: string | null; name: string | null }>(
     reader,

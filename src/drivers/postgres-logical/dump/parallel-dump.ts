@@ -1,0 +1,136 @@
+/**
+ * Reads several large tables at once, because one pg_dump uses only one core of the server.
+ *
+ * The main pg_dump locks all tables and dumps everything except the rows of some large tables. Each additional pg_dump locks and reads a
+ * group of those tables, from the same snapshot. Their entries are added to the main table of contents, so the result is a single archive.
+ */
+import { errors } from '../../../core/errors.ts'
+import type { Artifact } from '../../../core/records.ts'
+import { type Client, queryValue } from '../../../postgres/client.ts'
+import { addDataEntries, type TocEntry } from '../../../postgres/dump-toc.ts'
+import { addRowDigests } from '../../../postgres/row-digest.ts'
+import { listRelations } from '../../../postgres/table-selection.ts'
+import { runAllOrStop } from '../../../process/concurrency.ts'
+import { getSplitSizes, listParts } from '../config.ts'
+import type { DumpStats } from './measure-archive.ts'
+import { archiveCommand, type DumpJob, listTableOids, rowsCommand, type RunningDump, startArchiveDump } from './pg-dump.ts'
+import { isSelected, type SourceRelation } from './resolve-selection.ts'
+import { storeArchive } from './store-archive.ts'
+
+/** The tables whose rows one additional pg_dump reads. */
+export type TableGroup = SourceRelation[]
+
+/** Signals that a parallel dump failed before anything was stored, so that the backup can start over with one pg_dump. */
+export class ParallelStartError extends Error {}
+
+/** A smaller table does not repay the start of a process, which reads the catalogs again. */
+const MIN_TABLE_BYTES = 32 * 1024 ** 2
+/** One thread of the worker parses the output of all processes, and each has its own upload buffers. */
+const MAX_PROCESSES = 4
+/** A backup starts one additional process per this many free connection slots, so that it never takes the application's last slots. */
+const FREE_SLOTS_PER_PROCESS = 8
+
+/** Query for the number of sessions that the limits of the server, the role and the database still allow. */
+const FREE_SLOTS_SQL = `select least(
+    current_setting('max_connections')::int - current_setting('superuser_reserved_connections')::int
+      - coalesce(current_setting('reserved_connections', true)::int, 0) - (select count(datid) from pg_stat_activity),
+    nullif(rolconnlimit, -1) - (select count(*) from pg_stat_activity where usesysid = r.oid),
+    nullif(datconnlimit, -1) - (select count(*) from pg_stat_activity where datid = d.oid))::int
+  from pg_roles r, pg_database d where rolname = session_user and datname = current_database()`
+
+/**
+ * Distributes the large tables, so that up to `config.jobs` processes read about the same amount. Returns one group per additional process,
+ * and no group if the main pg_dump should read everything.
+ *
+ * @param monitor - A session outside a transaction, because reading a table's size briefly locks the table.
+ */
+export async function planTableGroups(monitor: Client, { config, info }: DumpJob, relations: SourceRelation[]): Promise<TableGroup[]> {
+  const { jobs, format, minParallelBytes = MIN_TABLE_BYTES } = config
+  if (jobs === 1 || format !== 'custom' || !listParts(config).includes('database') || info.bytes < 2 * minParallelBytes) return []
+  const selected = relations.filter((table) => table.kind === 'r' && isSelected(table) && !(info.replica && table.isUnlogged))
+  const byOid = new Map(selected.map((table) => [table.oid, table]))
+  const large: { table: SourceRelation; bytes: number }[] = []
+  let otherBytes = 0
+  for (const { oid, bytes } of await listRelations(monitor, {}, [...byOid.keys()])) {
+    const table = byOid.get(oid)
+    // An extension decides which rows of its tables are dumped.
+    if (table?.extension === null && bytes >= minParallelBytes) large.push({ table, bytes })
+    else otherBytes += bytes
+  }
+  const allowed = 1 + Math.max(0, Math.floor((await queryValue<number>(monitor, FREE_SLOTS_SQL)) / FREE_SLOTS_PER_PROCESS))
+  const length = Math.min(jobs, MAX_PROCESSES, allowed, large.length + (otherBytes >= minParallelBytes ? 1 : 0))
+  const processes = Array.from({ length }, (_, number) => ({ bytes: number === 0 ? otherBytes : 0, tables: [] as TableGroup }))
+  // The tables are sorted by descending size.
+  for (const { table, bytes } of large) {
+    const idlest = processes.reduce((best, other) => (other.bytes < best.bytes ? other : best))
+    idlest.bytes += bytes
+    idlest.tables.push(table)
+  }
+  return processes.slice(1).map(({ tables }) => tables)
+}
+
+/** Starts the pg_dump processes of the part `database`. Its `locked` rejects if a process has selected other tables than planned. */
+export function startParallelDump(job: DumpJob, groups: readonly TableGroup[]): RunningDump {
+  const failed = new AbortController()
+  const signal = AbortSignal.any([job.signal, failed.signal])
+  const toPatterns = (tables: TableGroup) => tables.map(({ pattern }) => pattern)
+  const excludeRows = [...(job.selection?.excludeRows ?? []), ...toPatterns(groups.flat())]
+  const commands = [
+    archiveCommand('database', job, { ...job.selection, excludeRows }),
+    ...groups.map((tables) => rowsCommand(job, toPatterns(tables))),
+  ]
+  const dumps = commands.map((command, number) =>
+    startArchiveDump({ ...job, signal }, command, async (archive): Promise<Artifact[]> => {
+      const { contents, ids } = await merged
+      const stream = { number, mapId: (id: number) => ids[number]?.get(id) ?? id }
+      return storeArchive({ ...archive, contents }, { sink: job.sink, sizes: getSplitSizes(job.config), stream })
+    }),
+  )
+  const archives = dumps.map(({ archive }) => archive)
+  const merged = Promise.all(archives).then((all) => addDataEntries(all.map(({ contents }) => contents)))
+  merged.catch(() => {})
+
+  const release = async (shouldStore: boolean) => void (await Promise.all(dumps.map((dump) => dump.release(shouldStore))))
+  const stop = () => {
+    failed.abort()
+    return release(false)
+  }
+  const tasks = dumps.map((dump) => () => dump.finished)
+  return {
+    release,
+    locked: () => archives.map(async (archive, number) => requirePlannedTables((await archive).entries, groups, number)),
+    finished: runAllOrStop(tasks, stop).then((results) => ({
+      artifacts: results.flatMap(({ artifacts }) => artifacts),
+      stats: results.map(({ stats }) => stats).reduce(addTableStats),
+    })),
+  }
+}
+
+/**
+ * Returns the OIDs of the tables whose rows a process dumps. Throws unless each table of a group is defined in the main archive, and has its
+ * rows in the archive of that group only. A pattern can match several tables if the database's encoding is not UTF-8.
+ *
+ * @param number - 0 for the main process, and otherwise the position of its group, from 1.
+ */
+function requirePlannedTables(entries: readonly TocEntry[], groups: readonly TableGroup[], number: number): number[] {
+  const withRows = new Set(listTableOids(entries))
+  const defined = new Set(entries.filter(({ kind }) => kind === 'TABLE').map(({ oid }) => oid))
+  const group = groups[number - 1]
+  const isAsPlanned = group
+    ? withRows.size === group.length && group.every(({ oid }) => withRows.has(oid))
+    : groups.flat().every(({ oid }) => defined.has(oid) && !withRows.has(oid))
+  if (!isAsPlanned) throw errors.unexpected('the pg_dump processes of a parallel dump have selected other tables than planned')
+  return [...withRows]
+}
+
+/** Adds the rows of an additional archive to the statistics of the main archive. Sequence values count only in the main archive. */
+function addTableStats(main: DumpStats, added: DumpStats): DumpStats {
+  const tables = { ...main.tables }
+  for (const [name, table] of Object.entries(added.tables)) {
+    // Partitions that are loaded through their parent are counted under its name.
+    const { rows = 0, digest = '0'.repeat(16) } = tables[name] ?? {}
+    tables[name] = { ...table, rows: rows + table.rows, digest: addRowDigests(digest, table.digest) }
+  }
+  const entries = [...main.entries, ...added.entries.filter(({ kind }) => kind === 'TABLE DATA')]
+  return { ...main, tables, entries, bytes: main.bytes + added.bytes }
+}
