@@ -121,6 +121,7 @@ describe('a hot snapshot', () => {
       storeBytes: never,
       storeChunked: never,
       storeChunkIndex: never,
+      resumeChunkIndex: never,
       openChunked: () => {
         throw new Error('nothing may be stored')
       },

@@ -100,6 +100,19 @@ export class IndexBuilder {
     return stream
   }
 
+  /**
+   * Adds a partial index that an earlier attempt of this backup stored, so that the final index also covers that attempt's objects.
+   *
+   * @throws INTEGRITY or KEY_WRONG, as `loadChunkIndex` does.
+   */
+  async resume(store: StoreReader, partial: Artifact, signal?: AbortSignal): Promise<void> {
+    const { header, entries } = await downloadIndex(store, partial, this.secret, signal)
+    const stream = this.openStream()
+    for (let at = 0; at < entries.length; at += ENTRY_BYTES)
+      stream.addChunk(entries.subarray(at, at + DIGEST_BYTES), entries.readUInt32LE(at + DIGEST_BYTES))
+    if (stream.count * ENTRY_BYTES === entries.length) stream.objects.push(...header.objects)
+  }
+
   /** Returns the encrypted index of the streams that are completely among `artifacts`, or undefined if there are none. */
   encode(artifacts: readonly Artifact[]): Iterable<Buffer> | undefined {
     const keys = new Set(artifacts.map(({ key }) => key))
@@ -153,6 +166,11 @@ export class ChunkIndex {
       position += this.#length(entry)
       this.#slots[this.#findSlot(entries, entry * ENTRY_BYTES)] ||= entry + 1
     }
+  }
+
+  /** The key of one object of the full backup, which identifies that backup. */
+  get baseKey(): string | undefined {
+    return this.#objects[0]?.object.key
   }
 
   /** Returns the entry with this digest, preferably one at or shortly after `near`. */
@@ -225,6 +243,18 @@ export async function loadChunkIndex(
   signal?: AbortSignal,
 ): Promise<ChunkIndex> {
   const context = { object: chunkIndex.key }
+  const { header, entries } = await downloadIndex(store, chunkIndex, secret, signal)
+  const byKey = new Map(artifacts.map((artifact) => [artifact.key, artifact]))
+  let count = 0
+  const objects = header.objects.map(({ key, entries }) => {
+    if (!byKey.has(key)) throw errors.integrity(`${chunkIndex.key} refers to ${key}, which is not in the manifest`, context)
+    count += entries
+    return { object: storedObjectSchema.parse(byKey.get(key)), firstEntry: count - entries }
+  })
+  return new ChunkIndex(secret, header.averageChunkBytes, objects, entries)
+}
+
+async function downloadIndex(store: StoreReader, chunkIndex: Artifact, secret: Buffer, signal?: AbortSignal) {
   await requireStoredObject(store, chunkIndex)
   const stored = Buffer.allocUnsafeSlow(chunkIndex.storedBytes)
   let filled = 0
@@ -234,16 +264,9 @@ export async function loadChunkIndex(
   const plain = stored.subarray(IV_BYTES)
   for (let at = 0; at < plain.length; ) at += decipher.update(plain.subarray(at, at + 65_536)).copy(plain, at)
   if (plain.toString('latin1', 0, MAGIC.length) !== MAGIC)
-    throw errors.keyWrong(`${chunkIndex.key} was written with another signing key`, context)
+    throw errors.keyWrong(`${chunkIndex.key} was written with another signing key`, { object: chunkIndex.key })
 
   const headerEnd = plain.indexOf('\n')
   const header = JSON.parse(plain.toString('utf8', MAGIC.length, headerEnd)) as IndexHeader
-  const byKey = new Map(artifacts.map((artifact) => [artifact.key, artifact]))
-  let count = 0
-  const objects = header.objects.map(({ key, entries }) => {
-    if (!byKey.has(key)) throw errors.integrity(`${chunkIndex.key} refers to ${key}, which is not in the manifest`, context)
-    count += entries
-    return { object: storedObjectSchema.parse(byKey.get(key)), firstEntry: count - entries }
-  })
-  return new ChunkIndex(secret, header.averageChunkBytes, objects, plain.subarray(headerEnd + 1))
+  return { header, entries: plain.subarray(headerEnd + 1) }
 }

@@ -6,7 +6,7 @@ import type { Artifact } from '../../core/records.ts'
 import type { Progress } from '../../core/progress.ts'
 import { startChain } from '../../process/pipeline.ts'
 import type { Command } from '../../process/command.ts'
-import { IndexBuilder } from '../delta/chunk-index.ts'
+import { ChunkIndex, IndexBuilder } from '../delta/chunk-index.ts'
 import { ChunkWriter, type Deltas } from '../delta/chunk-writer.ts'
 import type { ChunkedPart } from '../delta/segment-uploader.ts'
 import type { Store } from '../stores/store.ts'
@@ -30,7 +30,11 @@ export interface ArtifactSink {
   /** Like `storeChunked`, for a driver that chooses the chunk boundaries, reuses items or splits the stream into several artifacts. */
   openChunked(part: ChunkedPart): ChunkWriter
   /** Stores the chunk index of a full backup with these artifacts. Returns undefined if this backup builds no index, or it is empty. */
-  storeChunkIndex(artifacts: readonly Artifact[]): Promise<Artifact | undefined>
+  storeChunkIndex(artifacts: readonly Artifact[], part?: string): Promise<Artifact | undefined>
+  /** For a retry that keeps artifacts of an earlier attempt: adds the index that was stored for them with `storeChunkIndex`. */
+  resumeChunkIndex(partial: Artifact): Promise<void>
+  /** Identifies the full backup if this backup is a delta. A retry may keep artifacts of an earlier attempt only if it has the same value. */
+  readonly baseKey?: string
 }
 
 export interface SinkOptions {
@@ -95,9 +99,13 @@ export function createArtifactSink(options: SinkOptions): ArtifactSink {
         throw fail(`Cannot read ${part.part}: ${messageOf(error)}`, { object: part.part, cause: error })
       }
     },
-    async storeChunkIndex(artifacts) {
+    baseKey: options.deltas instanceof ChunkIndex ? options.deltas.baseKey : undefined,
+    async resumeChunkIndex(partial) {
+      if (options.deltas instanceof IndexBuilder) await options.deltas.resume(options.store, partial, options.signal)
+    },
+    async storeChunkIndex(artifacts, name = 'chunk-index') {
       const encoded = options.deltas instanceof IndexBuilder ? options.deltas.encode(artifacts) : undefined
-      const part = { part: 'chunk-index', role: 'chunk-index', required: false }
+      const part = { part: name, role: 'chunk-index', required: false }
       return encoded && store({ ...part, stages: [], stdin: Readable.from(encoded), compression: 'none', encryption: 'none' })
     },
     storeFile: (part) => store({ ...part, stages: [] }),
