@@ -127,7 +127,7 @@ export const openBucketSample: OpenSample = async (dir) => {
       ...(server.caFile !== undefined && { caFile: server.caFile }),
       accessKeyId: '${env:SHOP_S3_KEY}',
       secretAccessKey: '${env:SHOP_S3_SECRET}',
-      packSize: '1MB',
+      segmentSize: '1MB',
       verify: { checks: [{ key: 'readme.txt', text: 'a shop' }] },
     },
     env: { SHOP_S3_KEY: server.accessKeyId, SHOP_S3_SECRET: server.secretAccessKey },

@@ -54,7 +54,7 @@ afterAll(() => bench?.close())
 const OTHER_KEYS = { accessKeyId: 'other accessKeyId', secretAccessKey: 'other secretAccessKey' }
 
 it.each([
-  ['packs', {}],
+  ['repository', {}],
   ['server-side-copy', { copyTo: { bucket: 'copies', prefix: 'server-side-copy/' } }],
   ['streamed-copy', { copyTo: { bucket: 'copies', prefix: 'streamed-copy/', ...OTHER_KEYS } }],
 ])('keeps headers that are invalid or not ASCII: %s', async (name, settings) => {

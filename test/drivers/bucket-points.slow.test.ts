@@ -1,21 +1,22 @@
-import { readFile, writeFile } from 'node:fs/promises'
-import { basename, join } from 'node:path'
+import { randomBytes } from 'node:crypto'
+import { mkdir, readFile, writeFile } from 'node:fs/promises'
+import { dirname, join } from 'node:path'
 import { DeleteObjectCommand, PutObjectTaggingCommand } from '@aws-sdk/client-s3'
 import { afterEach, beforeEach, describe, expect, it } from 'vitest'
 import { parse } from 'yaml'
 import { listKeys, putObject, SHOP_BUCKET } from '../../scripts/sources/bucket.ts'
 import { sourceSchema } from '../../src/config/schema.ts'
 import { HoldfastError } from '../../src/core/errors.ts'
-import type { Manifest } from '../../src/core/records.ts'
+import { listStoredObjects, type Manifest } from '../../src/core/records.ts'
+import { restoreFiles } from '../../src/download/plain-files.ts'
 import { keyToPath } from '../../src/drivers/bucket/restore.ts'
 import { formatChangeLines } from '../../src/drivers/kit/confirm-in-place.ts'
 import type { Source } from '../../src/drivers/source.ts'
 import type { DriverRestoreOptions } from '../../src/drivers/job.ts'
-import { createArtifactSource } from '../../src/repository/stream/artifact-source.ts'
 import { run } from '../../src/process/run.ts'
 import { readObject } from '../../src/repository/stores/store.ts'
-import { contextFor, failures, nextRequest, takePoint } from '../conformance/driver.ts'
-import { type Bench, openBench } from '../support/bucket.ts'
+import { contextFor, nextRequest, takePoint } from '../conformance/driver.ts'
+import { type Bench, openBench, recordDownloads } from '../support/bucket.ts'
 
 let bench: Bench
 let shop: Bench['shop']
@@ -29,41 +30,65 @@ beforeEach(async () => {
 afterEach(() => bench?.close())
 
 const source = () => bench.source()
-const incremental = (base: Manifest, baseSource = source()) =>
-  takePoint(driver, repository, { ...nextRequest(), kind: 'incremental', base, baseSource })
+const incremental = (base: Manifest) => takePoint(driver, repository, { ...nextRequest(), kind: 'incremental', base })
 const restoreInPlace = (manifest: Manifest, options?: DriverRestoreOptions) => bench.restoreInPlace(driver, manifest, options)
 
-it('an incremental backup stores only new objects, reuses the packs that it needs, and restores on its own', async () => {
+const setTags = (Key: string, tags: Record<string, string>) => {
+  const TagSet = Object.entries(tags).map(([Key, Value]) => ({ Key, Value }))
+  return shop.client.send(new PutObjectTaggingCommand({ Bucket: SHOP_BUCKET, Key, Tagging: { TagSet } }))
+}
+const remove = (Key: string) => shop.client.send(new DeleteObjectCommand({ Bucket: SHOP_BUCKET, Key }))
+
+it('an incremental backup downloads and stores only changed objects, and needs only the full backup and no private key', async () => {
+  const video = randomBytes(2_000_000)
+  await putObject(shop.client, 'video.bin', { body: video })
   const full = await takePoint(driver, repository, nextRequest())
   await putObject(shop.client, 'photos/new.jpg', { body: 'new' })
-  await putObject(shop.client, 'readme.txt', { body: 'another shop' })
-  await shop.client.send(new DeleteObjectCommand({ Bucket: SHOP_BUCKET, Key: 'photos/large.bin' }))
-  const tagging = { TagSet: [{ Key: 'album', Value: 'best' }] }
-  await shop.client.send(new PutObjectTaggingCommand({ Bucket: SHOP_BUCKET, Key: 'photos/1/0001.jpg', Tagging: tagging }))
+  await putObject(shop.client, 'photos/0/0004.jpg', { body: 'retouched' })
+  await putObject(shop.client, 'video.bin', { body: Buffer.concat([Buffer.from('a new title'), video]) })
+  await remove('photos/large.bin')
+  await setTags('photos/1/0001.jpg', { album: 'best' })
+  await setTags('photos/1/0005.jpg', {})
+  await setTags('readme.txt', { language: 'en' })
   const then = await shop.contents()
-  const second = await incremental(full)
+  const { result: second, downloaded } = await recordDownloads(() => incremental(full))
 
-  const own = second.artifacts.filter(({ key }) => key.includes(second.id))
-  expect(own.filter(({ role }) => role === 'pack').map(({ plainBytes }) => plainBytes)).toEqual(['newanother shop'.length])
-  const taken = second.artifacts.filter(({ key }) => key.includes(full.id)).map(({ key }) => key)
-  expect(taken.length).toBeGreaterThan(0)
-  expect(taken.length).toBeLessThan(full.artifacts.length - 1)
-  expect(second.warnings).toEqual([])
-
-  const { target } = await driver.restore(contextFor(), second, source(), { dir: join(shop.scratchRoot, 'second') })
-  expect(failures(await driver.verify(contextFor(), second, target, { depth: 'full', checks: [] }))).toEqual([])
-  for (const Key of ['photos/new.jpg', 'photos/2/0002.jpg', 'readme.txt'])
-    await shop.client.send(new DeleteObjectCommand({ Bucket: SHOP_BUCKET, Key }))
+  expect(downloaded).toEqual(['photos/0/0004.jpg', 'photos/new.jpg', 'video.bin'])
+  expect(second).toMatchObject({ parents: [full.id], warnings: [] })
+  expect(second.storedBytes).toBeLessThan(video.length / 10)
+  await bench.expectVerified(driver, second)
+  for (const key of ['photos/new.jpg', 'photos/2/0002.jpg', 'readme.txt']) await remove(key)
   await restoreInPlace(second)
   expect(await shop.contents()).toBe(then)
 })
 
-it('an incremental backup without an age identity stores all objects again and warns', async () => {
+it('an incremental backup reports objects that change or vanish after the listing', async () => {
   const full = await takePoint(driver, repository, nextRequest())
-  const second = await incremental(full, createArtifactSource({ store: repository.store }))
-  expect(second.warnings).toEqual([expect.stringContaining('no age identity')])
-  expect(second.artifacts.filter(({ key }) => key.includes(full.id))).toEqual([])
-  expect(second.sizeBytes).toBe(full.sizeBytes)
+  await putObject(shop.client, 'readme.txt', { body: 'listed' })
+  driver = shop.driver({ concurrency: 1 })
+  const beforeRequest = async (key: string) => {
+    if (key !== 'photos/0/0000.jpg') return
+    await remove('photos/3/0003.jpg')
+    await putObject(shop.client, 'readme.txt', { body: 'overwritten' })
+  }
+  const { result: second } = await recordDownloads(() => incremental(full), beforeRequest)
+  expect(second.omissions).toMatchObject([{ cause: 'vanished', names: ['photos/3/0003.jpg'] }])
+  expect(second.warnings).toEqual([expect.stringContaining('1 objects changed during the backup')])
+  await bench.expectVerified(driver, second, [{ name: 'readme', key: 'readme.txt', text: 'overwritten' }])
+})
+
+it('restores one key of a delta without the segments of other objects', async () => {
+  const full = await takePoint(driver, repository, nextRequest())
+  await putObject(shop.client, 'photos/new.jpg', { body: 'new' })
+  const second = await incremental(full)
+  const others = full.artifacts.filter(({ role }) => role === 'objects').slice(1)
+  expect(others.length).toBeGreaterThan(0)
+  for (const { key } of others) repository.store.overwrite(key, Buffer.alloc(0))
+  const restore = (key: string) =>
+    driver.restore(contextFor(), second, source(), { dir: join(shop.scratchRoot, 'one'), options: { parts: [key] } })
+  await expect(restore('readme.txt')).rejects.toMatchObject({ code: 'INTEGRITY' })
+  const { target } = await restore('photos/1/0001.jpg')
+  expect(await readFile(join(target.connection, keyToPath('photos/1/0001.jpg')), 'utf8')).toBe('photo 1 '.repeat(50))
 })
 
 it('a restore in place restores contents, metadata and tags, and deletes extra objects', async () => {
@@ -90,7 +115,6 @@ it('restores a large object by multipart upload and leaves no pending upload', a
   })
   const before = await shop.contents()
   const manifest = await takePoint(driver, repository, nextRequest())
-  expect(manifest.artifacts.find(({ plainBytes }) => plainBytes === 12_000_000)).toBeDefined()
   await shop.client.send(new DeleteObjectCommand({ Bucket: SHOP_BUCKET, Key: 'big.bin' }))
   await restoreInPlace(manifest)
   expect(await shop.contents()).toBe(before)
@@ -119,7 +143,7 @@ it('restores selected keys and prefixes to a new instance, or in place without t
   expect(after).toContain('photos/1/added.jpg')
 })
 
-it('leaves the bucket unchanged on a wrong confirmation, a non-empty target in mode empty, or a damaged pack', async () => {
+it('leaves the bucket unchanged on a wrong confirmation, a non-empty target in mode empty, or a damaged segment', async () => {
   const manifest = await takePoint(driver, repository, nextRequest())
   await putObject(shop.client, 'readme.txt', { body: 'a ship' })
   const before = await shop.contents()
@@ -127,7 +151,7 @@ it('leaves the bucket unchanged on a wrong confirmation, a non-empty target in m
   await expect(restoreInPlace(manifest, { mode: 'empty' })).rejects.toMatchObject({ code: 'SOURCE_UNFIT' })
   const damaged = {
     ...manifest,
-    artifacts: manifest.artifacts.map((one) => (one.role === 'pack' ? { ...one, blake3: '0'.repeat(64) } : one)),
+    artifacts: manifest.artifacts.map((one) => (one.role === 'objects' ? { ...one, blake3: '0'.repeat(64) } : one)),
   }
   await expect(restoreInPlace(damaged)).rejects.toMatchObject({ code: 'INTEGRITY' })
   expect(await shop.contents()).toBe(before)
@@ -136,7 +160,7 @@ it('leaves the bucket unchanged on a wrong confirmation, a non-empty target in m
 it('a restore that is cancelled during staging throws CANCELLED and leaves the bucket unchanged', async () => {
   const manifest = await takePoint(driver, repository, nextRequest())
   const before = await shop.contents()
-  const context = contextFor(({ phase }) => phase.startsWith('pack-'))
+  const context = contextFor(({ phase }) => phase === 'extract')
   await expect(driver.inPlace?.stage(bench.request(manifest, {}, context))).rejects.toMatchObject({ code: 'CANCELLED' })
   expect(await shop.contents()).toBe(before)
 })
@@ -214,7 +238,7 @@ describe('a restore to another bucket or prefix', () => {
     const confirm = (await driver.inPlace?.fingerprint(contextFor())) ?? ''
     const swap = (context = contextFor()) => driver.inPlace?.commit(bench.request(manifest, { into: 'other' }, context), confirm, undefined)
     // Eight uploads run at once, so the ninth starts only after one has finished.
-    await expect(swap(contextFor(({ phase, parts = 0 }) => phase.startsWith('pack-') && parts > 8))).rejects.toMatchObject({
+    await expect(swap(contextFor(({ phase, parts = 0 }) => phase === 'extract' && parts > 8))).rejects.toMatchObject({
       code: 'CANCELLED',
     })
     expect((await listKeys(shop.client, 'other')).length).toBeGreaterThan(0)
@@ -339,7 +363,7 @@ describe('a diff', () => {
       await expect(diff).rejects.toMatchObject({ code, object: 'hot' })
     }
     const { store } = bench.repository
-    const key = manifest.artifacts.find(({ part }) => part === 'index')?.key ?? ''
+    const key = manifest.artifacts.find(({ role }) => role === 'index')?.key ?? ''
     store.overwrite(key, (await readObject(store, key)).subarray(0, -1))
     await expect(runDiff()).rejects.toMatchObject({ code: 'INTEGRITY' })
   })
@@ -351,20 +375,32 @@ const block = (language: string) => new RegExp(`\`\`\`${language}\n([^]*?)\`\`\`
 describe('the README of the bucket driver', () => {
   it('shows a valid configuration', () => {
     const { sources } = parse(block('yaml')) as { sources: Record<string, unknown> }
-    expect(sourceSchema.parse(sources['photos'])).toMatchObject({ driver: 'bucket', tags: true, packSize: '256MB' })
+    expect(sourceSchema.parse(sources['photos'])).toMatchObject({ driver: 'bucket', tags: true, segmentSize: '256MB' })
   })
 
-  it('shows commands that extract one object from a recovery point', async () => {
-    const dir = shop.scratchRoot
-    await putObject(shop.client, 'photos/logo.png', { body: 'the logo' })
-    const manifest = await takePoint(shop.driver(), repository, nextRequest())
-    for (const { key } of manifest.artifacts) {
-      const chunks: Buffer[] = []
-      for await (const chunk of await repository.store.get(key)) chunks.push(Buffer.from(chunk as Buffer))
-      await writeFile(join(dir, basename(key)), Buffer.concat(chunks))
+  it('shows commands that extract one object from a full backup, a delta and a download', async () => {
+    const root = shop.scratchRoot
+    const unpack = /```sh unpack\n(.*?)```/s.exec(await readFile('src/repository/catalog/FORMAT.md', 'utf8'))?.[1]
+    const extract = async (dir: string, first = '') => {
+      await run({ program: 'bash', args: ['-e', '-c', first + block('sh')], cwd: dir })
+      return readFile(join(dir, 'logo.png'), 'utf8')
     }
-    await writeFile(join(dir, 'key.txt'), await readFile(repository.identity.file))
-    await run({ program: 'sh', args: ['-e', '-c', block('sh')], cwd: dir })
-    expect(await readFile(join(dir, 'logo.png'), 'utf8')).toBe('the logo')
+    await putObject(shop.client, 'photos/logo.png', { body: 'the logo', tags: 'a=b' })
+    const full = await takePoint(driver, repository, nextRequest())
+    await putObject(shop.client, 'photos/1/0001.jpg', { body: 'shorter' })
+    const delta = await incremental(full)
+    expect(delta.parents).toEqual([full.id])
+    for (const manifest of [full, delta]) {
+      for (const { key } of listStoredObjects(manifest)) {
+        await mkdir(dirname(join(root, key)), { recursive: true })
+        await writeFile(join(root, key), await readObject(repository.store, key))
+      }
+      const dir = join(root, 'holdfast/v1/orders', manifest.id)
+      await writeFile(join(dir, 'manifest.json'), JSON.stringify(manifest))
+      await writeFile(join(dir, 'identity.txt'), await readFile(repository.identity.file))
+      expect(await extract(dir, unpack)).toBe('the logo')
+    }
+    await restoreFiles(delta, source(), { into: join(root, 'plain'), onProgress() {} })
+    expect(await extract(root)).toBe('the logo')
   })
 })

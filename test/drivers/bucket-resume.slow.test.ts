@@ -1,4 +1,3 @@
-import { join } from 'node:path'
 import { DeleteObjectCommand } from '@aws-sdk/client-s3'
 import { afterAll, beforeAll, beforeEach, expect, it } from 'vitest'
 import { createBackupActivities } from '../../activities/backup/backup.ts'
@@ -10,9 +9,9 @@ import type { Source } from '../../src/drivers/source.ts'
 import type { BackupRequest } from '../../src/drivers/job.ts'
 import type { ArtifactSource } from '../../src/repository/stream/artifact-source.ts'
 import { createArtifactSource } from '../../src/repository/stream/artifact-source.ts'
-import { contextFor, failures, nextRequest, takePoint } from '../conformance/driver.ts'
+import { contextFor, nextRequest, takePoint } from '../conformance/driver.ts'
 import { inActivity } from '../support/activity.ts'
-import { type Bench, openBench } from '../support/bucket.ts'
+import { type Bench, openBench, recordDownloads } from '../support/bucket.ts'
 import { catalogOn } from '../support/catalog.ts'
 
 let bench: Bench
@@ -23,7 +22,7 @@ let kept: Artifact | undefined
 beforeAll(async () => {
   bench = await openBench(40)
   shop = bench.shop
-  driver = shop.driver({ packSize: '64kB', concurrency: 1 })
+  driver = shop.driver({ segmentSize: '64kB', concurrency: 1 })
 })
 afterAll(() => bench?.close())
 beforeEach(() => {
@@ -31,7 +30,7 @@ beforeEach(() => {
   kept = undefined
 })
 
-/** Runs one attempt of the current backup. The attempt is cancelled after it has packed `stopAt` objects. */
+/** Runs one attempt of the current backup. The attempt is cancelled after it has stored `stopAt` objects. */
 function runAttempt(attempt: number, stopAt = Number.POSITIVE_INFINITY, source: ArtifactSource = bench.source()): Promise<Manifest> {
   const context = contextFor(({ phase, parts = 0 }) => phase === 'objects' && parts >= stopAt)
   const earlier = kept && { previousCheckpoint: { checkpoint: kept, source } }
@@ -41,37 +40,29 @@ function runAttempt(attempt: number, stopAt = Number.POSITIVE_INFINITY, source: 
   return takePoint(driver, bench.repository, { ...request, attempt, saveCheckpoint: keep, ...earlier }, context)
 }
 
-/** Returns the attempt that wrote a key. Keys contain the number from the second attempt on. */
-const parseAttempt = (key: string) => Number(/\.(\d+)\.zst/.exec(key)?.[1] ?? 1)
-const packsOf = ({ artifacts }: Manifest, attempt: number) =>
-  artifacts.filter(({ role, key }) => role === 'pack' && parseAttempt(key) === attempt).map(({ part }) => part)
+/** Returns the attempts that wrote the artifacts. Keys contain the number from the second attempt on. */
+const listAttempts = ({ artifacts }: Pick<Manifest, 'artifacts'>) => [
+  ...new Set(artifacts.map(({ key }) => Number(/\.(\d+)\./.exec(key)?.[1] ?? 1))),
+]
+const expectVerified = (manifest: Manifest) => bench.expectVerified(driver, manifest)
 
-async function expectVerified(manifest: Manifest): Promise<void> {
-  const dir = join(shop.scratchRoot, 'verification')
-  const { target } = await driver.restore(contextFor(), manifest, bench.source(), { dir })
-  expect(failures(await driver.verify(contextFor(), manifest, target, { depth: 'full', checks: [] }))).toEqual([])
-  await driver.destroy({ dir })
-}
-
-it('an interrupted backup resumes after the stored packs, across three attempts', async () => {
+it('a full backup resumes across three attempts, and its chunk index covers the objects of all attempts', async () => {
   await expect(runAttempt(1, 15)).rejects.toMatchObject({ code: 'CANCELLED' })
-  expect(kept).toBeDefined()
-  const first = kept
   await expect(runAttempt(2, 30)).rejects.toMatchObject({ code: 'CANCELLED' })
-  expect(kept).not.toEqual(first)
   const before = await shop.contents()
-  const manifest = await runAttempt(3)
-  const counts = [1, 2, 3].map((attempt) => packsOf(manifest, attempt).length)
-  for (const count of counts) expect(count).toBeGreaterThan(0)
-  const names = [1, 2, 3].flatMap((attempt) => packsOf(manifest, attempt))
-  expect(new Set(names).size).toBe(names.length)
-  expect(manifest.artifacts.filter(({ role }) => role === 'checkpoint')).toEqual([])
-  const packed = manifest.artifacts.filter(({ role }) => role === 'pack').reduce((sum, { plainBytes = 0 }) => sum + plainBytes, 0)
-  expect(packed).toBe(manifest.sizeBytes)
-  await expectVerified(manifest)
+  const { result: base, downloaded } = await recordDownloads(() => runAttempt(3))
+  expect(downloaded.length).toBeLessThan(21)
+  expect(listAttempts(base)).toEqual([1, 2, 3])
+  expect(new Set(base.artifacts.map(({ part }) => part)).size).toBe(base.artifacts.length)
+  expect(new Set(base.artifacts.map(({ role }) => role))).toEqual(new Set(['objects', 'index']))
+  await expectVerified(base)
+
+  const delta = await recordDownloads(() => takePoint(driver, bench.repository, { ...nextRequest(), kind: 'incremental', base }))
+  expect(delta.downloaded).toEqual([])
+  await expectVerified(delta.result)
   for (const Key of ['photos/0/0004.jpg', 'photos/2/0018.jpg', 'readme.txt'])
     await shop.client.send(new DeleteObjectCommand({ Bucket: SHOP_BUCKET, Key }))
-  await bench.restoreInPlace(driver, manifest)
+  await bench.restoreInPlace(driver, delta.result)
   expect(await shop.contents()).toBe(before)
 })
 
@@ -100,28 +91,30 @@ it('the dump activity passes its checkpoint to the next attempt in heartbeat det
   }
   await expect(inActivity(() => dump(input), 1, { heartbeat, signal: stopping.signal })).rejects.toMatchObject({ code: 'CANCELLED' })
   const { attempt, digest } = await inActivity(() => dump(input), 2, { heartbeatDetails: last })
-  const { artifacts } = await readStagedBackup(store, { source: 'orders', id, attempt, digest })
-  expect(new Set(artifacts.map(({ key }) => parseAttempt(key)))).toEqual(new Set([1, 2]))
+  expect(listAttempts(await readStagedBackup(store, { source: 'orders', id, attempt, digest }))).toEqual([1, 2])
 })
 
-it('a retry packs all objects again if the worker cannot read the checkpoint', async () => {
+it('a retry starts over if the worker cannot read the checkpoint', async () => {
   await expect(runAttempt(1, 25)).rejects.toMatchObject({ code: 'CANCELLED' })
   const manifest = await runAttempt(2, undefined, createArtifactSource({ store: bench.repository.store }))
-  expect(packsOf(manifest, 1)).toEqual([])
+  expect(listAttempts(manifest)).toEqual([2])
   await expectVerified(manifest)
 })
 
 // Last, because it changes the bucket.
-it('a retry packs objects that changed between attempts again and omits deleted objects', async () => {
+it('a delta resumes with the same base, and starts over without that base', async () => {
+  const base = await runAttempt(1)
+  for (const key of ['photos/0/0004.jpg', 'photos/1/0005.jpg', 'photos/3/0007.jpg'])
+    await putObject(shop.client, key, { body: Buffer.alloc(80_000, key) })
+  request = { ...nextRequest(), kind: 'incremental', base }
+  kept = undefined
   await expect(runAttempt(1, 25)).rejects.toMatchObject({ code: 'CANCELLED' })
-  await putObject(shop.client, 'photos/0/0004.jpg', { body: 'changed' })
-  await shop.client.send(new DeleteObjectCommand({ Bucket: SHOP_BUCKET, Key: 'photos/0/0008.jpg' }))
-  const manifest = await runAttempt(2)
-  expect(packsOf(manifest, 1).length).toBeGreaterThan(0)
-  expect(manifest.fileCount).toBe(41)
-  await expectVerified(manifest)
-  const now = await shop.contents()
-  await putObject(shop.client, 'photos/0/0004.jpg', { body: 'changed once more' })
-  await bench.restoreInPlace(driver, manifest)
-  expect(await shop.contents()).toBe(now)
+  const checkpoint = kept
+  const { result, downloaded } = await recordDownloads(() => runAttempt(2))
+  expect(downloaded).toEqual(['photos/1/0005.jpg', 'photos/3/0007.jpg'])
+  await expectVerified(result)
+
+  request = { ...request, base: undefined }
+  kept = checkpoint
+  expect(listAttempts(await runAttempt(3))).toEqual([3])
 })

@@ -2,7 +2,8 @@
 import { mkdtemp, rm } from 'node:fs/promises'
 import { tmpdir } from 'node:os'
 import { join } from 'node:path'
-import { DeleteBucketCommand, DeleteObjectCommand, GetObjectCommand, ListObjectVersionsCommand, type S3Client } from '@aws-sdk/client-s3'
+import { DeleteBucketCommand, DeleteObjectCommand, GetObjectCommand, ListObjectVersionsCommand, S3Client } from '@aws-sdk/client-s3'
+import { expect, vi } from 'vitest'
 import {
   type BucketAccess,
   bucketContents,
@@ -16,9 +17,9 @@ import { bucketSource } from '../../src/drivers/bucket/config.ts'
 import { driver as bucketDriver } from '../../src/drivers/bucket/driver.ts'
 import type { Manifest } from '../../src/core/records.ts'
 import type { Source } from '../../src/drivers/source.ts'
-import type { DriverRestoreOptions } from '../../src/drivers/job.ts'
+import type { DriverRestoreOptions, UserDefinedCheck } from '../../src/drivers/job.ts'
 import { createArtifactSource } from '../../src/repository/stream/artifact-source.ts'
-import { contextFor, openRepository, openTestSource } from '../conformance/driver.ts'
+import { contextFor, failures, openRepository, openTestSource } from '../conformance/driver.ts'
 
 export interface Shop {
   access: BucketAccess
@@ -45,7 +46,7 @@ export function driverOn(access: BucketAccess, more: object): Source {
     ...(caFile !== undefined && { caFile }),
     accessKeyId: 'accessKeyId',
     secretAccessKey: 'secretAccessKey',
-    packSize: '1MB',
+    segmentSize: '1MB',
     ...more,
   })
   // References with the prefix `other ` resolve to the same values, but the driver treats them as different credentials.
@@ -73,7 +74,7 @@ export async function openShop(photos = 12): Promise<Shop> {
   const { access, createBucket, stop } = await realServer()
   await createBucket(SHOP_BUCKET)
   const client = createShopClient(access)
-  // The large object exceeds both the pack size and the 1 MiB limit up to which the driver buffers an object in memory.
+  // The large object exceeds both the segment size and the 1 MiB limit up to which the driver buffers an object in memory.
   await fillBucket(client, { photos, largeBytes: 1_100_000 })
   const scratchRoot = await mkdtemp(join(tmpdir(), 'holdfast-scratch-'))
   return {
@@ -120,6 +121,13 @@ export async function openBench(photos?: number) {
     repository,
     source,
     request,
+    /** Restores a recovery point to files, and expects a verification at depth `full` to pass. */
+    async expectVerified(driver: Source, manifest: Manifest, checks: UserDefinedCheck[] = []) {
+      const dir = join(shop.scratchRoot, 'verification')
+      const { target } = await driver.restore(contextFor(), manifest, source(), { dir })
+      expect(failures(await driver.verify(contextFor(), manifest, target, { depth: 'full', checks }))).toEqual([])
+      await driver.destroy({ dir })
+    },
     /** Restores in place with the same steps as the workflow: check, stage, commit. */
     async restoreInPlace({ inPlace: live }: Source, manifest: Manifest, options: DriverRestoreOptions = {}) {
       if (!live) throw new Error('no live restore')
@@ -135,3 +143,20 @@ export async function openBench(photos?: number) {
   }
 }
 export type Bench = Awaited<ReturnType<typeof openBench>>
+
+/** Runs `work`, and returns the sorted keys that it downloaded. `beforeRequest` runs before each request for an object. */
+export async function recordDownloads<T>(work: () => Promise<T>, beforeRequest?: (key: string) => Promise<void>) {
+  const downloaded: string[] = []
+  const { send } = S3Client.prototype
+  const spy = vi.spyOn(S3Client.prototype, 'send').mockImplementation(async function (this: S3Client, ...args: unknown[]) {
+    const { Key } = (args[0] as GetObjectCommand).input
+    if (Key) await beforeRequest?.(Key)
+    if (Key && args[0] instanceof GetObjectCommand) downloaded.push(Key)
+    return Reflect.apply(send, this, args)
+  })
+  try {
+    return { result: await work(), downloaded: downloaded.sort() }
+  } finally {
+    spy.mockRestore()
+  }
+}

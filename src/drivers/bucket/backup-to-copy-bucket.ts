@@ -2,20 +2,31 @@
  * Backs up a bucket into a second, versioned bucket (the `copyTo` setting). Changed objects are copied, deleted objects get delete markers,
  * and the index records a version for every key.
  */
+import { Readable } from 'node:stream'
 import { isDeepStrictEqual } from 'node:util'
 import { Blake3Hasher } from '@napi-rs/blake-hash'
-import { errors } from '../../core/errors.ts'
+import { errors, hasErrorCode } from '../../core/errors.ts'
 import { parseSizeBytes } from '../../core/format.ts'
 import { createOmissions, type OmissionCollector, VANISHED } from '../../core/omissions.ts'
 import { mapOrdered } from '../../process/concurrency.ts'
-import type { BackupJob, BackupOutput } from '../job.ts'
+import type { BackupJob, BackupOutput, BackupRequest } from '../job.ts'
 import { filterItems, type JoinedRow } from '../kit/sorted-index.ts'
-import { storeIndex } from './backup.ts'
+import { describeBackup } from './backup.ts'
 import { type BucketClient, type BucketLocation, getS3ErrorName, ignoreMissingObject, isSameStore, withBucket } from './client.ts'
 import type { BucketSourceConfig } from './config.ts'
 import { describeCopyBucket } from './copy-bucket.ts'
 import { type ListedVersion, listObjects, listVersions, warnAboutUnlistedObjects } from './listing.ts'
-import { type BucketObjectInfo, isUnchanged, joinByKey, type ListedObject, readBaseIndex, type VersionedEntry } from './object-index.ts'
+import {
+  addToTotals,
+  type BucketObjectInfo,
+  createTotals,
+  formatIndexLine,
+  getIdentity,
+  joinByKey,
+  type ListedObject,
+  parseIndex,
+  type VersionedEntry,
+} from './object-index.ts'
 import { getObjectTags, hashChunks, headObject, openObject } from './read-object.ts'
 import { createKeyFilter, recordingSelection } from './selection.ts'
 import { copyObject, deleteObject, putObject, type WrittenObject } from './write-object.ts'
@@ -41,23 +52,51 @@ export const backUpToCopyBucket = (job: BackupJob<BucketSourceConfig>, copyBucke
 async function syncBuckets(job: BackupJob<BucketSourceConfig>, sync: BucketSync): Promise<BackupOutput> {
   const { config } = job
   const { from, to, omissions } = sync
-  const base = await readBaseIndex<VersionedEntry>(job.request, 'copy')
+  const time = new Date().toISOString()
+  const warnings: string[] = []
+  const base = await openBaseIndex(job.request, warnings)
   const selectAndRecord = recordingSelection(config, omissions)
   const isSelected = createKeyFilter(config)
   const copy = filterItems(listVersions(to), ({ isLatest, isDeleted }) => isLatest && !isDeleted)
-  const rows = filterItems(joinByKey<KeyState>({ listed: listObjects(from), base: base.entries, copy }), ({ key, listed }) =>
+  const rows = filterItems(joinByKey<KeyState>({ listed: listObjects(from), base, copy }), ({ key, listed }) =>
     listed ? selectAndRecord(key) : isSelected(key),
   )
   const partBytes = parseSizeBytes(config.partSize)
   const weight = ({ listed }: JoinedRow<KeyState>) => Math.min(listed?.size ?? 0, partBytes)
   const entries = mapOrdered(rows, { concurrency: config.concurrency, weight, maxWeight: 4 * partBytes }, (row) => syncObject(sync, row))
-  const output = await storeIndex(job, entries, omissions)
+  const totals = createTotals()
+  async function* indexLines() {
+    for await (const entry of entries) {
+      job.signal.throwIfAborted()
+      if (!entry) continue
+      addToTotals(totals, entry)
+      yield Buffer.from(formatIndexLine(entry))
+      job.onProgress({ phase: 'objects', parts: totals.count, bytes: totals.bytes })
+    }
+  }
+  const stream = Readable.from(indexLines(), { objectMode: false })
+  const index = await job.sink
+    .storeStream({ part: 'index', role: 'index', required: true, stream })
+    .finally(() => entries.return(undefined))
 
-  const warnings = [...base.warnings, ...warnAboutUnlistedObjects(from)]
+  warnings.push(...warnAboutUnlistedObjects(from))
   if (sync.foreignObjects > 0)
     warnings.push(`${to.title} has ${sync.foreignObjects} objects that do not come from this source: they were left unchanged`)
-  const storedBytes = (output.artifacts[0]?.storedBytes ?? 0) + sync.copiedBytes
-  return { ...output, inventory: { ...output.inventory, copies: describeCopyBucket(to) }, storedBytes, warnings }
+  const output = describeBackup(config, { time, totals }, omissions)
+  const inventory = { ...output.inventory, copies: describeCopyBucket(to) }
+  return { ...output, artifacts: [index], inventory, storedBytes: index.storedBytes + sync.copiedBytes, warnings }
+}
+
+/** Returns the index of the previous backup if that backup also used `copyTo`, and if this worker can decrypt the index. */
+async function openBaseIndex({ base, baseSource }: BackupRequest, warnings: string[]) {
+  const index = base?.inventory?.['copies'] && base.artifacts.find(({ role }) => role === 'index')
+  try {
+    return index && baseSource ? parseIndex<VersionedEntry>(await baseSource.read(index)) : undefined
+  } catch (error) {
+    if (!hasErrorCode(error, 'KEY_MISSING')) throw error
+    warnings.push('all objects were compared with their copies, because the worker has no age identity to read the previous backup')
+    return undefined
+  }
 }
 
 async function syncObject(sync: BucketSync, { key, listed, base, copy }: JoinedRow<KeyState>): Promise<VersionedEntry | undefined> {
@@ -67,7 +106,7 @@ async function syncObject(sync: BucketSync, { key, listed, base, copy }: JoinedR
     else if (copy) sync.foreignObjects += 1
     return undefined
   }
-  if (base && copy && isUnchanged(base, listed) && copy.version === base.at.version) {
+  if (base && copy && getIdentity(base) === getIdentity(listed) && copy.version === base.at.version) {
     if (!from.config.tags || isDeepStrictEqual(await getObjectTags(from, key, base.version), base.tags)) return base
   }
   const info = await headObject(from, key)

@@ -1,147 +1,210 @@
 /**
- * Backs up a bucket into the repository. The bucket's listing is compared with the index of the base recovery point. New and changed
- * objects are concatenated into pack artifacts, and every object gets an index entry.
+ * Backs up a bucket into the repository as two streams: the data of all objects, and their index. A delta backup copies the data and the
+ * index line of an unchanged object from its full backup, without downloading the object.
  */
+import { json } from 'node:stream/consumers'
 import { Blake3Hasher } from '@napi-rs/blake-hash'
+import { hasErrorCode } from '../../core/errors.ts'
 import { parseSizeBytes } from '../../core/format.ts'
 import { createOmissions, type OmissionCollector, VANISHED } from '../../core/omissions.ts'
-import type { Artifact } from '../../core/records.ts'
+import type { Artifact, Omission } from '../../core/records.ts'
 import { mapOrdered } from '../../process/concurrency.ts'
+import type { ChunkWriter } from '../../repository/delta/chunk-writer.ts'
 import type { BackupJob, BackupOutput } from '../job.ts'
-import { openPartWriter } from '../kit/part-writer.ts'
-import { filterItems, type JoinedRow } from '../kit/sorted-index.ts'
+import { filterItems } from '../kit/sorted-index.ts'
 import { type BucketClient, withBucket } from './client.ts'
 import type { BucketSourceConfig } from './config.ts'
 import { listObjects, warnAboutUnlistedObjects } from './listing.ts'
 import {
-  formatDigestLine,
-  type ObjectIndexEntry,
+  addToTotals,
+  compareKeys,
+  createTotals,
   formatIndexLine,
-  isUnchanged,
-  joinByKey,
+  getIdentity,
+  type IndexTotals,
   type ListedObject,
-  type PackedEntry,
-  readBaseIndex,
 } from './object-index.ts'
-import { createPackWriter, loadResumedPacks } from './pack-writer.ts'
-import { bufferBody, getObjectTags, MAX_BUFFERED_BYTES, openObject } from './read-object.ts'
+import { bufferBody, findObjectTags, hashChunks, MAX_BUFFERED_BYTES, openObject } from './read-object.ts'
 import { recordingSelection, selectionSettings } from './selection.ts'
 
 type BucketBackupJob = BackupJob<BucketSourceConfig>
+type Streams = Record<'data' | 'index', ChunkWriter>
 
-/**
- * The records for one object key that a backup compares: the object in the live bucket (`listed`), its index entry in the previous backup
- * (`base`), and its index entry from an interrupted attempt of this backup (`resumed`).
- */
-type KeyState = { listed: ListedObject; base: PackedEntry; resumed: PackedEntry }
+/** The state of a backup. It is saved as a checkpoint between batches of objects, so that a retry can continue after `lastKey`. */
+interface BackupState {
+  /** The base and the settings that an attempt must share with the checkpoint. */
+  scope: string
+  time: string
+  lastKey?: string
+  totals: IndexTotals
+  downloadedBytes: number
+  /** Number of objects that were overwritten after they were listed and before they were read. */
+  changedCount: number
+  vanished?: Omission
+  batches: number
+  artifacts: Artifact[]
+  /** The chunk index of each batch of a full backup. */
+  chunkIndexes: Artifact[]
+}
 
-/** Backs up a bucket into the repository. Objects are concatenated into large artifacts, called packs. */
-export function backUpToPacks(job: BucketBackupJob): Promise<BackupOutput> {
-  const { config, request } = job
+/** A batch has at least this fraction of the data before it, so that a large bucket needs few checkpoints. */
+const MIN_BATCH_FRACTION = 1 / 16
+
+export function backUpToRepository(job: BucketBackupJob): Promise<BackupOutput> {
+  const { config } = job
+  const segmentBytes = parseSizeBytes(config.segmentSize)
   return withBucket(job, { config }, async (bucket) => {
-    const base = await readBaseIndex<PackedEntry>(request, 'pack')
-    const resumed = await loadResumedPacks(request)
-    const packs = createPackWriter(job, parseSizeBytes(config.packSize), resumed.packs.length)
+    const state = await loadState(job)
     const omissions = createOmissions()
+    omissions.add(VANISHED, state.vanished?.names ?? [], state.vanished?.count)
     const isSelected = recordingSelection(config, omissions)
-    const listed = filterItems(listObjects(bucket), ({ key }) => isSelected(key))
-    const rows = filterItems(joinByKey<KeyState>({ listed, base: base.entries, resumed: resumed.entries }), (row) => 'listed' in row)
+    const { lastKey } = state
+    const remaining = filterItems(listObjects(bucket), ({ key }) => isSelected(key) && (!lastKey || compareKeys(key, lastKey) > 0))
+    let streams = openBatch(job, state, segmentBytes)
+    let batchStart = state.downloadedBytes
+    const isStored = (listed: ListedObject) => streams.data.has(getIdentity(listed)) && streams.index.has(getIdentity(listed))
     const limits = {
       concurrency: config.concurrency,
-      weight: (row: JoinedRow<KeyState>) => (findStoredEntry(row) ? 0 : (row.listed?.size ?? 0)),
+      weight: (listed: ListedObject) => (isStored(listed) ? 0 : listed.size),
       maxWeight: config.concurrency * MAX_BUFFERED_BYTES,
     }
-    const usedPacks = new Set<string>()
-    /** Number of objects that were overwritten after they were listed and before they were read. */
-    let changedCount = 0
-    async function* packObjects() {
-      for await (const { row, stored, object } of mapOrdered(rows, limits, (next) => prefetch(bucket, next))) {
-        if (object && object.info.etag !== row.listed?.etag) changedCount += 1
-        const entry = object ? await packs.add(object) : stored
-        if (entry) usedPacks.add(entry.pack)
-        else omissions.add(VANISHED, [row.key])
-        yield entry
+    try {
+      for await (const { listed, object } of mapOrdered(remaining, limits, (next) => prefetch(bucket, next, isStored(next)))) {
+        job.signal.throwIfAborted()
+        if (!object) {
+          omissions.add(VANISHED, [listed.key])
+          continue
+        }
+        const downloadBytes = object.body ? object.info.size : 0
+        const batchBytes = state.downloadedBytes - batchStart
+        if (batchBytes > 0 && batchBytes + downloadBytes > Math.max(segmentBytes, MIN_BATCH_FRACTION * batchStart)) {
+          state.vanished = omissions.list().find(({ cause }) => cause === 'vanished')
+          await saveCheckpoint(job, state, await endBatch(state, streams))
+          streams = openBatch(job, state, segmentBytes)
+          batchStart = state.downloadedBytes
+        }
+        await writeObject(streams, object)
+        addToTotals(state.totals, object.info)
+        state.downloadedBytes += downloadBytes
+        state.lastKey = listed.key
+        if (object.info.etag !== listed.etag) state.changedCount += 1
+        job.onProgress({ phase: 'objects', parts: state.totals.count, bytes: state.totals.bytes })
       }
-      await packs.end()
-    }
-    const output = await storeIndex(job, packObjects(), omissions).catch(async (error: unknown) => {
-      await packs.abort(error)
+      await endBatch(state, streams)
+    } catch (error) {
+      await Promise.all([streams.data.abort(error), streams.index.abort(error)])
       throw error
-    })
-
-    const isUsed = ({ role, part }: Artifact) => role === 'pack' && usedPacks.has(part)
-    const newArtifacts = [...output.artifacts, ...packs.artifacts, ...resumed.packs.filter(isUsed)]
-    const warnings = [...base.warnings, ...warnAboutUnlistedObjects(bucket)]
-    if (changedCount > 0) warnings.push(`${changedCount} objects changed during the backup: the newer version of each was stored`)
-    return {
-      ...output,
-      artifacts: [...newArtifacts, ...base.artifacts.filter(isUsed)],
-      storedBytes: newArtifacts.reduce((sum, { storedBytes }) => sum + storedBytes, 0),
-      warnings,
     }
+    const warnings = warnAboutUnlistedObjects(bucket)
+    if (state.changedCount > 0)
+      warnings.push(`${state.changedCount} objects changed during the backup: the newer version of each was stored`)
+    return { ...describeBackup(config, state, omissions), artifacts: state.artifacts, warnings }
   })
 }
 
-/**
- * Returns an existing index entry for an unchanged object, so that the object need not be stored again. The entry comes from the base
- * recovery point or from an earlier attempt.
- */
-const findStoredEntry = ({ listed, base, resumed }: JoinedRow<KeyState>): PackedEntry | undefined =>
-  [base, resumed].find((entry) => entry && listed && isUnchanged(entry, listed))
-
-/**
- * Starts the requests that are needed to back up one object.
- *
- * @returns `stored`, the existing index entry, if the object is unchanged since it was last backed up; `object`, the opened object, if it
- *   must be read; or neither if it was deleted after the bucket was listed.
- */
-async function prefetch(bucket: BucketClient, row: JoinedRow<KeyState>) {
-  const stored = findStoredEntry(row)
-  if (stored && !bucket.config.tags) return { row, stored }
-  if (stored) return { row, stored: { ...stored, tags: await getObjectTags(bucket, row.key, stored.version) } }
-  const object = await openObject(bucket, row.key)
-  if (object && object.info.size <= MAX_BUFFERED_BYTES) object.body = await bufferBody(object.body)
-  return { row, object }
+/** An object to back up. It has no `body` if the full backup has its data and its index line. */
+interface FetchedObject {
+  info: ListedObject & { tags: Record<string, string> }
+  body?: AsyncIterable<Buffer>
 }
 
-/**
- * Uploads the index, which lists every object of a bucket backup, and returns the backup's result.
- *
- * @param entries - The index entries. Iterating over them also backs up the objects. An undefined entry stands for an object that was
- *   deleted during the backup, and is skipped.
- */
-export async function storeIndex(
-  job: BucketBackupJob,
-  entries: AsyncIterable<ObjectIndexEntry | undefined>,
-  omissions: OmissionCollector,
-): Promise<BackupOutput> {
-  const time = new Date().toISOString()
-  const index = openPartWriter((stream) => job.sink.storeStream({ part: 'index', role: 'index', required: true, stream }))
-  const contents = new Blake3Hasher()
-  let objects = 0
-  let bytes = 0
-  try {
-    for await (const entry of entries) {
-      job.signal.throwIfAborted()
-      if (!entry) continue
-      objects += 1
-      bytes += entry.size
-      contents.update(formatDigestLine(entry))
-      await index.write(formatIndexLine(entry))
-      job.onProgress({ phase: 'objects', parts: objects, bytes })
+/** Starts the requests that are needed to back up one object. `object` is undefined if it was deleted after the bucket was listed. */
+async function prefetch(
+  bucket: BucketClient,
+  listed: ListedObject,
+  isStored: boolean,
+): Promise<{ listed: ListedObject; object?: FetchedObject }> {
+  const tags = isStored && (bucket.config.tags ? await findObjectTags(bucket, listed.key) : {})
+  if (tags) return { listed, object: { info: { ...listed, tags } } }
+  const object = await openObject(bucket, listed.key)
+  if (!object) return { listed }
+  // Later backups compare with the listing, which may have the milliseconds that the Last-Modified header lacks.
+  if (object.info.modified.slice(0, 19) === listed.modified.slice(0, 19)) object.info.modified = listed.modified
+  if (object.info.size <= MAX_BUFFERED_BYTES) object.body = await bufferBody(object.body)
+  return { listed, object }
+}
+
+async function writeObject({ data, index }: Streams, { info: { tags, ...info }, body }: FetchedObject): Promise<void> {
+  const identity = getIdentity(info)
+  const writeLine = (lineIdentity: string, line: string) => {
+    index.append(Buffer.from(line))
+    index.endItem(lineIdentity)
+  }
+  // Tags have their own line, because they change without a new modification time.
+  if (Object.keys(tags).length > 0) {
+    const line = formatIndexLine({ tags })
+    if (index.has(identity + line)) index.reuse(identity + line)
+    else writeLine(identity + line, line)
+  }
+  if (body) {
+    const hasher = new Blake3Hasher()
+    for await (const chunk of hashChunks(body, hasher)) {
+      // Content-defined chunks of many small objects would fill the chunk index.
+      if (info.size > MAX_BUFFERED_BYTES) data.write(chunk)
+      else data.append(chunk)
+      await data.drain()
     }
-    return {
-      artifacts: [await index.end()],
-      consistency: { time, selection: selectionSettings(job.config) },
-      inventory: { objects: { count: objects, bytes, contents: contents.digest('hex') } },
-      counts: { objects },
-      sizeBytes: bytes,
-      fileCount: objects,
-      warnings: [],
-      omissions: omissions.list(),
+    data.endItem(identity)
+    writeLine(identity, formatIndexLine({ ...info, blake3: hasher.digest('hex') }))
+  } else {
+    data.reuse(identity)
+    index.reuse(identity)
+  }
+  await Promise.all([data.drain(), index.drain()])
+}
+
+const formatBatch = ({ batches }: BackupState): string => String(batches).padStart(6, '0')
+
+function openBatch({ sink }: BucketBackupJob, state: BackupState, segmentBytes: number): Streams {
+  state.batches += 1
+  return {
+    data: sink.openChunked({ part: `objects/${formatBatch(state)}`, role: 'objects', required: true, segmentBytes }),
+    index: sink.openChunked({ part: `index/${formatBatch(state)}`, role: 'index', required: true }),
+  }
+}
+
+async function endBatch(state: BackupState, { data, index }: Streams): Promise<Artifact[]> {
+  const artifacts = (await Promise.all([data.end(), index.end()])).flat()
+  state.artifacts.push(...artifacts)
+  return artifacts
+}
+
+async function saveCheckpoint({ request, sink }: BucketBackupJob, state: BackupState, batch: Artifact[]): Promise<void> {
+  if (!request.saveCheckpoint) return
+  const part = `checkpoint/${formatBatch(state)}`
+  const chunkIndex = await sink.storeChunkIndex(batch, `${part}-chunk-index`)
+  if (chunkIndex) state.chunkIndexes.push(chunkIndex)
+  request.saveCheckpoint(await sink.storeBytes({ part, role: 'checkpoint', required: false, bytes: Buffer.from(JSON.stringify(state)) }))
+}
+
+/** Returns the state at the checkpoint of an earlier attempt, or the initial state if that checkpoint is unreadable or has another scope. */
+async function loadState({ config, request: { previousCheckpoint }, sink }: BucketBackupJob): Promise<BackupState> {
+  const scope = JSON.stringify([sink.baseKey, config.endpoint, config.bucket, config.tags, selectionSettings(config)])
+  try {
+    const saved = previousCheckpoint && ((await json(await previousCheckpoint.source.read(previousCheckpoint.checkpoint))) as BackupState)
+    if (saved?.scope === scope) {
+      for (const chunkIndex of saved.chunkIndexes) await sink.resumeChunkIndex(chunkIndex)
+      return saved
     }
   } catch (error) {
-    await index.abort(error)
-    throw error
+    if (!hasErrorCode(error, 'KEY_MISSING', 'KEY_WRONG', 'NOT_FOUND', 'INTEGRITY')) throw error
+  }
+  const time = new Date().toISOString()
+  return { scope, time, totals: createTotals(), downloadedBytes: 0, changedCount: 0, batches: 0, artifacts: [], chunkIndexes: [] }
+}
+
+/** Returns the fields of a backup's result that do not depend on where the objects are stored. */
+export function describeBackup(
+  config: BucketSourceConfig,
+  { time, totals }: Pick<BackupState, 'time' | 'totals'>,
+  omissions: OmissionCollector,
+) {
+  return {
+    consistency: { time, selection: selectionSettings(config) },
+    inventory: { objects: totals },
+    counts: { objects: totals.count },
+    sizeBytes: totals.bytes,
+    fileCount: totals.count,
+    omissions: omissions.list(),
   }
 }

@@ -136,8 +136,10 @@ export function isSameStore({ config: a }: BucketLocation, { config: b }: Bucket
 }
 
 /** Returns the name of the S3 error that caused `error`, such as `NoSuchBucket`. */
-export const getS3ErrorName = (error: unknown): string | undefined =>
-  error instanceof HoldfastError ? (error.cause as Error | undefined)?.name : undefined
+export function getS3ErrorName(error: unknown): string | undefined {
+  if (!(error instanceof HoldfastError)) return undefined
+  return error.cause instanceof HoldfastError ? getS3ErrorName(error.cause) : (error.cause as Error | undefined)?.name
+}
 
 /** Resolves to undefined if the requested object is missing. A missing bucket or multipart upload still throws. */
 export function ignoreMissingObject<T>(result: Promise<T>): Promise<T | undefined> {

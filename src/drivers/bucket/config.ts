@@ -63,7 +63,7 @@ export const bucketSource = z.strictObject({
   etags: z.enum(['md5', 'opaque']).default('md5').describe('md5: ETags are MD5 checksums and are verified; opaque: they are not checksums'),
   replication: replication.optional().describe("check the store's own replication before every backup"),
   copyTo: copyTo.optional().describe('copy the objects to this bucket, instead of storing them in the repository'),
-  packSize: size.default('256MB').describe('maximum size of a pack of small objects'),
+  segmentSize: size.default('256MB').describe('size of the files in the repository that contain the objects'),
   partSize: size.default('16MB').describe('part size for restoring large objects'),
   copyPartSize: size.default('512MB').describe('part size for server-side copies of large objects'),
   concurrency: z.int().min(1).max(64).default(8).describe('number of small objects to read concurrently'),

@@ -1,9 +1,9 @@
 /**
- * The driver for S3-compatible buckets. Each recovery point has an index of all keys. An incremental backup stores only new and changed
- * objects.
+ * The driver for S3-compatible buckets. Each recovery point has an index of all keys. An incremental backup stores only the objects that
+ * changed since the last full backup.
  */
 import type { Driver } from '../driver.ts'
-import { backUpToPacks } from './backup.ts'
+import { backUpToRepository } from './backup.ts'
 import type { BucketSourceConfig } from './config.ts'
 import { backUpToCopyBucket } from './backup-to-copy-bucket.ts'
 import { getConfiguredCopyBucket } from './copy-bucket.ts'
@@ -12,17 +12,19 @@ import { preflight } from './preflight.ts'
 import { restore } from './restore.ts'
 import { verify } from './verify.ts'
 
-export const driver: Driver<BucketSourceConfig> = {
+export const driver = ({ copyTo }: BucketSourceConfig): Driver<BucketSourceConfig> => ({
   preflight,
   backup(job) {
     const copyBucket = getConfiguredCopyBucket(job.config)
-    return copyBucket ? backUpToCopyBucket(job, copyBucket) : backUpToPacks(job)
+    return copyBucket ? backUpToCopyBucket(job, copyBucket) : backUpToRepository(job)
   },
   restore,
   verify,
   restoreOptions: ['parts'],
   partsHint: 'keys or prefixes, like invoices/2026/',
   isIncremental: true,
-  sharesObjects: true,
+  usesDeltas: !copyTo,
+  // `copyTo` compares with the index of the previous backup, but its recovery points do not depend on that backup.
+  sharesObjects: Boolean(copyTo),
   inPlace,
-}
+})

@@ -19,13 +19,13 @@ import { checkDestination, identifyDestination, notEmptyError, requireValidKeyLe
 import { listObjects } from './listing.ts'
 import {
   type BucketRestoreJob,
-  fetchIndex,
   getIndexPath,
   joinByKey,
   type ListedObject,
   type ObjectIndexEntry,
   readIndexFile,
   streamIndex,
+  writeIndexFile,
 } from './object-index.ts'
 import { headObject } from './read-object.ts'
 import { extractObjects } from './restore.ts'
@@ -125,7 +125,7 @@ async function* listLiveObjects(bucket: BucketClient): AsyncGenerator<ListedObje
  */
 async function applyRestore(job: InPlaceJob, bucket: BucketClient) {
   const { mode } = resolveDestination(job.config, job.options)
-  await fetchIndex(job, getIndexPath(job.dir))
+  await writeIndexFile(getIndexPath(job.dir), streamIndex(job))
   const surplusFile = join(job.dir, 'surplus')
   await writeFile(surplusFile, '')
   async function* entriesToWrite() {

@@ -1,10 +1,12 @@
 /** Formats, reads and joins the index of a bucket recovery point, which has one JSON line per object in S3 listing order. */
-import { createReadStream } from 'node:fs'
-import { rm } from 'node:fs/promises'
+import { createReadStream, createWriteStream } from 'node:fs'
 import { join } from 'node:path'
-import { errors, hasErrorCode, type HoldfastError } from '../../core/errors.ts'
-import type { Artifact, Manifest } from '../../core/records.ts'
-import type { BackupRequest, RestoreJob } from '../job.ts'
+import { pipeline } from 'node:stream/promises'
+import { errors, type HoldfastError } from '../../core/errors.ts'
+import type { Manifest } from '../../core/records.ts'
+import { blake3Hex } from '../../repository/catalog/signing.ts'
+import { readSegments } from '../../repository/delta/segments.ts'
+import type { RestoreJob } from '../job.ts'
 import { requireArtifactByRole } from '../kit/manifest.ts'
 import { mergeJoin, parseLines } from '../kit/sorted-index.ts'
 import type { BucketSourceConfig } from './config.ts'
@@ -28,9 +30,9 @@ export interface BucketObjectInfo extends ListedObject {
   tags: Record<string, string>
 }
 
-export interface PackedEntry extends BucketObjectInfo {
-  /** Name of the pack artifact that contains the object's data, starting at byte `offset`. */
-  pack: string
+/** The index entry of an object whose data is stored in the repository. */
+export interface StreamEntry extends BucketObjectInfo {
+  /** The position in the data stream. The stored index omits it, so that a line stays valid when other objects change. */
   offset: number
   blake3: string
 }
@@ -42,7 +44,7 @@ export interface VersionedEntry extends BucketObjectInfo {
   blake3?: string
 }
 
-export type ObjectIndexEntry = PackedEntry | VersionedEntry
+export type ObjectIndexEntry = StreamEntry | VersionedEntry
 
 /** Compares keys by their UTF-8 bytes, as S3 does. JavaScript's string comparison uses UTF-16 and sorts differently. */
 export const compareKeys = (a: string, b: string): number => (a === b ? 0 : Buffer.compare(Buffer.from(a), Buffer.from(b)))
@@ -51,17 +53,13 @@ export const compareKeys = (a: string, b: string): number => (a === b ? 0 : Buff
 export const joinByKey = <T extends Record<string, { key: string }>>(streams: { [Name in keyof T]: AsyncIterable<T[Name]> | undefined }) =>
   mergeJoin<T>(streams, ({ key }) => key, compareKeys)
 
-/**
- * Returns true if a listed object still has the size, ETag and modification time of its index entry. This also detects metadata changes,
- * because they update the modification time.
- */
-export const isUnchanged = (entry: ListedObject, { size, etag, modified }: ListedObject): boolean =>
-  entry.size === size && entry.etag === etag && entry.modified === modified
+/** Returns a string that changes whenever an object or its metadata is written. A change of tags does not affect it. */
+export const getIdentity = ({ key, size, etag, modified }: ListedObject): string => JSON.stringify([key, size, etag, modified])
 
-export const formatIndexLine = (entry: BucketObjectInfo): string => `${JSON.stringify(entry)}\n`
+export const formatIndexLine = (entry: object): string => `${JSON.stringify(entry)}\n`
 
 /** Parses an index stream. The entries are not validated against `T`. */
-export function parseIndex<T extends BucketObjectInfo = ObjectIndexEntry>(stream: AsyncIterable<Buffer>): AsyncGenerator<T> {
+export function parseIndex<T = ObjectIndexEntry>(stream: AsyncIterable<Buffer>): AsyncGenerator<T> {
   return parseLines(stream, (line) => {
     try {
       return JSON.parse(line) as T
@@ -71,42 +69,32 @@ export function parseIndex<T extends BucketObjectInfo = ObjectIndexEntry>(stream
   })
 }
 
-/**
- * Opens the object index of the previous backup, so that an incremental backup can detect changes.
- *
- * @param method - Where the new backup stores objects: in the repository (`pack`) or in a second bucket (`copy`).
- * @returns The index in `entries`. If `entries` is absent, a full backup is needed: no previous backup exists, the previous backup used the
- *   other method, or this worker lacks the decryption key.
- */
-export async function readBaseIndex<T extends ObjectIndexEntry>(
-  { base, baseSource }: BackupRequest,
-  method: 'pack' | 'copy',
-): Promise<{ entries?: AsyncIterable<T>; artifacts: readonly Artifact[]; warnings: string[] }> {
-  const index = base?.artifacts.find(({ role }) => role === 'index')
-  const baseMethod = base?.inventory?.['copies'] ? 'copy' : 'pack'
-  if (!base || !baseSource || !index || baseMethod !== method) return { artifacts: [], warnings: [] }
-  try {
-    return { entries: parseIndex<T>(await baseSource.read(index)), artifacts: base.artifacts, warnings: [] }
-  } catch (error) {
-    if (!hasErrorCode(error, 'KEY_MISSING')) throw error
-    return {
-      artifacts: [],
-      warnings: ['all objects were stored again, because the worker has no age identity to read the previous backup'],
+export const getIndexPath = (dir: string): string => join(dir, 'index.ndjson')
+
+/** Streams the index from the repository. Adds the offset of each object, and its tags, which may be on a separate line before it. */
+export async function* streamIndex({ manifest, artifacts }: BucketRestoreJob): AsyncGenerator<ObjectIndexEntry> {
+  requireArtifactByRole(manifest, 'index')
+  const segments = manifest.artifacts.filter(({ role }) => role === 'index')
+  let offset = 0
+  let tags = {}
+  for await (const line of parseIndex<ObjectIndexEntry | Pick<BucketObjectInfo, 'tags'>>(readSegments(artifacts, segments))) {
+    if ('key' in line) {
+      yield 'at' in line ? line : { ...line, tags, offset }
+      offset += line.size
     }
+    tags = 'key' in line ? {} : line.tags
   }
 }
 
-export const getIndexPath = (dir: string): string => join(dir, 'index.ndjson')
-
-/** Downloads the index to `path`, replacing any existing file. */
-export async function fetchIndex({ manifest, artifacts }: BucketRestoreJob, path: string): Promise<void> {
-  await rm(path, { force: true })
-  await artifacts.toFile(requireArtifactByRole(manifest, 'index'), path)
-}
-
-/** Streams the index from the repository without writing it to disk. */
-export async function* streamIndex({ manifest, artifacts }: BucketRestoreJob): AsyncGenerator<ObjectIndexEntry> {
-  yield* parseIndex(await artifacts.read(requireArtifactByRole(manifest, 'index')))
+/** Writes entries to a local file, replacing any existing file. Calls `onEntry` for each. */
+export function writeIndexFile(path: string, entries: AsyncIterable<ObjectIndexEntry>, onEntry?: (entry: ObjectIndexEntry) => void) {
+  async function* lines() {
+    for await (const entry of entries) {
+      onEntry?.(entry)
+      yield formatIndexLine(entry)
+    }
+  }
+  return pipeline(lines, createWriteStream(path, { mode: 0o600, highWaterMark: 256 * 1024 }))
 }
 
 export async function* readIndexFile<T extends BucketObjectInfo = ObjectIndexEntry>(path: string): AsyncGenerator<T> {
@@ -117,13 +105,20 @@ export function corruptPointError({ source, id }: Manifest, problem: string): Ho
   return errors.integrity(`the recovery point ${id} ${problem}`, { object: `${source}/${id}` })
 }
 
+/** The number, size and digest of the objects of a recovery point. A manifest stores them as `inventory.objects`. */
+export type IndexTotals = { count: number; bytes: number; listing: string }
+
+export const createTotals = (): IndexTotals => ({ count: 0, bytes: 0, listing: '' })
+
 /**
- * Formats the line that an object contributes to the manifest's content digest. The line has the key, the size and the BLAKE3 hash. For an
- * object in a `copyTo` bucket, the version ID and ETag replace the hash.
+ * Adds an object to the totals. The digest covers what a backup knows without reading the object, so it detects a wrong index line in a
+ * delta. That line has the digest of the data. Each digest includes the previous one, so a checkpoint can store the state as a string.
  */
-export function formatDigestLine(
-  entry: Pick<ObjectIndexEntry, 'key' | 'size'> & ({ blake3: string } | { at: { version: string; etag: string } }),
-): string {
-  const identity = 'at' in entry ? [entry.at.version, entry.at.etag] : [entry.blake3]
-  return `${JSON.stringify([entry.key, entry.size, ...identity])}\n`
+export function addToTotals(
+  totals: IndexTotals,
+  entry: ListedObject & Pick<BucketObjectInfo, 'tags'> & Partial<Pick<VersionedEntry, 'at'>>,
+) {
+  totals.count += 1
+  totals.bytes += entry.size
+  totals.listing = blake3Hex(Buffer.from(totals.listing + getIdentity(entry) + JSON.stringify([entry.tags, entry.at])))
 }

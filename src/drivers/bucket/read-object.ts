@@ -11,7 +11,7 @@ import {
   type HeadObjectCommandOutput,
 } from '@aws-sdk/client-s3'
 import { errors } from '../../core/errors.ts'
-import { type BucketClient, ignoreMissingObject, unquoteEtag } from './client.ts'
+import { type BucketClient, getS3ErrorName, ignoreMissingObject, unquoteEtag } from './client.ts'
 import type { BucketObjectInfo } from './object-index.ts'
 
 /** Maximum size of an object that may be buffered in memory. Buffering allows several small objects to be transferred at once. */
@@ -46,13 +46,21 @@ export async function headObject(bucket: BucketClient, key: string, version?: st
   return response && { ...toObjectInfo(key, response), tags: bucket.config.tags ? await getObjectTags(bucket, key, version) : {} }
 }
 
-/** Returns the tags of an object. The result is empty if the object is missing. */
-export async function getObjectTags(bucket: BucketClient, key: string, version?: string): Promise<Record<string, string>> {
+/** Returns the tags of an object, or undefined if the object is missing. */
+export async function findObjectTags(bucket: BucketClient, key: string, version?: string): Promise<Record<string, string> | undefined> {
   const Key = bucket.keyPrefix + key
   const command = new GetObjectTaggingCommand({ Bucket: bucket.name, Key, VersionId: version })
-  const response = await ignoreMissingObject(bucket.send('read the tags of', Key, command))
-  return Object.fromEntries((response?.TagSet ?? []).map(({ Key = '', Value = '' }) => [Key, Value]))
+  const response = await ignoreMissingObject(bucket.send('read the tags of', Key, command)).catch((error: unknown) => {
+    // S3 answers with this error if the current version is a delete marker.
+    if (getS3ErrorName(error) !== 'MethodNotAllowed') throw error
+    return undefined
+  })
+  return response && Object.fromEntries((response.TagSet ?? []).map(({ Key = '', Value = '' }) => [Key, Value]))
 }
+
+/** Returns the tags of an object. The result is empty if the object is missing. */
+export const getObjectTags = async (bucket: BucketClient, key: string, version?: string) =>
+  (await findObjectTags(bucket, key, version)) ?? {}
 
 const HEADERS = [
   'ContentType',

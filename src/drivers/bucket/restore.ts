@@ -1,6 +1,6 @@
 /** Restores a bucket recovery point to a local directory, as an index and one file per object, and defines that directory's layout. */
 import { createWriteStream } from 'node:fs'
-import { appendFile, mkdir } from 'node:fs/promises'
+import { mkdir } from 'node:fs/promises'
 import { dirname, join } from 'node:path'
 import { pipeline } from 'node:stream/promises'
 import { quoteShellArg } from '../../core/shell.ts'
@@ -10,8 +10,8 @@ import { filterItems } from '../kit/sorted-index.ts'
 import { withBucket } from './client.ts'
 import type { BucketSourceConfig } from './config.ts'
 import { forEachVersion, getRecordedCopyBucket, readVersion } from './copy-bucket.ts'
-import { fetchIndex, formatIndexLine, getIndexPath, type ObjectIndexEntry, readIndexFile } from './object-index.ts'
-import { extractFromPacks, type ObjectConsumer } from './pack-reader.ts'
+import { getIndexPath, type ObjectIndexEntry, readIndexFile, streamIndex, writeIndexFile } from './object-index.ts'
+import { extractFromSegments, type ObjectConsumer } from './extract-objects.ts'
 import { MAX_BUFFERED_BYTES } from './read-object.ts'
 import { createRequestedKeys } from './selection.ts'
 
@@ -24,7 +24,7 @@ export async function restore(job: RestoreJob<BucketSourceConfig>): Promise<Rest
   const instance = { kind: 'scratch', dir, database: job.manifest.source } as const
   const copyBucket = getRecordedCopyBucket(job)
   if (copyBucket && !job.promote) {
-    await fetchIndex(job, getIndexPath(dir))
+    await writeIndexFile(getIndexPath(dir), streamIndex(job))
     const connection = `s3://${copyBucket.config.bucket}/${copyBucket.keyPrefix ?? ''}`
     return { target: { ...instance, connection, connect: `less ${quoteShellArg(getIndexPath(dir))}` }, bytes: 0 }
   }
@@ -36,21 +36,15 @@ export async function restore(job: RestoreJob<BucketSourceConfig>): Promise<Rest
 /** Writes each requested object to a local file, and returns the total size in bytes. Throws SPACE_SHORT if the objects do not fit. */
 async function writeObjectFiles(job: RestoreJob<BucketSourceConfig>): Promise<number> {
   const { dir } = job
-  const fullIndex = `${getIndexPath(dir)}.whole`
-  await fetchIndex(job, fullIndex)
   // The local index lists only the requested objects. It is the only record of their metadata and tags.
   const requested = createRequestedKeys(job.options.parts)
-  const lines: string[] = []
-  const flush = () => appendFile(getIndexPath(dir), lines.splice(0).join(''))
+  const entries = filterItems(streamIndex(job), ({ key }) => requested.matches(key))
   let files = 0
   let bytes = 0
-  for await (const entry of filterItems(readIndexFile(fullIndex), ({ key }) => requested.matches(key))) {
+  await writeIndexFile(getIndexPath(dir), entries, ({ size }) => {
     files += 1
-    bytes += entry.size
-    lines.push(formatIndexLine(entry))
-    if (lines.length >= 1000) await flush()
-  }
-  await flush()
+    bytes += size
+  })
   requested.requireAll()
   await requireFreeSpace(dir, bytes + files * 4096, 'restore the objects')
 
@@ -73,7 +67,7 @@ export function extractObjects(
   consume: ObjectConsumer,
 ): Promise<void> {
   const copyBucket = getRecordedCopyBucket(job)
-  if (!copyBucket) return extractFromPacks(job, entries, consume)
+  if (!copyBucket) return extractFromSegments(job, entries, consume)
   const versions = { manifest: job.manifest, entries, maxConcurrentBytes: MAX_BUFFERED_BYTES }
   return withBucket(job, copyBucket, (bucket) =>
     forEachVersion(bucket, versions, async (entry) => consume(entry, await readVersion(bucket, entry))),

@@ -9,14 +9,20 @@ import { digestOfFile } from '../kit/digest.ts'
 import { type BucketClient, withBucket } from './client.ts'
 import type { BucketSourceConfig } from './config.ts'
 import { getRecordedCopyBucket, matchStoredVersions, readVersion } from './copy-bucket.ts'
-import { formatDigestLine, getIndexPath, type PackedEntry, readIndexFile, type VersionedEntry } from './object-index.ts'
+import { addToTotals, createTotals, getIndexPath, readIndexFile, type VersionedEntry } from './object-index.ts'
 import { getObjectPath, getObjectsDir } from './restore.ts'
 
 type BucketVerifyJob = VerifyJob<BucketSourceConfig>
 
 export async function verify(job: BucketVerifyJob): Promise<VerificationCheck[]> {
-  const digest = job.manifest.artifacts.find(({ role }) => role === 'index')?.contentBlake3 ?? 'an index'
-  const index = await runCheck(job, 'index', digest, () => digestOfFile(getIndexPath(job.dir), job.signal))
+  const index = await runCheck(job, 'index', String(job.manifest.inventory?.['objects']?.['listing']), async () => {
+    const totals = createTotals()
+    for await (const entry of readIndexFile(getIndexPath(job.dir))) {
+      job.signal.throwIfAborted()
+      addToTotals(totals, entry)
+    }
+    return totals.listing
+  })
   // All other checks depend on the index.
   if (!index.ok) return [index]
   const checkObjects = async (bucket?: BucketClient) => {
@@ -28,11 +34,10 @@ export async function verify(job: BucketVerifyJob): Promise<VerificationCheck[]>
   return copyBucket ? withBucket(job, copyBucket, checkObjects) : checkObjects()
 }
 
-/** The count, total size and combined digest of the objects that a verification found. */
+/** The count and total size of the objects that a verification found. */
 interface ObjectTotals {
   objects: number
   bytes: number
-  contents: Blake3Hasher
   /** The key of the first object that differs from its index entry. */
   differingKey?: string
 }
@@ -40,15 +45,14 @@ interface ObjectTotals {
 /** Compares the restored files with the index, in constant memory. The files on disk are also counted, to detect extra files. */
 async function checkRestoredFiles(job: BucketVerifyJob): Promise<VerificationCheck[]> {
   const { dir, depth, signal } = job
-  const totals: ObjectTotals = { objects: 0, bytes: 0, contents: new Blake3Hasher() }
+  const totals: ObjectTotals = { objects: 0, bytes: 0 }
   let parts = 0
-  for await (const entry of readIndexFile<PackedEntry>(getIndexPath(dir))) {
+  for await (const entry of readIndexFile(getIndexPath(dir))) {
     signal.throwIfAborted()
     const { key } = entry
     const size = await getFileSize(dir, key)
     const blake3 = size === undefined || depth === 'restore' ? entry.blake3 : await digestOfFile(getObjectPath(dir, key), signal)
     if (size !== entry.size || blake3 !== entry.blake3) totals.differingKey ??= key
-    totals.contents.update(formatDigestLine({ key, size: size ?? -1, blake3 }))
     totals.bytes += size ?? 0
     parts += 1
     job.onProgress({ phase: 'verify', parts, bytes: totals.bytes })
@@ -63,11 +67,11 @@ async function checkRestoredFiles(job: BucketVerifyJob): Promise<VerificationChe
 
 const getFileSize = async (dir: string, key: string) => (await lstat(getObjectPath(dir, key)).catch(() => undefined))?.size
 
-function compareWithManifest({ manifest }: BucketVerifyJob, { objects, bytes, contents, differingKey }: ObjectTotals): VerificationCheck[] {
+function compareWithManifest({ manifest }: BucketVerifyJob, { objects, bytes, differingKey }: ObjectTotals): VerificationCheck[] {
   const recorded = manifest.inventory?.['objects'] ?? {}
-  const digest = equalCheck('contents', String(recorded['contents']), contents.digest('hex'))
-  if (differingKey !== undefined) digest.actual += `: ${differingKey} differs`
-  return [equalCheck('objects', String(recorded['count']), objects), equalCheck('bytes', String(recorded['bytes']), bytes), digest]
+  const expected = 'all objects match the index'
+  const contents = equalCheck('contents', expected, differingKey === undefined ? expected : `${differingKey} differs`)
+  return [equalCheck('objects', String(recorded['count']), objects), equalCheck('bytes', String(recorded['bytes']), bytes), contents]
 }
 
 /** Approximate number of objects that a verification at depth `restore` reads. The sample is spread evenly over the keys. */
@@ -79,7 +83,7 @@ const SAMPLE_SIZE = 20
  */
 async function checkCopyBucket(job: BucketVerifyJob, bucket: BucketClient): Promise<VerificationCheck[]> {
   const { manifest } = job
-  const totals: ObjectTotals = { objects: 0, bytes: 0, contents: new Blake3Hasher() }
+  const totals: ObjectTotals = { objects: 0, bytes: 0 }
   const sampleInterval = job.depth === 'full' ? 1 : Math.max(1, Math.floor(manifest.fileCount / SAMPLE_SIZE))
   const problems: string[] = []
   let parts = 0
@@ -95,7 +99,6 @@ async function checkCopyBucket(job: BucketVerifyJob, bucket: BucketClient): Prom
     }
     if (found) totals.objects += 1
     totals.bytes += found?.size ?? 0
-    totals.contents.update(formatDigestLine({ key, size: found?.size ?? -1, at: { ...entry.at, etag: found?.etag ?? '' } }))
     parts += 1
     job.onProgress({ phase: 'verify', parts, bytes: totals.bytes })
   }
