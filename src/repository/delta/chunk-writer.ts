@@ -18,8 +18,11 @@ export type Deltas = IndexBuilder | ChunkIndex
  * since the last return amounts to this fraction of the object. Otherwise one moved chunk could double the time of a restore.
  */
 const REREAD_FRACTION = 1 / 16
+/** A reused item must be copied even if it lies before the last copy. After this many such returns, new data is stored instead of copied. */
+const FREE_REREADS = 3
 /** The cost of opening an object, as a number of bytes that could be read in the same time. */
 const OPEN_COST_BYTES = 1024 * 1024
+const getRereadCost = ({ object }: BaseRange): number => OPEN_COST_BYTES + (object.plainBytes ?? 0)
 
 /**
  * Writes one logical stream of a backup. All methods that take bytes copy them. Call `drain` regularly, and finally `end` or `abort`.
@@ -148,7 +151,9 @@ export class ChunkWriter {
     const start = this.position
     for (const range of this.#base?.locate(entry) ?? []) {
       this.position += range.length
-      if (range.length > 0) this.#copy(range, entry)
+      if (range.length === 0) continue
+      if (this.#isReread(range)) this.#rereadCredit -= getRereadCost(range)
+      this.#copy(range, entry)
       this.#flushIfFull()
     }
     return this.position - start
@@ -198,10 +203,14 @@ export class ChunkWriter {
     this.#flushIfFull()
   }
 
-  #mayCopy({ object, offset, length }: BaseRange): boolean {
-    if (object === this.#cursor.object ? offset >= this.#cursor.offset : !this.#visited.has(object)) return true
-    this.#rereadCredit += length / REREAD_FRACTION
-    const cost = OPEN_COST_BYTES + (object.plainBytes ?? 0)
+  #isReread({ object, offset }: BaseRange): boolean {
+    return object === this.#cursor.object ? offset < this.#cursor.offset : this.#visited.has(object)
+  }
+
+  #mayCopy(range: BaseRange): boolean {
+    const cost = getRereadCost(range)
+    if (!this.#isReread(range) && this.#rereadCredit >= -FREE_REREADS * cost) return true
+    this.#rereadCredit += range.length / REREAD_FRACTION
     if (this.#rereadCredit < cost) return false
     this.#rereadCredit -= cost
     return true

@@ -171,6 +171,23 @@ describe('items', () => {
   })
 })
 
+it('limits how often a restore reads the base if new items are duplicates of later items', async () => {
+  const files = Array.from({ length: 40 }, (_, index) => noise(40 * KB, index))
+  const add = (writer: ChunkWriter, data: Buffer, identity: string) => {
+    writer.write(data)
+    writer.endItem(identity)
+  }
+  const full = await backUp((writer) => files.map((data, index) => add(writer, data, `${index}.jpg`)))
+  const addDuplicates = (writer: ChunkWriter) => {
+    for (const [index, data] of files.entries()) {
+      add(writer, data, `${index}-copy.jpg`)
+      writer.reuse(`${index}.jpg`)
+    }
+  }
+  expect((await restore(await backUp(addDuplicates, full))).equals(Buffer.concat(files.flatMap((data) => [data, data])))).toBe(true)
+  expect(downloads.length).toBeLessThan(12)
+})
+
 describe('segments', () => {
   it('are compressed only if their data is compressible', async () => {
     const data = Buffer.concat([noise(1024 * KB), Buffer.alloc(1024 * KB, 'text ')])
