@@ -24,7 +24,7 @@ import {
   type IndexTotals,
   type ListedObject,
 } from './object-index.ts'
-import { bufferBody, findObjectTags, hashChunks, MAX_BUFFERED_BYTES, openObject } from './read-object.ts'
+import { bufferBody, getObjectTags, hashChunks, MAX_BUFFERED_BYTES, openObject } from './read-object.ts'
 import { recordingSelection, selectionSettings } from './selection.ts'
 
 type BucketBackupJob = BackupJob<BucketSourceConfig>
@@ -114,7 +114,7 @@ async function prefetch(
   listed: ListedObject,
   isStored: boolean,
 ): Promise<{ listed: ListedObject; object?: FetchedObject }> {
-  const tags = isStored && (bucket.config.tags ? await findObjectTags(bucket, listed.key) : {})
+  const tags = isStored && (bucket.config.tags ? await getObjectTags(bucket, listed.key) : {})
   if (tags) return { listed, object: { info: { ...listed, tags } } }
   const object = await openObject(bucket, listed.key)
   if (!object) return { listed }

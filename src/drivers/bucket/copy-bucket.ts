@@ -4,7 +4,6 @@
  */
 import { errors } from '../../core/errors.ts'
 import type { Inventory, Manifest } from '../../core/records.ts'
-import { forEachConcurrently } from '../../process/concurrency.ts'
 import { type BucketClient, type BucketLocation, isSeaweedFs, overrideBucket } from './client.ts'
 import type { BucketSourceConfig } from './config.ts'
 import { groupVersionsByKey, type ListedVersion, listVersions } from './listing.ts'
@@ -43,7 +42,11 @@ export function describeCopyBucket({ config: { bucket, region, endpoint }, keyPr
   return { bucket, region, ...(endpoint && { endpoint }), ...(keyPrefix && { prefix: keyPrefix }) }
 }
 
-async function* requireVersionedEntries(manifest: Manifest, entries: AsyncIterable<ObjectIndexEntry>): AsyncGenerator<VersionedEntry> {
+/** Yields the entries, and throws INTEGRITY if one has no version in the `copyTo` bucket. */
+export async function* requireVersionedEntries(
+  manifest: Manifest,
+  entries: AsyncIterable<ObjectIndexEntry>,
+): AsyncGenerator<VersionedEntry> {
   for await (const entry of entries) {
     if (!('at' in entry)) throw corruptPointError(manifest, `has no version ID for ${entry.key}`)
     yield entry
@@ -89,27 +92,4 @@ export async function readVersion(bucket: BucketClient, { key, at }: VersionedEn
     object: key,
     next: 'check whether a lifecycle rule or another program deletes versions from the bucket',
   })
-}
-
-/**
- * Calls `work` for each index entry, and reports progress. Objects up to `maxConcurrentBytes` are processed concurrently, and larger
- * objects one at a time.
- */
-export async function forEachVersion(
-  { config, signal, onProgress }: BucketClient,
-  { manifest, entries, maxConcurrentBytes }: { manifest: Manifest; entries: AsyncIterable<ObjectIndexEntry>; maxConcurrentBytes: number },
-  work: (entry: VersionedEntry) => Promise<unknown>,
-): Promise<void> {
-  async function* smallEntries() {
-    const progress = { phase: 'restore versions', parts: 0, bytes: 0 }
-    for await (const entry of requireVersionedEntries(manifest, entries)) {
-      signal.throwIfAborted()
-      if (entry.size > maxConcurrentBytes) await work(entry)
-      else yield entry
-      progress.parts += 1
-      progress.bytes += entry.size
-      onProgress({ ...progress })
-    }
-  }
-  await forEachConcurrently(smallEntries(), config.concurrency, work)
 }

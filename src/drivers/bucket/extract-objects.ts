@@ -1,4 +1,4 @@
-/** Extracts objects from the data stream of a bucket recovery point, and checks each object against its digest. */
+/** Reads the objects of a bucket recovery point, from the data stream in the repository or from the `copyTo` bucket. */
 import { mkdir, rm } from 'node:fs/promises'
 import { join } from 'node:path'
 import { Blake3Hasher } from '@napi-rs/blake-hash'
@@ -8,30 +8,49 @@ import { forEachConcurrently } from '../../process/concurrency.ts'
 import type { ByteRange } from '../../repository/delta/instructions.ts'
 import { readRanges } from '../../repository/delta/segments.ts'
 import type { RestoreJob } from '../job.ts'
-import {
-  type BucketObjectInfo,
-  corruptPointError,
-  type ObjectIndexEntry,
-  readIndexFile,
-  type StreamEntry,
-  writeIndexFile,
-} from './object-index.ts'
+import { withBucket } from './client.ts'
+import type { BucketSourceConfig } from './config.ts'
+import { getRecordedCopyBucket, readVersion, requireVersionedEntries } from './copy-bucket.ts'
+import { corruptPointError, type ObjectIndexEntry, readIndexFile, type StreamEntry, writeIndexFile } from './object-index.ts'
 import { bufferBody, hashChunks, MAX_BUFFERED_BYTES } from './read-object.ts'
 
-/** A callback that receives one restored object. The callback must read the whole body before it resolves. */
-export type ObjectConsumer = (info: BucketObjectInfo, body: AsyncIterable<Buffer>) => Promise<unknown>
-
-const CONCURRENCY = 8
-
-/**
- * Passes the objects that `entries` lists, in index order, to `consume`. Downloads only the segments that contain them. Small objects are
- * buffered and consumed concurrently. Large objects are streamed one at a time.
- */
-export async function extractFromSegments(
-  job: RestoreJob<unknown>,
+/** Passes the data of each object in `entries`, which must be in index order, to `consume`. That callback must read the whole body. */
+export function extractObjects(
+  job: RestoreJob<BucketSourceConfig>,
   entries: AsyncIterable<ObjectIndexEntry>,
-  consume: ObjectConsumer,
+  consume: (entry: ObjectIndexEntry, body: AsyncIterable<Buffer>) => Promise<unknown>,
 ): Promise<void> {
+  const copyBucket = getRecordedCopyBucket(job)
+  if (!copyBucket) return forEachObject(job, readFromSegments(job, entries), (entry) => consume(entry, entry.body))
+  const versions = requireVersionedEntries(job.manifest, entries)
+  return withBucket(job, copyBucket, (bucket) =>
+    forEachObject(job, versions, async (entry) => consume(entry, await readVersion(bucket, entry))),
+  )
+}
+
+/** Calls `work` for each object, and reports progress. Objects up to `maxConcurrentBytes` run concurrently, and larger ones one at a time. */
+export async function forEachObject<T extends { size: number }>(
+  { config, signal, onProgress }: RestoreJob<BucketSourceConfig>,
+  objects: AsyncIterable<T>,
+  work: (object: T) => Promise<unknown>,
+  maxConcurrentBytes = MAX_BUFFERED_BYTES,
+): Promise<void> {
+  async function* smallObjects() {
+    const progress = { phase: 'extract', parts: 0, bytes: 0 }
+    for await (const object of objects) {
+      signal.throwIfAborted()
+      if (object.size > maxConcurrentBytes) await work(object)
+      else yield object
+      progress.parts += 1
+      progress.bytes += object.size
+      onProgress({ ...progress })
+    }
+  }
+  await forEachConcurrently(smallObjects(), config.concurrency, work)
+}
+
+/** Downloads only the segments that contain the entries. The body of a large object must be read before the next object is requested. */
+async function* readFromSegments(job: RestoreJob<unknown>, entries: AsyncIterable<ObjectIndexEntry>) {
   const { manifest } = job
   // The ranges are needed before the download starts, and the entries may not fit into memory.
   const listFile = join(job.dir, 'extract.ndjson')
@@ -46,21 +65,13 @@ export async function extractFromSegments(
   const segments = manifest.artifacts.filter(({ role }) => role === 'objects')
   const chunks = readRanges(job.artifacts, segments, ranges)
   const reader = new ByteReader(chunks, () => corruptPointError(manifest, 'has less data than its index lists'))
-  async function* smallObjects() {
-    let parts = 0
+  try {
     for await (const entry of readIndexFile<StreamEntry>(listFile)) {
-      job.signal.throwIfAborted()
       const body = checkDigest(manifest, entry, reader.stream(entry.size))
-      if (entry.size > MAX_BUFFERED_BYTES) await consume(entry, body)
-      else yield { entry, body: await bufferBody(body) }
-      parts += 1
-      job.onProgress({ phase: 'extract', parts, bytes: reader.position })
+      yield { ...entry, body: entry.size > MAX_BUFFERED_BYTES ? body : await bufferBody(body) }
     }
     // Read to the end, so that the integrity check of the last segment completes.
     for await (const _ of reader.rest());
-  }
-  try {
-    await forEachConcurrently(smallObjects(), CONCURRENCY, ({ entry, body }) => consume(entry, body))
   } finally {
     await chunks.return(undefined)
     await rm(listFile)

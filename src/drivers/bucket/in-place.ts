@@ -14,7 +14,7 @@ import { recordChange } from '../kit/confirm-in-place.ts'
 import { filterItems, parseLines } from '../kit/sorted-index.ts'
 import { type BucketClient, getS3ErrorName, getVersioningStatus, isSameStore, withBucket } from './client.ts'
 import type { BucketSourceConfig } from './config.ts'
-import { forEachVersion, getRecordedCopyBucket, requireStoredVersions } from './copy-bucket.ts'
+import { getRecordedCopyBucket, requireStoredVersions, requireVersionedEntries } from './copy-bucket.ts'
 import { checkDestination, identifyDestination, notEmptyError, requireValidKeyLength, resolveDestination } from './restore-destination.ts'
 import { listObjects } from './listing.ts'
 import {
@@ -28,7 +28,7 @@ import {
   writeIndexFile,
 } from './object-index.ts'
 import { headObject } from './read-object.ts'
-import { extractObjects } from './restore.ts'
+import { extractObjects, forEachObject } from './extract-objects.ts'
 import { createKeyFilter, createRequestedKeys, createRestoreFilter, recordedSelection } from './selection.ts'
 import { copyObject, deleteObject, putObject } from './write-object.ts'
 
@@ -172,9 +172,9 @@ async function isAlreadyRestored(bucket: BucketClient, entry: ObjectIndexEntry, 
 function writeObjects(job: InPlaceJob, to: BucketClient, entries: AsyncIterable<ObjectIndexEntry>): Promise<void> {
   const copyBucket = getRecordedCopyBucket(job)
   if (!copyBucket || !isSameStore(copyBucket, to)) return extractObjects(job, entries, (entry, body) => putObject(to, entry, body))
-  const versions = { manifest: job.manifest, entries, maxConcurrentBytes: Number.POSITIVE_INFINITY }
+  const versions = requireVersionedEntries(job.manifest, entries)
   return withBucket(job, copyBucket, (from) =>
-    forEachVersion(from, versions, (entry) => copyObject(from, to, entry, { version: entry.at.version })),
+    forEachObject(job, versions, (entry) => copyObject(from, to, entry, { version: entry.at.version }), Number.POSITIVE_INFINITY),
   )
 }
 

@@ -97,7 +97,7 @@ export function writeIndexFile(path: string, entries: AsyncIterable<ObjectIndexE
   return pipeline(lines, createWriteStream(path, { mode: 0o600, highWaterMark: 256 * 1024 }))
 }
 
-export async function* readIndexFile<T extends BucketObjectInfo = ObjectIndexEntry>(path: string): AsyncGenerator<T> {
+export async function* readIndexFile<T = ObjectIndexEntry>(path: string): AsyncGenerator<T> {
   yield* parseIndex<T>(createReadStream(path, { highWaterMark: 256 * 1024 }))
 }
 

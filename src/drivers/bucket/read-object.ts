@@ -28,7 +28,7 @@ export async function openObject(bucket: BucketClient, key: string, version?: st
   const response = await getObject(bucket, key, { VersionId: version })
   if (!response) return undefined
   const info = toObjectInfo(key, response)
-  if (bucket.config.tags) info.tags = await getObjectTags(bucket, key, info.version)
+  if (bucket.config.tags) info.tags = (await getObjectTags(bucket, key, info.version)) ?? {}
   const body = readResumableBody(bucket, response, info)
   return { info, body: bucket.config.etags === 'md5' && isEtagMd5(response) ? checkMd5(body, info) : body }
 }
@@ -43,11 +43,11 @@ export async function headObject(bucket: BucketClient, key: string, version?: st
   const Key = bucket.keyPrefix + key
   const command = new HeadObjectCommand({ Bucket: bucket.name, Key, VersionId: version })
   const response = await ignoreMissingObject(bucket.send('check', Key, command))
-  return response && { ...toObjectInfo(key, response), tags: bucket.config.tags ? await getObjectTags(bucket, key, version) : {} }
+  return response && { ...toObjectInfo(key, response), tags: (bucket.config.tags && (await getObjectTags(bucket, key, version))) || {} }
 }
 
 /** Returns the tags of an object, or undefined if the object is missing. */
-export async function findObjectTags(bucket: BucketClient, key: string, version?: string): Promise<Record<string, string> | undefined> {
+export async function getObjectTags(bucket: BucketClient, key: string, version?: string): Promise<Record<string, string> | undefined> {
   const Key = bucket.keyPrefix + key
   const command = new GetObjectTaggingCommand({ Bucket: bucket.name, Key, VersionId: version })
   const response = await ignoreMissingObject(bucket.send('read the tags of', Key, command)).catch((error: unknown) => {
@@ -57,10 +57,6 @@ export async function findObjectTags(bucket: BucketClient, key: string, version?
   })
   return response && Object.fromEntries((response.TagSet ?? []).map(({ Key = '', Value = '' }) => [Key, Value]))
 }
-
-/** Returns the tags of an object. The result is empty if the object is missing. */
-export const getObjectTags = async (bucket: BucketClient, key: string, version?: string) =>
-  (await findObjectTags(bucket, key, version)) ?? {}
 
 const HEADERS = [
   'ContentType',

@@ -7,12 +7,10 @@ import { quoteShellArg } from '../../core/shell.ts'
 import type { RestoreJob, RestoreOutput } from '../job.ts'
 import { requireFreeSpace } from '../kit/free-space.ts'
 import { filterItems } from '../kit/sorted-index.ts'
-import { withBucket } from './client.ts'
 import type { BucketSourceConfig } from './config.ts'
-import { forEachVersion, getRecordedCopyBucket, readVersion } from './copy-bucket.ts'
-import { getIndexPath, type ObjectIndexEntry, readIndexFile, streamIndex, writeIndexFile } from './object-index.ts'
-import { extractFromSegments, type ObjectConsumer } from './extract-objects.ts'
-import { MAX_BUFFERED_BYTES } from './read-object.ts'
+import { getRecordedCopyBucket } from './copy-bucket.ts'
+import { getIndexPath, readIndexFile, streamIndex, writeIndexFile } from './object-index.ts'
+import { extractObjects } from './extract-objects.ts'
 import { createRequestedKeys } from './selection.ts'
 
 /**
@@ -55,23 +53,6 @@ async function writeObjectFiles(job: RestoreJob<BucketSourceConfig>): Promise<nu
     await pipeline(body, createWriteStream(path, { flags: 'wx', mode: 0o600 }))
   })
   return bytes
-}
-
-/**
- * Reads the backed-up data of each object in `entries`, and passes it to `consume`. The data comes from the repository, or from the second
- * bucket (`copyTo`) if the backup copied the objects there. `entries` must be in the order of the backup's object index.
- */
-export function extractObjects(
-  job: RestoreJob<BucketSourceConfig>,
-  entries: AsyncIterable<ObjectIndexEntry>,
-  consume: ObjectConsumer,
-): Promise<void> {
-  const copyBucket = getRecordedCopyBucket(job)
-  if (!copyBucket) return extractFromSegments(job, entries, consume)
-  const versions = { manifest: job.manifest, entries, maxConcurrentBytes: MAX_BUFFERED_BYTES }
-  return withBucket(job, copyBucket, (bucket) =>
-    forEachVersion(bucket, versions, async (entry) => consume(entry, await readVersion(bucket, entry))),
-  )
 }
 
 export const getObjectsDir = (dir: string): string => join(dir, 'objects')

@@ -96,7 +96,7 @@ export async function copyObject(
   const partBytes = parseSizeBytes(to.config.copyPartSize)
   if (info.size > partBytes) {
     // A multipart copy does not copy the tags, so they are read if `info` lacks them.
-    const tags = to.config.tags ? info.tags : await getObjectTags(from, info.key, original.version)
+    const tags = to.config.tags ? info.tags : ((await getObjectTags(from, info.key, original.version)) ?? {})
     const upload = toMultipartOptions(to, toRequest(to, { ...info, tags }))
     return toWrittenObject(await copyInParts({ ...upload, source, size: info.size, partBytes }))
   }
