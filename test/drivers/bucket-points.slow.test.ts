@@ -40,7 +40,7 @@ const setTags = (Key: string, tags: Record<string, string>) => {
 const remove = (Key: string) => shop.client.send(new DeleteObjectCommand({ Bucket: SHOP_BUCKET, Key }))
 
 it('an incremental backup downloads and stores only changed objects, and needs only the full backup and no private key', async () => {
-  const video = randomBytes(2_000_000)
+  const video = randomBytes(6_000_000)
   await putObject(shop.client, 'video.bin', { body: video })
   const full = await takePoint(driver, repository, nextRequest())
   await putObject(shop.client, 'photos/new.jpg', { body: 'new' })
@@ -55,7 +55,7 @@ it('an incremental backup downloads and stores only changed objects, and needs o
 
   expect(downloaded).toEqual(['photos/0/0004.jpg', 'photos/new.jpg', 'video.bin'])
   expect(second).toMatchObject({ parents: [full.id], warnings: [] })
-  expect(second.storedBytes).toBeLessThan(video.length / 10)
+  expect(second.storedBytes).toBeLessThan(video.length / 2)
   await bench.expectVerified(driver, second)
   for (const key of ['photos/new.jpg', 'photos/2/0002.jpg', 'readme.txt']) await remove(key)
   await restoreInPlace(second)

@@ -111,7 +111,7 @@ it('a delta resumes with the same base, and starts over without that base', asyn
   await expect(runAttempt(1, 25)).rejects.toMatchObject({ code: 'CANCELLED' })
   const checkpoint = kept
   const { result, downloaded } = await recordDownloads(() => runAttempt(2))
-  expect(downloaded).toEqual(['photos/1/0005.jpg', 'photos/3/0007.jpg'])
+  expect(downloaded).toEqual(['photos/3/0007.jpg'])
   await expectVerified(result)
 
   request = { ...request, base: undefined }

@@ -139,7 +139,7 @@ async function writeObject({ data, index }: Streams, { info: { tags, ...info }, 
   if (body) {
     const hasher = new Blake3Hasher()
     for await (const chunk of hashChunks(body, hasher)) {
-      // Content-defined chunks of many small objects would fill the chunk index.
+      // A small object is one chunk, which needs only one entry in the chunk index.
       if (info.size > MAX_BUFFERED_BYTES) data.write(chunk)
       else data.append(chunk)
       await data.drain()
@@ -157,8 +157,10 @@ const formatBatch = ({ batches }: BackupState): string => String(batches).padSta
 
 function openBatch({ sink }: BucketBackupJob, state: BackupState, segmentBytes: number): Streams {
   state.batches += 1
+  // The size estimate covers only the first keys, and chunks that are too small would fill the chunk index.
+  const minChunkBytes = 256 * 1024
   return {
-    data: sink.openChunked({ part: `objects/${formatBatch(state)}`, role: 'objects', required: true, segmentBytes }),
+    data: sink.openChunked({ part: `objects/${formatBatch(state)}`, role: 'objects', required: true, segmentBytes, minChunkBytes }),
     index: sink.openChunked({ part: `index/${formatBatch(state)}`, role: 'index', required: true }),
   }
 }

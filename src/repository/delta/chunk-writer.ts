@@ -18,8 +18,6 @@ export type Deltas = IndexBuilder | ChunkIndex
  * since the last return amounts to this fraction of the object. Otherwise one moved chunk could double the time of a restore.
  */
 const REREAD_FRACTION = 1 / 16
-/** A reused item must be copied even if it lies before the last copy. After this many such returns, new data is stored instead of copied. */
-const FREE_REREADS = 3
 /** The cost of opening an object, as a number of bytes that could be read in the same time. */
 const OPEN_COST_BYTES = 1024 * 1024
 const getRereadCost = ({ object }: BaseRange): number => OPEN_COST_BYTES + (object.plainBytes ?? 0)
@@ -59,7 +57,7 @@ export class ChunkWriter {
   #rereadCredit = 0
 
   constructor(options: ChunkedPart, upload: ObjectUpload, deltas?: Deltas) {
-    this.averageChunkBytes = deltas?.averageChunkBytes ?? chooseChunkBytes(0)
+    this.averageChunkBytes = Math.max(options.minChunkBytes ?? 0, deltas?.averageChunkBytes ?? chooseChunkBytes(0))
     this.#uploader = new SegmentUploader(options, upload)
     this.#base = deltas instanceof ChunkIndex ? deltas : undefined
     this.#entries = deltas instanceof IndexBuilder ? deltas.openStream() : undefined
@@ -208,8 +206,9 @@ export class ChunkWriter {
   }
 
   #mayCopy(range: BaseRange): boolean {
-    const cost = getRereadCost(range)
-    if (!this.#isReread(range) && this.#rereadCredit >= -FREE_REREADS * cost) return true
+    const cost = this.#isReread(range) ? getRereadCost(range) : 0
+    // The credit is negative if copied chunks have made reused items jump back, as a duplicate of a later file does.
+    if (cost === 0 && this.#rereadCredit >= 0) return true
     this.#rereadCredit += range.length / REREAD_FRACTION
     if (this.#rereadCredit < cost) return false
     this.#rereadCredit -= cost

@@ -11,6 +11,8 @@ export interface ChunkedPart extends Pick<Artifact, 'part' | 'role' | 'required'
    * The size grows every 500 artifacts. Without this option, the stream is one artifact, which also gets a `contentBlake3`.
    */
   segmentBytes?: number
+  /** A lower limit for the average chunk size, for a source that may be much larger than its estimate. Must be a power of two. */
+  minChunkBytes?: number
   /** `auto` compresses unless a sample is incompressible. The default is `auto` with `segmentBytes`, and otherwise true. */
   compress?: boolean | 'auto'
 }

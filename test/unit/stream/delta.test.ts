@@ -185,7 +185,7 @@ it('limits how often a restore reads the base if new items are duplicates of lat
     }
   }
   expect((await restore(await backUp(addDuplicates, full))).equals(Buffer.concat(files.flatMap((data) => [data, data])))).toBe(true)
-  expect(downloads.length).toBeLessThan(12)
+  expect(downloads.length).toBeLessThan(files.length / 2)
 })
 
 describe('segments', () => {
