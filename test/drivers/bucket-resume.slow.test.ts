@@ -71,7 +71,7 @@ it('the dump activity passes its checkpoint to the next attempt in heartbeat det
   const catalog = catalogOn(store)
   const services = {
     config: {
-      sources: { orders: { driver: 'bucket', repository: 'hot' } },
+      sources: { orders: { driver: 'bucket', repository: 'hot', deltas: { enabled: true } } },
       encryption: { recipients: [identity.recipient], identityFile: identity.file },
     },
     store: async () => store,
