@@ -1,12 +1,14 @@
 /** Starts the installation of the scale benchmark: Temporal, an S3 server, a control worker, data workers and one schedule per source. */
 import { once } from 'node:events'
 import { readFileSync } from 'node:fs'
-import { mkdir, readFile, rm, writeFile } from 'node:fs/promises'
+import { mkdir, readFile, rm, stat, writeFile } from 'node:fs/promises'
 import { createServer } from 'node:http'
 import type { AddressInfo } from 'node:net'
 import { join } from 'node:path'
+import { Client, type ScheduleClientInterceptor } from '@temporalio/client'
 import { stringify } from 'yaml'
 import { loadConfig } from '../../src/config/load.ts'
+import type { Config } from '../../src/config/schema.ts'
 import { CONTROL_QUEUE } from '../../src/contract/queues-and-roles.ts'
 import { until } from '../../src/process/wait.ts'
 import { generateSigningKey } from '../../src/repository/catalog/signing.ts'
@@ -25,21 +27,21 @@ import { startCountingProxy } from './s3-requests.ts'
 import { createAgeIdentity } from './source.ts'
 
 const HOLDFAST = join(import.meta.dirname, '..', 'holdfast')
-/** The time that is reserved for creating the schedules, and for the rest after it. */
+/** The time that is reserved for creating the schedules. */
 const SCHEDULING_MS = { fixed: 8_000, perSource: 60 }
 /** Unmeasured backups for each data worker, which load the driver and the S3 client. */
 const WARM_UPS = 3
 /**
- * Prints a few bytes. If the file `$1` exists, one backup claims it, writes the process ID of its worker to `$1.pid`, and waits for that
+ * Prints a few bytes, and adds one byte to the file `$1.count`. If the file `$1` exists, one backup claims it, writes the process ID of its worker to `$1.pid`, and waits for that
  * worker to die. The worker is therefore always killed during a backup.
  */
-const BACKUP_SCRIPT = `echo "$HOLDFAST_POINT"
+const BACKUP_SCRIPT = `echo "$HOLDFAST_POINT"; echo >> "$1.count"
 if [ -e "$1" ] && mv "$1" "$1.claimed"; then echo $PPID > "$1.pid"; while kill -0 $PPID; do sleep 1; done; fi`
 
 export type ScaleInstallation = Awaited<ReturnType<typeof startScaleInstallation>>
 
-/** Starts an installation whose sources are all due at `dueAt` (epoch milliseconds), the first full minute after the setup. */
-export async function startScaleInstallation(parent: Bench, sourceCount: number, dataWorkers: number) {
+/** Starts an installation whose sources are all due at `dueAt` (epoch milliseconds), at least `restMs` after the setup. */
+export async function startScaleInstallation(parent: Bench, sourceCount: number, dataWorkers: number, restMs: number) {
   const cleanup = createCleanup()
   parent.cleanup.add(cleanup.end)
   const bench = { ...parent, cleanup, dir: join(parent.dir, `${sourceCount}-on-${dataWorkers}`) }
@@ -63,12 +65,7 @@ export async function startScaleInstallation(parent: Bench, sourceCount: number,
   for (let at = 0; at < WARM_UPS * dataWorkers; at++)
     await client.workflow.execute('backup', { taskQueue: CONTROL_QUEUE, workflowId: `warm-up/${at}`, args: [{ source: 'warm-up' }] })
 
-  // The workers do not read the calendars, so the due minute can be chosen after they have started.
-  const dueAt = Math.ceil((Date.now() + SCHEDULING_MS.fixed + SCHEDULING_MS.perSource * sourceCount) / 60_000) * 60_000
-  const schedules = { scheduled: { calendar: `daily ${new Date(dueAt).toISOString().slice(11, 16)}`, timezone: 'UTC' } }
-  for (const source of sources) Object.assign(config.sources[source] ?? {}, { schedules })
-  await reconcileSchedules(client, config, { dryRun: false })
-  if (Date.now() > dueAt) throw new Error(`Creating ${sourceCount} schedules took until after their due time. Use an idle machine`)
+  const dueAt = await createSchedules(client, config, sources, restMs)
 
   /** The CPU time of the killed worker, minus the start-up time of its replacement. */
   let replacedSeconds = 0
@@ -83,8 +80,10 @@ export async function startScaleInstallation(parent: Bench, sourceCount: number,
       'data workers': data.reduce((sum, worker) => sum + readCpuSeconds(worker), replacedSeconds),
       Temporal: readCpuSeconds(temporal),
     }),
-    /** Kills the data worker that runs the next backup, with SIGKILL. Starts a new worker if it was the only one. */
+    /** Waits until half of the sources were read, and kills the data worker of the next backup. Replaces it if it was the only one. */
     async killBusyWorker(): Promise<void> {
+      const isMidway = async () => (await stat(join(dir, 'trap.count'))).size - WARM_UPS * dataWorkers >= sourceCount / 2
+      await until(isMidway, { timeoutMs: 1_800_000, everyMs: 100, label: 'half of the backups', signal })
       await writeFile(join(dir, 'trap'), '')
       const findBusyWorker = async () => {
         const pid = Number(await readFile(join(dir, 'trap.pid'), 'utf8').catch(() => ''))
@@ -104,6 +103,26 @@ export async function startScaleInstallation(parent: Bench, sourceCount: number,
       return (await services.catalog('hot')).listPoints().finally(services.close)
     },
   }
+}
+
+/** Creates a daily schedule for each source, and returns their due time. The workers do not need the calendars in their configuration. */
+async function createSchedules({ connection, options }: Client, config: Config, sources: string[], restMs: number): Promise<number> {
+  const due = new Date(Date.now() + SCHEDULING_MS.fixed + SCHEDULING_MS.perSource * sources.length + restMs)
+  due.setUTCMilliseconds(0)
+  const schedules = { scheduled: { calendar: `daily ${due.toISOString().slice(11, 16)}`, timezone: 'UTC' } }
+  for (const source of sources) Object.assign(config.sources[source] ?? {}, { schedules })
+  // Holdfast's calendars have no seconds. Adding them saves the wait for a full minute.
+  const addSeconds: ScheduleClientInterceptor = {
+    create(input, next) {
+      const { spec } = input.options
+      const calendars = spec.calendars?.map((calendar) => ({ ...calendar, second: due.getUTCSeconds() }))
+      return next({ ...input, options: { ...input.options, spec: { ...spec, calendars } } })
+    },
+  }
+  const client = new Client({ connection, namespace: options.namespace, interceptors: { schedule: [addSeconds] } })
+  await reconcileSchedules(client, config, { dryRun: false })
+  if (Date.now() > Number(due)) throw new Error(`Creating ${sources.length} schedules took until after their due time. Use an idle machine`)
+  return Number(due)
 }
 
 async function startBucket(bench: Bench) {
@@ -157,7 +176,7 @@ async function startWorker({ dir, cleanup }: Bench, configFile: string, role: st
 
 /** Returns the CPU time of a process and of its exited children: the fields 14 to 17 of its `stat` file, in hundredths of a second. */
 function readCpuSeconds({ pid }: Server): number {
-  const stat = readFileSync(`/proc/${pid}/stat`, 'utf8')
-  const fields = stat.slice(stat.lastIndexOf(')') + 2).split(' ')
+  const line = readFileSync(`/proc/${pid}/stat`, 'utf8')
+  const fields = line.slice(line.lastIndexOf(')') + 2).split(' ')
   return fields.slice(11, 15).reduce((sum, ticks) => sum + Number(ticks), 0) / 100
 }

@@ -10,12 +10,15 @@ const BASELINE_SOURCES = 10
 const DATA_WORKERS = [1, 3]
 /** The goal is the same cost per backup. The margin is the variation between runs. */
 const GOAL_RATIO = 1.1
-const IDLE_SAMPLE_MS = 3_000
+/** For how long a baseline measures the CPU time of its processes at rest. */
+const REST_MS = 15_000
 
 /** The cost of one backup. Times are in seconds. */
 interface BackupCost {
   /** By `control worker`, `data workers` and `Temporal`, without their CPU time at rest. */
   cpu: Record<string, number>
+  /** The CPU seconds per second of the same processes at rest. */
+  restRates: Record<string, number>
   requests: number
   /** The time from the due minute to the end of the last run, divided by the number of sources. */
   wall: number
@@ -28,34 +31,33 @@ export async function benchScale(bench: Bench): Promise<void> {
   for (const [at, workers] of DATA_WORKERS.entries()) {
     const baseline = baselines[at]
     if (baseline?.status !== 'fulfilled') throw baseline?.reason
-    addRows(bench, workers, await measureBackups(bench, bench.sources, workers), baseline.value)
+    addRows(bench, workers, await measureBackups(bench, bench.sources, workers, baseline.value), baseline.value)
   }
 }
 
-async function measureBackups(bench: Bench, sources: number, workers: number): Promise<BackupCost> {
-  const installation = await startScaleInstallation(bench, sources, workers)
+/** The CPU time at rest is taken from `baseline`, if it is given, so that idle schedules count as a cost of the additional sources. */
+async function measureBackups(bench: Bench, sources: number, workers: number, baseline?: BackupCost): Promise<BackupCost> {
+  const installation = await startScaleInstallation(bench, sources, workers, baseline ? 0 : REST_MS)
   const { dueAt, readCpuSeconds, countRequests } = installation
   const { say, signal } = bench
   say(`${sources} sources on ${describeWorkers(workers)} are due at ${new Date(dueAt).toISOString()}`)
-  await delay(Math.max(0, dueAt - IDLE_SAMPLE_MS - Date.now()), undefined, { signal })
+  await delay(Math.max(0, dueAt - REST_MS - Date.now()), undefined, { signal })
   const beforeRest = readCpuSeconds()
   await delay(Math.max(0, dueAt - Date.now()), undefined, { signal })
   const before = readCpuSeconds()
   const requests = await countRequests(async () => {
-    await waitForEndedRuns(bench, installation, sources / 2)
     await installation.killBusyWorker()
-    await waitForEndedRuns(bench, installation, sources)
+    await waitForAllRuns(bench, installation)
   })
   const [after, elapsedMs] = [readCpuSeconds(), Date.now() - dueAt]
   const runs = await Array.fromAsync(installation.client.workflow.list({ query: SCHEDULED_BACKUPS }))
   await requireOnePointEach(installation, runs)
   await installation.stop()
-  const cpu = Object.entries(after).map(([name, seconds]) => {
-    const atRest = (((before[name] ?? 0) - (beforeRest[name] ?? 0)) * elapsedMs) / IDLE_SAMPLE_MS
-    return [name, (seconds - (before[name] ?? 0) - atRest) / sources]
-  })
+  const byProcess = (compute: (name: string) => number) => Object.fromEntries(Object.keys(after).map((name) => [name, compute(name)]))
+  const restRates = baseline?.restRates ?? byProcess((name) => ((before[name] ?? 0) - (beforeRest[name] ?? 0)) / (REST_MS / 1000))
   return {
-    cpu: Object.fromEntries(cpu),
+    cpu: byProcess((name) => ((after[name] ?? 0) - (before[name] ?? 0) - ((restRates[name] ?? 0) * elapsedMs) / 1000) / sources),
+    restRates,
     requests: requests.length / sources,
     wall: (Math.max(...runs.map(({ closeTime }) => Number(closeTime))) - dueAt) / 1000 / sources,
     medianRun: median(runs.map(({ startTime, closeTime }) => (Number(closeTime) - Number(startTime)) / 1000)),
@@ -64,9 +66,10 @@ async function measureBackups(bench: Bench, sources: number, workers: number): P
 
 const SCHEDULED_BACKUPS = "WorkflowType = 'backup' AND TemporalScheduledById IS NOT NULL"
 
-async function waitForEndedRuns({ signal }: Bench, { client, sources }: ScaleInstallation, count: number): Promise<void> {
+async function waitForAllRuns({ signal }: Bench, { client, sources }: ScaleInstallation): Promise<void> {
+  const count = sources.length
   const hasEnded = async () => (await client.workflow.count(`${SCHEDULED_BACKUPS} AND ExecutionStatus != 'Running'`)).count >= count
-  await until(hasEnded, { timeoutMs: 300_000 + 3_000 * sources.length, everyMs: 2_000, label: `${count} backups`, signal })
+  await until(hasEnded, { timeoutMs: 300_000 + 3_000 * count, everyMs: 2_000, label: `${count} backups`, signal })
 }
 
 async function requireOnePointEach({ sources, listPoints }: ScaleInstallation, runs: WorkflowExecutionInfo[]): Promise<void> {
