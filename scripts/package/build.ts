@@ -100,10 +100,20 @@ const bundleLoader: Plugin = {
   },
 }
 
+/** Leaves out the modules that only other commands import. Loading the complete bundle would take a fifth of the time of the command. */
+const backupOnly: Plugin = {
+  name: 'backup-only',
+  setup({ onResolve }) {
+    onResolve({ filter: /\/(driver|services|worker-command|up|program|wal|list-points|format-status)\.ts$/ }, ({ path, kind }) =>
+      kind === 'dynamic-import' ? { path, external: true } : undefined,
+    )
+  },
+}
+
 await rm(DIST, { recursive: true, force: true })
 const plugins = [sourceLocations, temporalSdk]
 // In CommonJS, a module that is loaded with `import()` and its dependencies are still loaded only when they are needed.
-const { metafile } = await build({
+const commandLine = {
   ...COMMON_OPTIONS,
   entryPoints: ['workers/command-line.ts'],
   format: 'cjs',
@@ -111,9 +121,9 @@ const { metafile } = await build({
   // Without template literals the file is pure ASCII, which V8 reads faster and stores in half the memory.
   supported: { 'dynamic-import': false, 'template-literal': false },
   banner: { js: "'use strict';" },
-  metafile: true,
-  plugins,
-})
+} satisfies BuildOptions
+const { metafile } = await build({ ...commandLine, metafile: true, plugins })
+await build({ ...commandLine, entryNames: 'backup', plugins: [backupOnly, ...plugins] })
 const define = { BUNDLE_HASH: JSON.stringify(hash('sha256', await readFile(join(DIST, 'command-line.cjs'))).slice(0, 16)) }
 await build({ ...ESM_OPTIONS, entryPoints: ['workers/holdfast.ts'], define, plugins: [bundleLoader] })
 const programs = globSync('{src,workers}/**/*-program.ts', { cwd: ROOT }).filter((file) => ![REPLAY_PROGRAM, BUNDLE_PROGRAM].includes(file))

@@ -16,8 +16,9 @@ declare const BUNDLE_HASH: string
 
 /** Runs a command and returns its exit code. */
 export async function runCommand(args: string[]): Promise<number> {
-  const filename = fileURLToPath(new URL('./command-line.cjs', import.meta.url))
-  const cacheFile = findCacheFile(findCommandWords(args)[0])
+  const [command] = findCommandWords(args)
+  const filename = fileURLToPath(new URL(command === 'backup' ? './backup.cjs' : './command-line.cjs', import.meta.url))
+  const cacheFile = findCacheFile(command)
   const cachedData = cacheFile ? ignoreErrors(() => readFileSync(cacheFile)) : undefined
   const script = new Script(`(function (module, require) {${readFileSync(filename, 'utf8')}\n})`, { filename, cachedData })
   const module = { exports: {} as { runCommand: typeof runCommand } }

@@ -3,12 +3,12 @@ import { userInfo } from 'node:os'
 import type { Client } from '@temporalio/client'
 import { InvalidArgumentError, Option } from 'commander'
 import type { Catalog } from '../repository/catalog/catalog.ts'
-import { loadConfig } from '../config/load.ts'
 import type { Config } from '../config/schema.ts'
 import { errors, EXIT } from '../core/errors.ts'
 import { quoteShellArg } from '../core/shell.ts'
 import type { Source } from '../drivers/source.ts'
 import type { Store } from '../repository/stores/store.ts'
+import type { TemporalEndpoint } from '../temporal/connection.ts'
 import type { CommandOutput } from './output.ts'
 
 /** Direct access to repositories and drivers, without Temporal. */
@@ -102,22 +102,31 @@ export class Detached extends EarlyExit {
  *
  * @throws TEMPORAL_UNREACHABLE if the connection fails.
  */
-export async function withTemporalClient<T>({ options }: CommandContext, use: (client: Client, config: Config) => Promise<T>): Promise<T> {
-  const [config, { connectClient }] = await Promise.all([loadConfig(options.config), import('../temporal/connection.ts')])
-  const client = await connectClient(config.temporal)
+export async function withTemporalClient<T>(context: CommandContext, use: (client: Client, config: Config) => Promise<T>): Promise<T> {
+  const config = await loadCommandConfig(context)
+  return withClientOf(config.temporal, (client) => use(client, config))
+}
+
+/** Like {@link withTemporalClient}, for a command that needs no configuration apart from the server. */
+export async function withClientOf<T>(endpoint: TemporalEndpoint, use: (client: Client) => Promise<T>): Promise<T> {
+  const client = await (await import('../temporal/connection.ts')).connectClient(endpoint)
   try {
-    return await use(client, config)
+    return await use(client)
   } finally {
     await client.connection.close()
   }
 }
+
+/** Loads the configuration of a command. The parser is imported here, so that `holdfast backup` can start without it. */
+export const loadCommandConfig = async ({ options }: Pick<CommandContext, 'options'>): Promise<Config> =>
+  (await import('../config/load.ts')).loadConfig(options.config)
 
 /** Opens the repositories and drivers, runs the callback `use`, and closes them afterwards. Does not need Temporal. */
 export async function withServices<T>(
   { options, wiring }: CommandContext,
   use: (services: OpenedServices, config: Config) => Promise<T>,
 ): Promise<T> {
-  const config = await loadConfig(options.config)
+  const config = await loadCommandConfig({ options })
   const services = await wiring.openServices(config)
   try {
     return await use(services, config)

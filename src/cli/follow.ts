@@ -1,6 +1,8 @@
 /** Starts a run and shows its progress until it ends. Ctrl-C stops only the display, never the run. */
 import { setTimeout as delay } from 'node:timers/promises'
 import type { WorkflowHandle } from '@temporalio/client'
+import proto from '@temporalio/proto'
+import { readTemporalEndpoint } from '../config/temporal-endpoint.ts'
 import { DRILL_WAITING_PHASES } from '../contract/drills.ts'
 import type { WorkflowType } from '../contract/inputs.ts'
 import { type RunCompletion, type RunView, type StepView, viewQuery } from '../contract/updates-and-signals.ts'
@@ -12,7 +14,7 @@ import { formatProgress, readActivityProgress } from '../temporal/runs/describe.
 import { formatDecision } from '../temporal/runs/format-decision.ts'
 import { formatWorkflowResult, type Lines } from '../temporal/runs/format.ts'
 import { askForConfirmation } from './confirm.ts'
-import { type CommandContext, Detached, getCurrentUser, withTemporalClient } from './context.ts'
+import { type CommandContext, Detached, getCurrentUser, withClientOf } from './context.ts'
 import type { CommandOutput } from './output.ts'
 
 const POLL_INTERVAL_MS = 500
@@ -61,7 +63,8 @@ async function withStartedRun<R>(
   // Validate before connecting, so that invalid input is reported even if Temporal is down.
   validateWorkflowInput(type, input)
   const startedBy = context.actor ?? getCurrentUser()
-  return withTemporalClient(context, async (client) => use(await startRun(client, type, input, { startedBy })))
+  const endpoint = await readTemporalEndpoint(context.options.config)
+  return withClientOf(endpoint, async (client) => use(await startRun(client, type, input, { startedBy })))
 }
 
 /**
@@ -99,6 +102,8 @@ async function showProgressUntilEnd(context: CommandContext, handle: WorkflowHan
   for (const signal of INTERRUPT_SIGNALS) process.on(signal, onInterrupt)
   const result = handle.client.connection.withAbortSignal(requests.signal, () => handle.result())
   result.then(onEnd, onEnd)
+  // Generates the large decoder of the result now, while this process waits anyway.
+  proto.temporal.api.history.v1.HistoryEvent.decode(new Uint8Array())
   try {
     // The first poll waits too, so that it does not compete with the start of the run.
     while (await Promise.race([delay(POLL_INTERVAL_MS, true, { signal: requests.signal }), stopped.promise])) {

@@ -3,7 +3,7 @@
  * its imports light.
  */
 import { Command, CommanderError, type OptionValues } from 'commander'
-import { DEFAULT_CONFIG_FILE } from '../config/load.ts'
+import { DEFAULT_CONFIG_FILE } from '../config/read-file.ts'
 import type { WorkflowType } from '../contract/inputs.ts'
 import type { WorkflowResult } from '../contract/results.ts'
 import { EXIT, HoldfastError } from '../core/errors.ts'

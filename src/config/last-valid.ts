@@ -2,7 +2,8 @@
 import { readFile, rm } from 'node:fs/promises'
 import { join, resolve } from 'node:path'
 import { writeDurably } from '../repository/stores/durable-files.ts'
-import { loadConfigText, readConfigFile } from './load.ts'
+import { loadConfigText } from './load.ts'
+import { readConfigFile } from './read-file.ts'
 import type { Config } from './schema.ts'
 
 /** A configuration, and the text that it was loaded from. */

@@ -1,5 +1,4 @@
 /** Loads and validates holdfast.yaml, and resolves its relative paths against the directory of the file. */
-import { readFile } from 'node:fs/promises'
 import { dirname, resolve } from 'node:path'
 import { type Document, LineCounter, parseDocument } from 'yaml'
 import { errors, type HoldfastError } from '../core/errors.ts'
@@ -7,6 +6,7 @@ import { isAccessiblePath } from '../repository/stores/missing-files.ts'
 import { explainIssue } from './error-messages.ts'
 import { validateSemantics } from './validate.ts'
 import { type ConfigPath, type ConfigProblem, findLine, formatConfigPath, type LocatedProblem } from './locate-problems.ts'
+import { DEFAULT_CONFIG_FILE, readConfigFile } from './read-file.ts'
 import { type Config, configSchema } from './schema.ts'
 import { isVerbatimKey, mapFileReferences } from './secrets.ts'
 
@@ -17,17 +17,6 @@ import { isVerbatimKey, mapFileReferences } from './secrets.ts'
  */
 export const loadConfig = async (path: string): Promise<Config> => loadConfigText(await readConfigFile(path), path)
 
-/** Returns the text of a configuration file, or throws CONFIG_INVALID. */
-export function readConfigFile(path: string): Promise<string> {
-  return readFile(path, 'utf8').catch((cause: NodeJS.ErrnoException) => {
-    throw errors.configInvalid(`Cannot read the configuration ${path}: ${cause.code === 'ENOENT' ? 'there is no such file' : cause.code}`, {
-      object: path,
-      next: 'give its path with --config, or write a new one: holdfast init',
-      cause,
-    })
-  })
-}
-
 /** Like {@link loadConfig}, with `text` as the contents of the file at `path`. */
 export async function loadConfigText(text: string, path: string): Promise<Config> {
   const { config, locate } = parseAndValidate(text, path)
@@ -37,9 +26,6 @@ export async function loadConfigText(text: string, path: string): Promise<Config
   if (misplaced.length > 0) throw invalidConfigError(path, locate(misplaced))
   return mapPaths(config, (setting) => resolve(folder, setting)) as Config
 }
-
-/** The configuration file that commands read if no other is given. */
-export const DEFAULT_CONFIG_FILE = 'holdfast.yaml'
 
 /**
  * Parses and validates configuration text without resolving paths. `file` is the file name for error messages, which never quote secrets.

@@ -1,12 +1,12 @@
 /** Implements the commands that create and test recovery points: `backup`, `verify` and `migrate`. */
 import type { OptionValues } from 'commander'
-import { loadConfig } from '../../config/load.ts'
 import { getSourceConfig } from '../../config/lookup.ts'
 import { VERIFICATION_DEPTHS } from '../../contract/queues-and-roles.ts'
 import type { BackupResult, MigrationResult, VerificationResult } from '../../contract/results.ts'
 import { errors, EXIT } from '../../core/errors.ts'
 import { plural } from '../../core/format.ts'
-import { isRestoreDepth, type PointSummary, type VerificationDepth } from '../../core/records.ts'
+import type { PointSummary, VerificationDepth } from '../../core/records.ts'
+import { isRestoreDepth } from '../../core/verification-depths.ts'
 import { newestFirst } from '../../core/select-point.ts'
 import { getDepthRank } from '../../core/verification-failures.ts'
 import { formatConnectCommand } from '../../core/shell.ts'
@@ -15,9 +15,17 @@ import { validateWorkflowInput } from '../../temporal/runs/control.ts'
 import { type Failure, toFailure } from '../../temporal/runs/convert-failure.ts'
 import { formatDiscardHint, formatWarnings, formatWorkflowResult } from '../../temporal/runs/format.ts'
 import type { CliCommand } from '../global-options-and-errors.ts'
-import { byOption, collectRepeated, type CommandContext, DETACH_OPTION, Detached, RETRIEVE_OPTION, withServices } from '../context.ts'
+import {
+  byOption,
+  collectRepeated,
+  type CommandContext,
+  DETACH_OPTION,
+  Detached,
+  loadCommandConfig,
+  RETRIEVE_OPTION,
+  withServices,
+} from '../context.ts'
 import { runAndPrint, runWorkflow } from '../follow.ts'
-import { formatUntrustedRecords } from '../format-status.ts'
 
 const DEPTHS = VERIFICATION_DEPTHS.join(', ')
 
@@ -76,7 +84,7 @@ async function runBackup(context: CommandContext, { all, detach, tag: tags, ...o
 
 /** Backs up every source, and returns the exit code of the first failure. Stops if Temporal is unreachable or the user presses Ctrl-C. */
 async function backUpAllSources(context: CommandContext, options: OptionValues): Promise<number> {
-  const sources = Object.keys((await loadConfig(context.options.config)).sources)
+  const sources = Object.keys((await loadCommandConfig(context)).sources)
   if (sources.length === 0) throw errors.notFound('The configuration has no source', { next: 'add one to sources in holdfast.yaml' })
   validateWorkflowInput('backup', { ...options, source: sources[0] })
   const backups: BackupResult[] = []
@@ -99,8 +107,8 @@ async function backUpAllSources(context: CommandContext, options: OptionValues):
   return failed[0]?.exitCode ?? EXIT.ok
 }
 
-async function selectOnlyMigration({ options }: CommandContext, source: string): Promise<string> {
-  const { sources } = await loadConfig(options.config)
+async function selectOnlyMigration(context: CommandContext, source: string): Promise<string> {
+  const { sources } = await loadCommandConfig(context)
   const names = Object.keys(sources[source]?.migrations ?? {})
   if (names[0] !== undefined && names.length === 1) return names[0]
   throw errors.inputInvalid(`${source} has ${names.length === 0 ? 'no migration' : `the migrations ${names.join(', ')}`}`, {
@@ -182,6 +190,8 @@ export async function verifyUnverifiedPoints(
       exitCode = [exitCode, pointExitCode].includes(EXIT.integrity) ? EXIT.integrity : exitCode || pointExitCode
     }
   }
+  // Loaded here, so that `holdfast backup` starts without the status code.
+  const { formatUntrustedRecords } = await import('../format-status.ts')
   context.output.result({ source, depth, points: points.length, verified, failed, archived, problems }, [
     ...verified.flatMap(({ id, passed, checks, warnings = [] }) => [
       `${id}: ${passed} of ${checks} checks passed (${depth})`,

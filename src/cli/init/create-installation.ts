@@ -2,7 +2,7 @@
 import { mkdir, rm, writeFile } from 'node:fs/promises'
 import { basename, dirname, join, resolve } from 'node:path'
 import { generateSigningKey } from '../../repository/catalog/signing.ts'
-import { DEFAULT_CONFIG_FILE } from '../../config/load.ts'
+import { DEFAULT_CONFIG_FILE } from '../../config/read-file.ts'
 import { repositorySchema } from '../../config/schema/repositories.ts'
 import { formatBytes } from '../../core/format.ts'
 import { errors, type HoldfastError } from '../../core/errors.ts'
