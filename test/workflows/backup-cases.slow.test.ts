@@ -121,7 +121,7 @@ test('creates, uploads and removes an engine snapshot in separate activities', a
     expect(await (await start({})).result()).toMatchObject({ outcome: 'success', storedBytes: 400 })
     const own = ['snapshot', 'upload', 'publish', 'removeSnapshot']
     expect(steps()).toEqual(['reserveId', 'preflight', ...own, 'planRetention', 'writeAuditRecord'])
-    expect(uploaded).toEqual([{ source: 'orders', id: POINT, kind: 'manual', snapshot: { name: 'left' } }])
+    expect(uploaded).toEqual([{ source: 'orders', id: POINT, kind: 'manual', estimateBytes: 1000, snapshot: { name: 'left' } }])
   })
 })
 
