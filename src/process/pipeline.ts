@@ -13,6 +13,8 @@ import { cancelledError, type CapturedOutput, drainStreams, formatStderrTail, ke
 export interface ChainOptions {
   /** Input of the first program. An error on this stream fails the chain. The default is the first command's own `stdin`. */
   stdin?: Readable
+  /** Called when the operating system has accepted a chunk of `stdin`, so that its memory may be reused. */
+  onInputWritten?(chunk: Buffer): void
   /** A file descriptor that receives the output of the last program, instead of `Chain.stdout`. */
   stdoutFd?: number
   signal?: AbortSignal
@@ -210,7 +212,7 @@ class InputRefused extends Error {
   }
 }
 
-async function pipeInput({ stages, stdin, commandLine }: SupervisedChain): Promise<void> {
+async function pipeInput({ stages, stdin, commandLine, onInputWritten }: SupervisedChain): Promise<void> {
   const first = stages[0]
   const childStdin = first?.child.stdin
   if (!first || !childStdin) return
@@ -227,7 +229,10 @@ async function pipeInput({ stages, stdin, commandLine }: SupervisedChain): Promi
     origin ??= 'program'
   })
   try {
-    await pipeline(stdin, childStdin)
+    const piped = pipeline(stdin, childStdin)
+    // This listener runs after the pipe has queued the chunk, and writes complete in order.
+    if (onInputWritten) stdin.on('data', (chunk: Buffer) => childStdin.write('', (error) => error || onInputWritten(chunk)))
+    await piped
   } catch (error) {
     // Node closes the stdin of an exited program without emitting an error.
     const exited = first.child.exitCode !== null || first.child.signalCode !== null

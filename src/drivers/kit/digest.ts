@@ -5,11 +5,11 @@ import { errors, messageOf } from '../../core/errors.ts'
 import { noteProgress } from '../../process/watchdog.ts'
 
 /**
- * Yields the content of a file in chunks of up to 1 MiB. Each chunk is overwritten by the next one, which saves an allocation, and counts as
+ * Yields the content of a file in chunks of up to 256 KiB. Each chunk is overwritten by the next one, which saves an allocation, and counts as
  * progress.
  */
 export async function* readIntoOneBuffer(file: FileHandle, signal?: AbortSignal): AsyncGenerator<Buffer> {
-  const buffer = Buffer.allocUnsafeSlow(1024 * 1024)
+  const buffer = Buffer.allocUnsafeSlow(256 * 1024)
   for (;;) {
     signal?.throwIfAborted()
     const { bytesRead } = await file.read(buffer)

@@ -242,7 +242,7 @@ export class ChunkWriter {
 
   #nextBlock(): void {
     this.#flush(false)
-    this.#block = Buffer.allocUnsafeSlow(this.#block.length)
+    this.#block = this.#uploader.freeBlocks.pop() ?? Buffer.allocUnsafeSlow(this.#block.length)
     this.#filled = 0
     this.#chunkStart = 0
     this.#instructions = []

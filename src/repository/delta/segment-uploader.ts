@@ -18,7 +18,14 @@ export interface ChunkedPart extends Pick<Artifact, 'part' | 'role' | 'required'
 }
 
 /** Compresses, encrypts and uploads one object. */
-export type ObjectUpload = (object: { part: string; stream: Readable; isCompressed: boolean; isDelta: boolean }) => Promise<Artifact>
+export type ObjectUpload = (object: {
+  part: string
+  stream: Readable
+  isCompressed: boolean
+  isDelta: boolean
+  /** May be called with a chunk of the stream once nothing reads its memory any more. */
+  onInputWritten(chunk: Buffer): void
+}) => Promise<Artifact>
 
 /** An instruction whose space is reserved at `at` in a block. It is written once its object has a number in the segment. */
 export interface PendingInstruction extends Omit<Instruction, 'base'> {
@@ -53,6 +60,9 @@ export class SegmentUploader {
   readonly #running = new Map<PassThrough, Promise<unknown>>()
   readonly #failed = new AbortController()
   #open: Segment | undefined
+  readonly #unwritten = new WeakSet<Buffer>()
+  /** The memory of blocks that were uploaded. Without reuse, V8 runs a full garbage collection for every 10 MB of the stream. */
+  readonly freeBlocks: Buffer[] = []
 
   constructor(options: ChunkedPart, upload: ObjectUpload) {
     this.#options = options
@@ -71,6 +81,7 @@ export class SegmentUploader {
       if (object && !segment.bases.has(object)) segment.bases.set(object, segment.bases.size)
       writeInstruction(block.bytes, at, { ...instruction, base: (object && segment.bases.get(object)) ?? 0 })
     }
+    this.#unwritten.add(block.bytes)
     segment.stream.write(block.bytes)
     segment.bytes += block.bytes.length
     segment.plainBytes += block.plainBytes
@@ -99,7 +110,10 @@ export class SegmentUploader {
     // The upload reports stream errors. This listener only prevents an unhandled `error` event.
     stream.on('error', () => {})
     const segment: Segment = { stream, isCompressed, bases: new Map(), bytes: 0, plainBytes: 0, entries: 0 }
-    const result = this.#upload({ part: this.#nextPart(), stream, isCompressed, isDelta }).then((artifact) => ({
+    const onInputWritten = (chunk: Buffer) => {
+      if (this.#unwritten.delete(chunk)) this.freeBlocks.push(Buffer.from(chunk.buffer))
+    }
+    const result = this.#upload({ part: this.#nextPart(), stream, isCompressed, isDelta, onInputWritten }).then((artifact) => ({
       artifact: { ...artifact, plainBytes: segment.plainBytes, ...(isDelta && { bases: [...segment.bases.keys()] }) },
       entries: segment.entries,
     }))

@@ -62,6 +62,7 @@ interface StoreRequest extends PartDescription, Partial<Pick<Artifact, 'compress
   stdin?: Readable
   file?: string
   isDelta?: boolean
+  onInputWritten?(chunk: Buffer): void
   onStderr?(text: string): void
 }
 
@@ -74,9 +75,9 @@ export function createArtifactSink(options: SinkOptions): ArtifactSink {
   const openChunked = (chunked: ChunkedPart) =>
     new ChunkWriter(
       chunked,
-      ({ part, stream, isCompressed, isDelta }) => {
+      ({ stream, isCompressed, ...object }) => {
         const { role, required } = chunked
-        return store({ part, role, required, stages: [], stdin: stream, isDelta, compression: isCompressed ? 'zstd' : 'none' })
+        return store({ ...object, role, required, stages: [], stdin: stream, compression: isCompressed ? 'zstd' : 'none' })
       },
       options.deltas,
     )
@@ -142,7 +143,7 @@ export function createArtifactSink(options: SinkOptions): ArtifactSink {
 }
 
 async function storeObject(options: SinkOptions, request: StoreRequest): Promise<Artifact> {
-  const { part, role, required, stages, stdin, file, isDelta, onStderr } = request
+  const { part, role, required, stages, stdin, file, isDelta, onStderr, onInputWritten } = request
   const { compression = 'zstd', encryption = options.recipients.length > 0 ? 'age' : 'none' } = request
   const suffixes = [
     options.attempt > 1 && options.attempt,
@@ -153,7 +154,7 @@ async function storeObject(options: SinkOptions, request: StoreRequest): Promise
   const key = `${options.prefix}${[part, ...suffixes.filter(Boolean)].join('.')}`
   const { signal, bandwidth, firstPartBytes } = options
   const commands = [...stages, ...buildEncodeCommands(options, { compression, encryption }, file)]
-  const chain = commands.length > 0 ? startChain(commands, { signal, stdin }) : undefined
+  const chain = commands.length > 0 ? startChain(commands, { signal, stdin, onInputWritten }) : undefined
   try {
     // The stream ends only after every program has exited with status 0, so a killed dump never completes an upload.
     const stored = await uploadStream(options.store, key, chain?.stdout ?? (stdin as Readable), {

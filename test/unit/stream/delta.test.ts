@@ -131,6 +131,14 @@ describe('a delta of a stream', () => {
     await expect(source().feed(delta, count)).rejects.toMatchObject({ code: 'INTEGRITY', message: expect.stringContaining(key) })
   })
 
+  it('is stored intact while the memory of uploaded blocks is reused', async () => {
+    const data = noise(16_000 * KB)
+    const chunks = Array.from({ length: 160 }, (_, index) => data.subarray(index * 100 * KB, (index + 1) * 100 * KB))
+    const sink = createArtifactSink({ store, prefix: 'long/', attempt: 1, recipients: [] })
+    const artifact = await sink.storeChunked({ ...PART, stream: Readable.from(chunks) })
+    expect((await restore({ artifacts: [artifact] })).equals(data)).toBe(true)
+  })
+
   it('stores nothing if the stream fails', async () => {
     const sink = createArtifactSink({ store, prefix: 'failed/', attempt: 1, recipients: [], deltas: await openDeltas(store) })
     const stream = Readable.from(
