@@ -120,6 +120,7 @@ describe('a hot snapshot', () => {
       storeStream: never,
       storeBytes: never,
       storeChunked: never,
+      storeImmutable: never,
       storeChunkIndex: never,
       resumeChunkIndex: never,
       openChunked: () => {

@@ -71,25 +71,20 @@ describe('an incremental RocksDB backup', () => {
     expect(failures(await restoreAndVerify(next))).toEqual([])
   })
 
-  it('does not read the SST files of its full backup, and still records the checksum of the whole directory', async () => {
+  it('reads an SST file of its full backup only if it was modified, and records the checksum of the whole directory', async () => {
+    const { part, plainBytes } = largestOf(full)
+    const path = join(store.path, part)
+    await utimes(path, 1e9, 1e9)
     const base = await take()
-    await store.put('k2', 'v2')
-    const driver = store.driver()
-    const read = new Set<string>()
-    const backup: typeof driver.backup = (context, request, sink) =>
-      driver.backup(context, request, {
-        ...sink,
-        openChunked(part) {
-          const writer = sink.openChunked(part)
-          const append = writer.append.bind(writer)
-          return Object.assign(writer, { append: (bytes: Buffer) => read.add(part.part) && append(bytes) })
-        },
-      })
-    const next = await takePoint({ ...driver, backup }, repository, { ...nextRequest(), kind: 'incremental', base })
-    expect(read).toContain('CURRENT')
-    expect(next.artifacts).toContainEqual(largestOf(base))
-    expect(base.artifacts.filter(({ role, part }) => role === 'sst' && read.has(part))).toEqual([])
-    expect(failures(await restoreAndVerify(next))).toEqual([])
+    // Only a backup that reads the file can see this change, which is not in the file's last 64 KiB.
+    expect(plainBytes).toBeGreaterThan(100_000)
+    await writeFile(path, (await readFile(path)).fill(0, 10_000, 10_100))
+    const modified = await take({}, base)
+    expect(largestOf(modified).contentBlake3).toBe(await digestOfFile(path))
+    await utimes(path, 1e9, 1e9)
+    const unread = await take({}, base)
+    expect(largestOf(unread)).toEqual(largestOf(base))
+    expect(failures(await restoreAndVerify(unread))).toEqual([])
   })
 
   it('stores the files of a recreated store that have the same names, sizes, inodes and modification times', async () => {
@@ -115,17 +110,6 @@ describe('an incremental RocksDB backup', () => {
     expect(await recreate('new')).toEqual(identities)
     const { target } = await restored(await take({ path }, base))
     expect(await ldb(target.connection, 'get', 'key')).toBe('new\n')
-  })
-
-  it('reads an SST file again if it was modified', async () => {
-    const base = await take()
-    const { part, plainBytes } = largestOf(base)
-    const path = join(store.path, part)
-    // The changed byte is not in the end of the file, which is always read.
-    expect(plainBytes).toBeGreaterThan(100_000)
-    await writeFile(path, (await readFile(path)).fill(0, 10_000, 10_100))
-    const next = await take({}, base)
-    expect(next.artifacts.find((artifact) => artifact.part === part)?.contentBlake3).toBe(await digestOfFile(path))
   })
 
   it('does not compress a blob file that is incompressible', async () => {

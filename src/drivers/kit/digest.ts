@@ -1,23 +1,8 @@
 /** BLAKE3 digests of files and of unordered collections. */
-import { type FileHandle, open } from 'node:fs/promises'
+import { open } from 'node:fs/promises'
 import { blake3, Blake3Hasher } from '@napi-rs/blake-hash'
 import { errors, messageOf } from '../../core/errors.ts'
 import { noteProgress } from '../../process/watchdog.ts'
-
-/**
- * Yields the content of a file in chunks of up to 256 KiB. Each chunk is overwritten by the next one, which saves an allocation, and counts as
- * progress.
- */
-export async function* readIntoOneBuffer(file: FileHandle, signal?: AbortSignal): AsyncGenerator<Buffer> {
-  const buffer = Buffer.allocUnsafeSlow(256 * 1024)
-  for (;;) {
-    signal?.throwIfAborted()
-    const { bytesRead } = await file.read(buffer)
-    if (bytesRead === 0) return
-    noteProgress()
-    yield buffer.subarray(0, bytesRead)
-  }
-}
 
 /**
  * Returns the BLAKE3 of a file as 64 hex digits, without loading the file into memory.
@@ -30,7 +15,13 @@ export async function digestOfFile(path: string, signal?: AbortSignal): Promise<
   try {
     const file = await open(path)
     try {
-      for await (const chunk of readIntoOneBuffer(file, signal)) hasher.update(chunk)
+      // One buffer serves all reads, because collecting new buffers costs as much CPU time as hashing them.
+      const buffer = Buffer.allocUnsafeSlow(Math.min(1024 * 1024, (await file.stat()).size + 4096))
+      for (let count = -1; count !== 0; noteProgress()) {
+        signal?.throwIfAborted()
+        count = (await file.read(buffer)).bytesRead
+        hasher.update(buffer.subarray(0, count))
+      }
     } finally {
       await file.close()
     }

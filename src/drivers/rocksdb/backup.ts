@@ -2,15 +2,17 @@
  * Stores each file of a RocksDB checkpoint as an artifact. An incremental backup does not read the SST and blob files that its full backup
  * already has.
  */
-import { type FileHandle, open } from 'node:fs/promises'
+import { createReadStream } from 'node:fs'
+import { stat } from 'node:fs/promises'
 import { join } from 'node:path'
 import { Readable } from 'node:stream'
+import { buffer } from 'node:stream/consumers'
 import { blake3 } from '@napi-rs/blake-hash'
 import { errors, hasErrorCode } from '../../core/errors.ts'
 import type { Artifact, Inventory } from '../../core/records.ts'
 import { mapOrdered, runAllOrStop } from '../../process/concurrency.ts'
+import { readChunks } from '../../process/watchdog.ts'
 import type { BackupJob, BackupOutput } from '../job.ts'
-import { readIntoOneBuffer } from '../kit/digest.ts'
 import { sumFacts } from '../kit/manifest.ts'
 import type { Checkpoint } from './checkpoint.ts'
 import type { RocksdbSourceConfig } from './config.ts'
@@ -65,40 +67,21 @@ async function storeFiles(job: RocksdbBackupJob, folder: string, files: readonly
 }
 
 /**
- * Stores one file in chunks of a fixed size. That suits RocksDB, which only appends to its files, and finds a file that was merely copied.
- * Content-defined chunks would slow down every backup, and save space only after a compaction that merged very few changes.
+ * Stores one file. SST and blob files are not cut into chunks: that would slow down every backup, and save space only after a compaction
+ * that merged very few changes.
  */
 async function storeFile({ sink, signal }: RocksdbBackupJob, folder: string, { name, bytes }: RocksdbFile): Promise<Artifact> {
   signal.throwIfAborted()
-  const path = join(folder, name)
-  const isImmutable = IMMUTABLE_FILE.test(name)
-  const writer = sink.openChunked({ part: name, role: getFileRole(name), required: true, compress: isImmutable ? 'auto' : true })
-  const file = await open(path)
-  try {
-    const identity = isImmutable && bytes > 0 ? await identifyFile(file, name) : undefined
-    // A reused file becomes the artifact of the full backup, which has the file's digest.
-    if (identity !== undefined && writer.has(identity)) writer.reuse(identity)
-    else {
-      for await (const chunk of readIntoOneBuffer(file, signal)) {
-        writer.append(chunk)
-        await writer.drain()
-      }
-      // Without this cut, a small file could be found only by its identity, and not by its content.
-      writer.cut()
-      writer.endItem(identity)
-    }
-    if (writer.position !== bytes)
-      throw errors.integrity(`${path} changed during the backup: it had ${bytes} bytes, and ${writer.position} were read`, {
-        object: path,
-        next: 'start the backup again',
-      })
-    return (await writer.end())[0] as Artifact
-  } catch (error) {
-    await writer.abort(error)
-    throw error
-  } finally {
-    await file.close()
-  }
+  const file = join(folder, name)
+  const part = { part: name, role: getFileRole(name), required: true }
+  const artifact = IMMUTABLE_FILE.test(name)
+    ? await sink.storeImmutable({ ...part, file, identity: await identifyFile(file, name) })
+    : await sink.storeChunked({ ...part, stream: Readable.from(readChunks(file, signal)) })
+  if (artifact.plainBytes === bytes) return artifact
+  throw errors.integrity(`${file} changed during the backup: it had ${bytes} bytes, and ${artifact.plainBytes} were read`, {
+    object: file,
+    next: 'start the backup again',
+  })
 }
 
 /** The end of an SST file has its properties, which since RocksDB 6.12 include the random ID of the session that wrote the file. */
@@ -108,10 +91,10 @@ const TAIL_BYTES = 64 * 1024
  * Returns a string that changes if an immutable file is replaced. The ctime cannot be used, because every checkpoint changes it by creating
  * a hard link. A recreated store repeats file names and may get the same inodes, so the modification time and the file's end are included.
  */
-async function identifyFile(file: FileHandle, name: string): Promise<string> {
-  const { size, mtimeNs, ino } = await file.stat({ bigint: true })
-  const { buffer, bytesRead } = await file.read(Buffer.allocUnsafe(TAIL_BYTES), { position: Math.max(0, Number(size) - TAIL_BYTES) })
-  return [name, size, mtimeNs, ino, blake3(buffer.subarray(0, bytesRead)).toString('hex')].join(' ')
+async function identifyFile(path: string, name: string): Promise<string> {
+  const { size, mtimeNs, ino } = await stat(path, { bigint: true })
+  const tail = await buffer(createReadStream(path, { start: Math.max(0, Number(size) - TAIL_BYTES) }))
+  return [name, size, mtimeNs, ino, blake3(tail).toString('hex')].join(' ')
 }
 
 const ROLES: readonly [RegExp, string][] = [

@@ -157,10 +157,10 @@ export class SegmentUploader {
   }
 }
 
-const SAMPLE_BYTES = 32 * 1024
+export const SAMPLE_BYTES = 32 * 1024
 
 /** Returns true if zstd shrinks a sample from the middle of the data by at least 0.5 %. */
-function isCompressible(data: Buffer): boolean {
+export function isCompressible(data: Buffer): boolean {
   const start = Math.max(0, (data.length - SAMPLE_BYTES) >>> 1)
   const sample = data.subarray(start, start + SAMPLE_BYTES)
   return zstdCompressSync(sample, { params: { [constants.ZSTD_c_compressionLevel]: 1 } }).length < 0.995 * sample.length

@@ -9,6 +9,7 @@ import type { Command } from '../../process/command.ts'
 import { ChunkIndex, IndexBuilder } from '../delta/chunk-index.ts'
 import { ChunkWriter, type Deltas } from '../delta/chunk-writer.ts'
 import type { ChunkedPart } from '../delta/segment-uploader.ts'
+import { type ImmutableFile, storeImmutableFile } from '../delta/whole-file.ts'
 import type { Store } from '../stores/store.ts'
 import { progressWatchdog } from '../../process/watchdog.ts'
 import { type BandwidthLimiter, uploadStream } from './multipart-upload.ts'
@@ -29,6 +30,8 @@ export interface ArtifactSink {
   storeChunked(part: Omit<ChunkedPart, 'segmentBytes'> & { stream: Readable }): Promise<Artifact>
   /** Like `storeChunked`, for a driver that chooses the chunk boundaries, reuses items or splits the stream into several artifacts. */
   openChunked(part: ChunkedPart): ChunkWriter
+  /** Stores a file that is never modified, and records its content digest. A delta backup reuses the whole file or nothing of it. */
+  storeImmutable(part: ImmutableFile): Promise<Artifact>
   /** Stores the chunk index of a full backup with these artifacts. Returns undefined if this backup builds no index, or it is empty. */
   storeChunkIndex(artifacts: readonly Artifact[], part?: string): Promise<Artifact | undefined>
   /** For a retry that keeps artifacts of an earlier attempt: adds the index that was stored for them with `storeChunkIndex`. */
@@ -109,6 +112,12 @@ export function createArtifactSink(options: SinkOptions): ArtifactSink {
       const part = { part: name, role: 'chunk-index', required: false }
       return encoded && store({ ...part, stages: [], stdin: Readable.from(encoded), compression: 'none', encryption: 'none' })
     },
+    storeImmutable: (part) =>
+      storeImmutableFile(part, options, (isCompressed) =>
+        store(
+          isCompressed ? { ...part, stages: [] } : { ...part, stages: [{ program: 'cat', args: ['--', part.file] }], compression: 'none' },
+        ),
+      ),
     storeFile: (part) => store({ ...part, stages: [] }),
     async storeStream({ stream, ...part }) {
       const hasher = new Blake3Hasher()

@@ -1,0 +1,66 @@
+/**
+ * Stores a file that is never modified as one object, or reuses the full backup's object. The file is not cut into chunks, so zstd can read
+ * it directly, which saves a third of the CPU time.
+ */
+import { open, stat } from 'node:fs/promises'
+import { errors } from '../../core/errors.ts'
+import type { Artifact } from '../../core/records.ts'
+import { digestOfFile } from '../../drivers/kit/digest.ts'
+import { runAllOrStop } from '../../process/concurrency.ts'
+import { ChunkIndex, createDigest, IndexBuilder } from './chunk-index.ts'
+import type { Deltas } from './chunk-writer.ts'
+import { isCompressible, SAMPLE_BYTES } from './segment-uploader.ts'
+
+export interface ImmutableFile extends Pick<Artifact, 'part' | 'role' | 'required'> {
+  file: string
+  /** A string that changes if the file is replaced. A file whose identity the full backup has is not read. */
+  identity: string
+}
+
+/**
+ * Returns the full backup's object if it has the same identity or content, and otherwise calls `upload`.
+ *
+ * @throws INTEGRITY if the file is modified meanwhile.
+ */
+export async function storeImmutableFile(
+  { file, identity, ...part }: ImmutableFile,
+  { deltas, signal }: { deltas?: Deltas; signal?: AbortSignal },
+  upload: (isCompressed: boolean) => Promise<Artifact>,
+): Promise<Artifact> {
+  const find = (purpose: string, value: string) => {
+    if (!(deltas instanceof ChunkIndex)) return undefined
+    const entry = deltas.find(createDigest(deltas.secret, purpose)(value))
+    return entry === undefined ? undefined : deltas.locate(entry)[0]?.object
+  }
+  const unchanged = find('file identity', identity)
+  if (unchanged) return { ...unchanged, ...part }
+
+  const before = await stat(file)
+  // A full backup hashes the file during the upload.
+  const digest = deltas instanceof ChunkIndex ? await digestOfFile(file, signal) : undefined
+  const copied = digest && find('file content', digest)
+  if (copied) return { ...copied, ...part }
+  const [artifact, contentBlake3] = await runAllOrStop(
+    [async () => upload(isCompressible(await readSample(file, before.size))), async () => digest ?? digestOfFile(file, signal)],
+    async () => {},
+  )
+  const after = await stat(file)
+  if (after.size !== before.size || after.mtimeMs !== before.mtimeMs)
+    throw errors.integrity(`${file} changed during the backup`, { object: file, next: 'start the backup again' })
+
+  if (deltas instanceof IndexBuilder) {
+    // These entries only name the object, so their length is not used.
+    const entries = deltas.openStream()
+    entries.addChunk(createDigest(deltas.secret, 'file identity')(identity), 0)
+    entries.addChunk(createDigest(deltas.secret, 'file content')(contentBlake3), 0)
+    entries.objects.push({ key: artifact.key, entries: entries.count })
+  }
+  return { ...artifact, plainBytes: before.size, contentBlake3 }
+}
+
+async function readSample(file: string, size: number): Promise<Buffer> {
+  const handle = await open(file)
+  const position = Math.max(0, Math.floor((size - SAMPLE_BYTES) / 2))
+  const { buffer, bytesRead } = await handle.read(Buffer.allocUnsafe(SAMPLE_BYTES), { position }).finally(() => handle.close())
+  return buffer.subarray(0, bytesRead)
+}
