@@ -60,8 +60,8 @@ export const sumFileSizes = (files: readonly RocksdbFile[]): number => files.red
 export async function findLockHolders(path: string): Promise<{ pid: number; name: string }[]> {
   const lock = join(path, 'LOCK')
   const inode = (await statIfExists(lock))?.ino
-  if (inode === undefined) return []
-  const lockPath = await realpath(lock)
+  const lockPath = await realpath(lock).catch(ifMissing(undefined))
+  if (inode === undefined || lockPath === undefined) return []
   const lockingPids = await listLockingPids(inode)
   const found: { pid: number; name: string }[] = []
   // The list of locks also names processes that /proc hides.
