@@ -34,21 +34,30 @@ export function diffManifests(from: Manifest, to: Manifest): PointDifference {
   return { source: to.source, from: from.id, to: to.id, ...diffArtifacts(from, to), facts: diffFacts(collectFacts(from), collectFacts(to)) }
 }
 
+/** Treats the segments of a stream (`part/000001` and so on) as one artifact, because a delta and its base are split differently. */
+function joinSegments({ artifacts }: Manifest): { part: string; key: string; bytes: number; contentBlake3?: string }[] {
+  return [...Map.groupBy(artifacts, ({ part }) => part.replace(/\/\d{6}$/, ''))].map(([part, segments]) => ({
+    part,
+    key: segments.map(({ key }) => key).join(),
+    bytes: segments.reduce((sum, { plainBytes, storedBytes }) => sum + (plainBytes ?? storedBytes), 0),
+    contentBlake3: segments.length === 1 ? segments[0]?.contentBlake3 : undefined,
+  }))
+}
+
 function diffArtifacts(from: Manifest, to: Manifest): Pick<PointDifference, 'files' | 'unknown'> {
-  const before = new Map(from.artifacts.map((artifact) => [artifact.part, artifact]))
+  const before = new Map(joinSegments(from).map((artifact) => [artifact.part, artifact]))
   const files: PointDifference['files'] = { added: [], changed: [], removed: [], same: 0 }
   const unknown: string[] = []
-  for (const artifact of to.artifacts) {
-    const { part: name, plainBytes, storedBytes, contentBlake3 } = artifact
-    const after = plainBytes ?? storedBytes
+  for (const artifact of joinSegments(to)) {
+    const { part: name, bytes: after, contentBlake3 } = artifact
     const old = before.get(name)
     before.delete(name)
     if (!old) files.added.push({ name, after })
     else if (old.key === artifact.key || (contentBlake3 !== undefined && old.contentBlake3 === contentBlake3)) files.same += 1
     else if (contentBlake3 === undefined || old.contentBlake3 === undefined) unknown.push(name)
-    else files.changed.push({ name, before: old.plainBytes ?? old.storedBytes, after })
+    else files.changed.push({ name, before: old.bytes, after })
   }
-  files.removed = [...before.values()].map(({ part, plainBytes, storedBytes }) => ({ name: part, before: plainBytes ?? storedBytes }))
+  files.removed = [...before.values()].map(({ part, bytes }) => ({ name: part, before: bytes }))
   return { files, unknown }
 }
 

@@ -45,6 +45,12 @@ describe('comparing two recovery points', () => {
     expect(found).toMatchObject({ unknown: ['dump'], files: { changed: [], same: 1 } })
   })
 
+  it('does not report segments as removed if a delta stores a stream in fewer segments than its base', () => {
+    const full = point('a', [file('tree/000001', undefined), file('tree/000002', undefined)])
+    const found = diffManifests(full, point('b', [file('tree/000001', undefined, 20, 'delta')]))
+    expect(found).toMatchObject({ unknown: ['tree'], files: { removed: [] } })
+  })
+
   it('lists differences in inventory, tables, sequences and schema version', () => {
     const content = (rows: number) => ({
       tables: { 'public.orders': { rows, digest: `d${rows}` }, 'public.users': { rows: 1, digest: 'u' } },
