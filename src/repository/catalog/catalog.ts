@@ -38,7 +38,7 @@ export function createCatalog(context: CachingContext) {
 
     getSigningKeyId: () => requireSigner(context).keyId,
     /** Returns the secret of the chunk indexes. */
-    getIndexSecret: () => requireSigner(context).deriveSecret('holdfast v1 chunk index'),
+    getIndexSecret: () => requireSigner(context).deriveSecret('holdfast/v1 chunk index'),
     reserveId: bind(reserveId),
     publishManifest: bind(publishManifest),
     publishBackup: bind(publishBackup),

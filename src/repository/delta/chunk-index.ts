@@ -26,7 +26,7 @@ const MAX_ENTRIES = 2 ** 22
 export const chooseChunkBytes = (sourceBytes: number): number =>
   2 ** Math.min(19, Math.max(13, Math.ceil(Math.log2(Math.max(1, sourceBytes))) - 19))
 
-const deriveKey = (secret: Buffer, purpose: string): Buffer => Blake3Hasher.deriveKey(`holdfast v1 chunk index ${purpose}`, secret)
+const deriveKey = (secret: Buffer, purpose: string): Buffer => Blake3Hasher.deriveKey(`holdfast/v1 chunk index ${purpose}`, secret)
 
 /** Creates a keyed hash function. Its result is overwritten by the next call. */
 export function createDigest(secret: Buffer, purpose: string): (input: Buffer | string) => Buffer {
@@ -80,7 +80,7 @@ interface IndexHeader {
 
 const IV_BYTES = 16
 /** The start of a decrypted index. Any other start means that the secret is wrong. */
-const MAGIC = 'holdfast index 1'
+const MAGIC = 'holdfast/index 1'
 
 /** Collects the chunks of a full backup. */
 export class IndexBuilder {
