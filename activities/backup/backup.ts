@@ -1,6 +1,11 @@
 /** Activities that take a backup: preflight, snapshot and upload. Each may be retried while a stale attempt is still running. */
 import { Context } from '@temporalio/activity'
-import { MIN_DELTA_SOURCE_BYTES, type NewBackup, selectBasePoint } from '../../src/repository/catalog/select-backup-base.ts'
+import {
+  type ChosenBase,
+  MIN_DELTA_SOURCE_BYTES,
+  type NewBackup,
+  selectBasePoint,
+} from '../../src/repository/catalog/select-backup-base.ts'
 import { reservationKey } from '../../src/repository/catalog/layout.ts'
 import { type StagedBackup, writeStagedBackup } from '../../src/repository/catalog/pending-backup.ts'
 import { listRecipients } from '../../src/config/keys.ts'
@@ -17,7 +22,6 @@ import type { BackupDueResult } from '../../src/drivers/capabilities.ts'
 import type { SnapshotHandle } from '../../src/drivers/job.ts'
 import { loadDriver } from '../../src/drivers/registry.ts'
 import { writeCanary } from '../../src/failover/checks/canary.ts'
-import type { Deltas } from '../../src/repository/delta/chunk-writer.ts'
 import { type ArtifactSink, createArtifactSink } from '../../src/repository/stream/artifact-sink.ts'
 import { createArtifactSource } from '../../src/repository/stream/artifact-source.ts'
 import { measureTransfer } from '../runtime/estimate-completion.ts'
@@ -244,7 +248,7 @@ async function takeBackup(services: Services, context: AttemptContext, input: Ba
     const settings = getSourceConfig(services.config, source).deltas
     const planned = { source, id, kind, driver, settings, recipients: listRecipients(encryption), estimateBytes, signal }
     const { base, deltas, note, warning } = await selectBasePoint(catalog, store, planned)
-    const sink = createSink(deltas)
+    const sink = createSink({ base, deltas })
     const recordedLabels = await listLabels(services, source)
     const artifacts = createArtifactSource({ store, identityFile: encryption.identityFile, findHeaders: catalog.headers(), signal })
     const previousCheckpoint = checkpoint && { checkpoint, source: artifacts }
@@ -267,17 +271,17 @@ export async function stageBackup(
   services: Services,
   context: AttemptContext,
   { source, id }: BackupRef,
-  write: (createSink: (deltas?: Deltas) => ArtifactSink) => Promise<StagedBackup>,
+  write: (createSink: (chosen?: ChosenBase) => ArtifactSink) => Promise<StagedBackup>,
 ) {
   const { store, catalog } = await openSourceRepository(services, source)
   const { attempt, signal, onProgress } = context
   const configured = getSourceConfig(services.config, source)
   const { bandwidth, slots } = services.limits(configured.repository)
   const uploaded = new Map<string, number>()
-  // The previous backup is the best estimate, because the compressed size is unknown in advance.
-  const countUpload = measureTransfer(async () => (await catalog.listEarlierPoints(source, id)).sort(newestFirst)[0]?.storedBytes)
-  const createSink = (deltas?: Deltas) =>
-    createArtifactSink({
+  const createSink = ({ base, deltas }: ChosenBase = {}) => {
+    // An earlier backup is the best estimate, because the compressed size is unknown in advance.
+    const countUpload = measureTransfer(async () => findSimilarPoint(await catalog.listEarlierPoints(source, id), base)?.storedBytes)
+    return createArtifactSink({
       store,
       deltas,
       prefix: `holdfast/v1/${source}/${id}/data/`,
@@ -293,6 +297,7 @@ export async function stageBackup(
       bandwidth,
       compressionLevel: 'compressionLevel' in configured ? configured.compressionLevel : undefined,
     })
+  }
   const writeAndStage = async () => {
     const staged = await write(createSink)
     const digest = await writeStagedBackup(store, { source, id, attempt }, staged)

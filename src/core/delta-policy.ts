@@ -62,7 +62,7 @@ export function planDelta(all: readonly PointSummary[], settings: DeltaSettings,
 }
 
 /** Returns the newest recovery point that resembles the next backup in size: a delta of `base`, or without a base a full backup. */
-export function findSimilarPoint(points: readonly PointSummary[], base: PointSummary | undefined): PointSummary | undefined {
+export function findSimilarPoint(points: readonly PointSummary[], base: { id: string } | undefined): PointSummary | undefined {
   return points.toSorted(newestFirst).find(({ parents }) => (base ? parents.includes(base.id) : parents.length === 0))
 }
 
