@@ -1,5 +1,6 @@
 /** Counts the requests that backups and the status send to a real S3 server, with the real workflows and activities. */
-import { rm, writeFile } from 'node:fs/promises'
+import { randomBytes } from 'node:crypto'
+import { mkdir, rm, writeFile } from 'node:fs/promises'
 import { join } from 'node:path'
 import { ListObjectVersionsCommand, PutBucketVersioningCommand, PutObjectCommand } from '@aws-sdk/client-s3'
 import { afterAll, afterEach, beforeAll, expect, test, vi } from 'vitest'
@@ -62,12 +63,15 @@ beforeAll(async () => {
   await writeFile(join(dir, 'secret'), server.secretAccessKey, { mode: 0o600 })
   const credentials = { accessKeyId: server.accessKeyId, secretAccessKey: `\${file:${join(dir, 'secret')}}` }
   const source = { driver: 'postgres-logical', connection: cluster.connection('shop'), repository: 'hot' }
+  await mkdir(join(dir, 'documents'))
+  await writeFile(join(dir, 'documents', 'large'), randomBytes(1_200_000))
+  const documents = { driver: 'files', root: join(dir, 'documents'), repository: 'hot' }
   const settings = {
     temporal: stage.temporal,
     repositories: { hot: { type: 's3', ...bucket, endpoint: proxy.endpoint, ...credentials } },
     encryption: { recipients: [(await makeIdentity(dir)).recipient] },
     signing: { keyId: SIGNING.keyId, privateKeyFile: 'signing.pem', publicKeys: { [SIGNING.keyId]: SIGNING.publicKey } },
-    sources: { orders: { ...source, retention: { keepLast: KEEP_LAST } }, users: { ...source, retention: { keepLast: 1000 } } },
+    sources: { orders: { ...source, retention: { keepLast: KEEP_LAST } }, users: { ...source, retention: { keepLast: 1000 } }, documents },
   }
   await writeFile(join(dir, 'holdfast.yaml'), stringify(settings))
   config = await loadConfig(await initRepositories(join(dir, 'holdfast.yaml')))
@@ -100,11 +104,11 @@ async function countBackup(source: string, deletions: number): Promise<number> {
   return proxy.requests.length
 }
 
-test('a small backup makes 18 requests, and 27 if it prunes a recovery point, and leaves nothing behind', async () => {
+test('a small backup makes 17 requests, and 26 if it prunes a recovery point, and leaves nothing behind', async () => {
   await backUp('orders')
   const counts = []
   for (const deletions of [0, 0, 1, 1]) counts.push(await countBackup('orders', deletions))
-  expect(counts).toEqual([18, 18, 27, 27])
+  expect(counts).toEqual([17, 17, 26, 26])
   expect(await keysIn(direct, sourcePrefix('orders'))).toHaveLength(KEEP_LAST * 4)
 })
 
@@ -114,7 +118,15 @@ test('the count does not depend on earlier recovery points, other sources or aud
   const keys = Array.from({ length: 1100 }, (_, at) => [`${AUDIT_ROOT}other/${at}.json`, `${dataPrefix('large', hours[0] ?? '')}${at}`])
   await mapConcurrently(keys.flat(), (key) => direct.put(key, Buffer.from('x'), { ifAbsent: false }))
   await backUp('users')
-  expect([await countBackup('users', 0), await countBackup('orders', 1)]).toEqual([18, 27])
+  expect([await countBackup('users', 0), await countBackup('orders', 1)]).toEqual([17, 26])
+})
+
+test('a delta names its base, and its number of requests does not grow with the number of deltas', async () => {
+  const full = await backUp('documents')
+  const counts = [await countBackup('documents', 0)]
+  expect(await backUp('documents')).toMatchObject({ parents: [full.id] })
+  counts.push(await countBackup('documents', 0))
+  expect(counts[1]).toBe(counts[0])
 })
 
 test('the status makes 14 requests in ten minutes, shows a backup of another worker at once, and notices other changes', async () => {
@@ -159,7 +171,7 @@ test('a deletion leaves no hidden version if versioning was enabled after the la
 })
 
 test('a backup to a bucket with versioning makes one more request per deleted object', async () => {
-  expect([await countBackup('users', 0), await countBackup('orders', 1)]).toEqual([20, 33])
+  expect([await countBackup('users', 0), await countBackup('orders', 1)]).toEqual([19, 32])
 })
 
 test('a backup is refused directly after the repository ID was replaced', async () => {

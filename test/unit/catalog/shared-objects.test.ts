@@ -2,7 +2,7 @@
 import { beforeEach, expect, it } from 'vitest'
 import { dataPrefix, manifestKey } from '../../../src/repository/catalog/layout.ts'
 import { createMemoryStore, type MemoryStore } from '../../support/memory-store.ts'
-import type { Store } from '../../../src/repository/stores/store.ts'
+import { readObject, type Store } from '../../../src/repository/stores/store.ts'
 import { catalogOn, keysIn, manifestOf, putArtifact, stranger } from '../../support/catalog.ts'
 
 const FULL = '20251018_214530_manual'
@@ -52,18 +52,26 @@ it('an untrusted child also protects its parent, because its signing key may be 
 })
 
 it('restores the manifest of a parent if a child is published while the parent is being deleted', async () => {
-  const manifest = await incremental([FULL])
+  const { key: childKey } = await catalogOn(store).publishManifest(await incremental([FULL]))
+  const child = await readObject(store, childKey)
+  await store.delete(childKey)
   const racing: Store = {
     ...store,
     async delete(key) {
       const outcome = await store.delete(key)
-      if (key === manifestKey('orders', FULL)) await catalogOn(store).publishManifest(manifest)
+      if (key === manifestKey('orders', FULL)) await store.put(childKey, child, { ifAbsent: true })
       return outcome
     },
   }
   await expect(catalogOn(racing).deletePoint('orders', FULL)).rejects.toMatchObject({ code: 'POINT_PROTECTED' })
   expect((await catalogOn(store).listPoints('orders')).map(({ id }) => id)).toEqual([FULL, NEXT])
   expect(await keysIn(store, dataPrefix('orders', FULL))).toHaveLength(1)
+})
+
+it('withdraws the manifest of a child if the deletion of its parent began just before the write', async () => {
+  const racing: Store = { ...store, put: (...args) => store.delete(manifestKey('orders', FULL)).then(() => store.put(...args)) }
+  await expect(catalogOn(racing).publishManifest(await incremental([FULL]))).rejects.toMatchObject({ code: 'INTEGRITY' })
+  expect(await catalogOn(store).listPoints('orders')).toEqual([])
 })
 
 it('keeps shared objects of a partially deleted parent during a repeated deletion and a sweep', async () => {
