@@ -121,10 +121,10 @@ export async function* encodeBlocks(blocks: readonly LocatedBlock[], data: Async
   try {
     for (const { id, kind, length } of blocks) {
       let parts: Buffer[] = [Buffer.of(kind), encodeNumber(id)]
-      for (let at = 0, remaining = length; remaining > 0; parts = []) {
+      for (let at = 0, remaining = length; at === 0 || remaining > 0; parts = []) {
         const count = Math.min(remaining, PIECE_BYTES)
         remaining -= count
-        if (kind === BLOCK_TABLE_DATA) parts.push(encodeNumber(count))
+        if (kind === BLOCK_TABLE_DATA && count > 0) parts.push(encodeNumber(count))
         for await (const chunk of reader.stream(count)) parts.push(chunk)
         if (kind === BLOCK_TABLE_DATA && remaining === 0) parts.push(encodeNumber(0))
         const bytes = Buffer.concat(parts)
