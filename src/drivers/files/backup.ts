@@ -34,8 +34,11 @@ export async function backup(job: FilesBackupJob): Promise<BackupOutput> {
   }
 }
 
-/** Size of one object of the archive. The restore of a single file downloads only the objects that contain the file. */
-const SEGMENT_BYTES = 16 * 1024 * 1024
+/**
+ * Size of one object of the archive. The restore of a single file downloads only the objects that contain the file. An object of this size
+ * fits into one upload part, so it needs one request and one buffer.
+ */
+const SEGMENT_BYTES = 7.25 * 1024 * 1024
 
 /** Number of archived bytes between two progress reports. `PROGRESS_FILES` is the equivalent number of files. */
 const PROGRESS_BYTES = 8 * 1024 * 1024

@@ -31,10 +31,9 @@ export function formatNanoseconds(nanoseconds: bigint): string {
 }
 
 /** Encodes a path as a JSON field. A path that is not valid UTF-8 is stored in base64, and `Base64` is appended to the field name. */
-function encodePathField(field: string, path: BytePath | undefined): Record<string, string> {
-  if (path === undefined) return {}
+function encodePathField(field: string, path: BytePath): string {
   const bytes = toBytes(path)
-  return isUtf8(bytes) ? { [field]: bytes.toString('utf8') } : { [`${field}Base64`]: bytes.toString('base64') }
+  return isUtf8(bytes) ? `"${field}":${JSON.stringify(bytes.toString('utf8'))}` : `"${field}Base64":"${bytes.toString('base64')}"`
 }
 
 function decodePathField(text: string | undefined, base64: string | undefined): BytePath | undefined {
@@ -43,8 +42,9 @@ function decodePathField(text: string | undefined, base64: string | undefined): 
 
 export const formatMode = (mode: number): string => mode.toString(8).padStart(4, '0')
 
-export function formatIndexLine({ path, target, mode, ...entry }: TreeEntry): string {
-  return `${JSON.stringify({ ...encodePathField('path', path), ...entry, mode: formatMode(mode), ...encodePathField('target', target) })}\n`
+export function formatIndexLine({ path, type, mode, uid, gid, size, mtime, target, attributes, blake3, tarBytes }: TreeEntry): string {
+  const fields = JSON.stringify({ type, mode: formatMode(mode), uid, gid, size, tarBytes, mtime, attributes, blake3 }).slice(1, -1)
+  return `{${encodePathField('path', path)},${fields}${target === undefined ? '' : `,${encodePathField('target', target)}`}}\n`
 }
 
 function parseIndexLine(line: string): TreeEntry {

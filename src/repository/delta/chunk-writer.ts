@@ -21,6 +21,7 @@ const REREAD_FRACTION = 1 / 16
 /** The cost of opening an object, as a number of bytes that could be read in the same time. */
 const OPEN_COST_BYTES = 1024 * 1024
 const getRereadCost = ({ object }: BaseRange): number => OPEN_COST_BYTES + (object.plainBytes ?? 0)
+const MAX_FOUND_ITEMS = 8192
 
 /**
  * Writes one logical stream of a backup. All methods that take bytes copy them. Call `drain` regularly, and finally `end` or `abort`.
@@ -55,6 +56,8 @@ export class ChunkWriter {
   #cursor: { object?: StoredObject; offset: number; entry: number } = { offset: 0, entry: 0 }
   readonly #visited = new Set<StoredObject>()
   #rereadCredit = 0
+  /** Recent results of `has`, so that `reuse` does not hash the identity again. */
+  readonly #found = new Map<string, number>()
 
   constructor(options: ChunkedPart, upload: ObjectUpload, deltas?: Deltas) {
     this.averageChunkBytes = Math.max(options.minChunkBytes ?? 0, deltas?.averageChunkBytes ?? chooseChunkBytes(0))
@@ -133,7 +136,10 @@ export class ChunkWriter {
 
   /** Returns true if this is a delta backup, and its full backup has an item with this identity in a stream of the same role. */
   has(identity: string): boolean {
-    return this.#findItem(identity) !== undefined
+    const entry = this.#findItem(identity)
+    if (this.#found.size === MAX_FOUND_ITEMS) this.#found.clear()
+    if (entry !== undefined) this.#found.set(identity, entry)
+    return entry !== undefined
   }
 
   /**
@@ -142,8 +148,9 @@ export class ChunkWriter {
    * @returns The length of the item in bytes.
    */
   reuse(identity: string): number {
-    const entry = this.#findItem(identity)
+    const entry = this.#found.get(identity) ?? this.#findItem(identity)
     if (entry === undefined) throw new Error('the full backup has no item with this identity')
+    this.#found.delete(identity)
     this.endItem()
     this.#content = undefined
     const start = this.position

@@ -8,7 +8,7 @@ import { INSTRUCTION_BYTES, type Instruction, writeInstruction } from './instruc
 export interface ChunkedPart extends Pick<Artifact, 'part' | 'role' | 'required'> {
   /**
    * Splits the stream into the artifacts `part/000001`, `part/000002` and so on, each with about this many new bytes before compression.
-   * The size grows every 500 artifacts. Without this option, the stream is one artifact, which also gets a `contentBlake3`.
+   * The size grows every 200 artifacts. Without this option, the stream is one artifact, which also gets a `contentBlake3`.
    */
   segmentBytes?: number
   /** A lower limit for the average chunk size, for a source that may be much larger than its estimate. Must be a power of two. */
@@ -86,7 +86,7 @@ export class SegmentUploader {
     segment.bytes += block.bytes.length
     segment.plainBytes += block.plainBytes
     segment.entries += block.entries
-    if (segmentBytes && segment.bytes >= segmentBytes * Math.ceil(this.#results.length / 500)) this.close()
+    if (segmentBytes && segment.bytes >= segmentBytes * Math.ceil(this.#results.length / 200) ** 2) this.close()
   }
 
   /** Handles a whole segment that needs no delta, because it copies nothing or is one object of the base. Returns false otherwise. */
