@@ -66,7 +66,7 @@ function createPartUploader(store: Store, key: string, options: UploadOptions) {
   const acquireBuffer = (part: number): Buffer => {
     const bytes = getBufferSize(part)
     if (freeBuffers[0] && freeBuffers[0].length !== bytes) freeBuffers.length = 0
-    return freeBuffers.pop() ?? Buffer.allocUnsafeSlow(bytes)
+    return freeBuffers.pop() ?? takeSpareBuffer(bytes) ?? Buffer.allocUnsafeSlow(bytes)
   }
 
   const send = async (part: number, whole: Buffer, bytes: number): Promise<void> => {
@@ -115,7 +115,11 @@ function createPartUploader(store: Store, key: string, options: UploadOptions) {
     },
 
     async finish(whole: { size: number; crc32: string }) {
-      if (!upload) return putSinglePart(store, key, buffer?.subarray(0, filled) ?? Buffer.alloc(0), options)
+      if (!upload) {
+        await putSinglePart(store, key, buffer?.subarray(0, filled) ?? Buffer.alloc(0), options)
+        if (buffer?.length === FIRST_PART_BYTES) spareBuffers.push(new WeakRef(buffer))
+        return
+      }
       await flush()
       await Promise.all(inFlight)
       if (failure) throw failure
@@ -129,6 +133,15 @@ function createPartUploader(store: Store, key: string, options: UploadOptions) {
       await upload?.abort()
     },
   }
+}
+
+/** Buffers of completed single-part uploads. A backup with many such objects would otherwise allocate as much memory as it uploads. */
+const spareBuffers: WeakRef<Buffer>[] = []
+
+function takeSpareBuffer(bytes: number): Buffer | undefined {
+  let spare: Buffer | undefined
+  while (bytes === FIRST_PART_BYTES && !spare && spareBuffers.length > 0) spare = spareBuffers.pop()?.deref()
+  return spare
 }
 
 async function putSinglePart(store: Store, key: string, body: Buffer, options: UploadOptions): Promise<void> {
