@@ -1,6 +1,6 @@
 /** Tests delta backups of a folder: which files they read, how much they store, and that they restore the same tree. */
 import { execFileSync } from 'node:child_process'
-import { randomBytes } from 'node:crypto'
+import { createHash, randomBytes } from 'node:crypto'
 import type { BigIntStats } from 'node:fs'
 import { chmod, link, mkdir, readFile, rename, rm, stat, symlink, utimes, writeFile } from 'node:fs/promises'
 import { join } from 'node:path'
@@ -74,7 +74,8 @@ describe('a delta', () => {
   })
 
   it('stores only the changed part of a large file, and no content of a moved file', async () => {
-    const large = randomBytes(3 * MB)
+    // Fixed content gives the same chunk boundaries in every run.
+    const large = createHash('shake128', { outputLength: 3 * MB }).digest()
     await writeFile(join(root, 'large'), large)
     await writeFile(join(root, 'medium'), randomBytes(200_000))
     const { manifest: full } = await take()
@@ -137,7 +138,7 @@ it('fails with a retryable error if a secret is written to a large file after it
 
 it('restores one file from the objects that contain it, and does not compress random data', async () => {
   await put('z/old')
-  await writeFile(join(root, 'z/large'), randomBytes(18 * MB))
+  await writeFile(join(root, 'z/large'), randomBytes(9 * MB))
   await chmod(join(root, 'z'), 0o2750)
   const config = { secrets: { detect: false } }
   const { manifest: full } = await take(undefined, config)

@@ -56,7 +56,7 @@ it('the documented commands restore a tree and its index with age, zstd and tar'
   await fillTree(root)
   const driver = openTestSource(filesDriver, filesSource.parse({ driver: 'files', repository: 'hot', root }))
   // The archive has several segments, and one of them is not compressed.
-  await writeFile(join(root, 'noise'), randomBytes(17 * 1024 * 1024))
+  await writeFile(join(root, 'noise'), randomBytes(9 * 1024 * 1024))
   await waitUntilSettled(root)
   const full = await takePoint(driver, repository, nextRequest())
   expect(full.artifacts.length).toBeGreaterThan(2)

@@ -90,7 +90,9 @@ async function storeTree(job: FilesBackupJob) {
 
 function openWriter(job: FilesBackupJob, part: string, role: string, segmentBytes?: number): StreamWriter {
   const { gpg } = job.config
-  return gpg ? openEncryptedWriter(job, gpg, part, role) : job.sink.openChunked({ part, role, required: true, segmentBytes })
+  if (gpg) return openEncryptedWriter(job, gpg, part, role)
+  // The preflight underestimates a tree with many files, so the default chunk size could overflow the chunk index.
+  return job.sink.openChunked({ part, role, required: true, segmentBytes, minChunkBytes: 32 * 1024 })
 }
 
 /**
