@@ -45,7 +45,7 @@ export async function startS3Upload(context: S3Context, key: string): Promise<Mu
 }
 
 function createS3Upload(context: S3Context, key: string, id: string): MultipartUpload {
-  const { client, bucket, fullKey, hasUnsignedParts } = context
+  const { client, bucket, fullKey } = context
   const parts = new Map<number, CompletedPart>()
   const at = { Bucket: bucket, Key: fullKey(key), UploadId: id }
   /**
@@ -65,7 +65,7 @@ function createS3Upload(context: S3Context, key: string, id: string): MultipartU
     async part(number, body, signal) {
       const crc = computeCrc32(body)
       try {
-        const Body = hasUnsignedParts ? Readable.from(splitIntoSlices(body), { objectMode: false }) : body
+        const Body = toRequestBody(context, body)
         const command = new UploadPartCommand({ ...at, PartNumber: number, Body, ContentLength: body.length, ChecksumCRC32: crc })
         const { ETag } = await client.send(command, { abortSignal: signal })
         parts.set(number, { ETag, ChecksumCRC32: crc })
@@ -96,7 +96,14 @@ function createS3Upload(context: S3Context, key: string, id: string): MultipartU
 
 const SLICE_BYTES = 256 * 1024
 
-/** Splits an upload part into small slices to save memory. TLS encrypts each write as a whole and retains a buffer of that size. */
+/**
+ * Returns the body for one request, as a stream of slices if it is large and need not be signed. TLS encrypts each write as a whole, and
+ * the connection retains a buffer of that size.
+ */
+export function toRequestBody({ hasUnsignedParts }: S3Context, body: Buffer): Buffer | Readable {
+  return hasUnsignedParts && body.length > SLICE_BYTES ? Readable.from(splitIntoSlices(body), { objectMode: false }) : body
+}
+
 function* splitIntoSlices(body: Buffer): Generator<Buffer> {
   for (let at = 0; at < body.length; at += SLICE_BYTES) yield body.subarray(at, at + SLICE_BYTES)
 }

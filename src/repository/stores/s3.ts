@@ -26,7 +26,7 @@ import {
   isLocked,
   type S3Context,
 } from './s3-client.ts'
-import { abortS3Upload, startS3Upload } from './s3-upload.ts'
+import { abortS3Upload, startS3Upload, toRequestBody } from './s3-upload.ts'
 import { computeCrc32, type ObjectInfo, type ObjectLockOperations, type PutOptions, type Store, validateObjectKey } from './store.ts'
 
 /** The minimum size that S3 requires of every part except the last. */
@@ -156,8 +156,8 @@ interface BucketFacts {
 
 async function putObject(context: S3Context, learned: BucketFacts, key: string, body: Buffer, { ifAbsent, isTemporary }: PutOptions) {
   validateObjectKey(key)
-  const content = { Body: body, ContentLength: body.length, ChecksumCRC32: computeCrc32(body), ...(ifAbsent && { IfNoneMatch: '*' }) }
-  const send = () => context.client.send(new PutObjectCommand({ Bucket: context.bucket, Key: context.fullKey(key), ...content }))
+  const content = { Key: context.fullKey(key), ContentLength: body.length, ChecksumCRC32: computeCrc32(body), ...(ifAbsent && { IfNoneMatch: '*' }) }
+  const send = () => context.client.send(new PutObjectCommand({ Bucket: context.bucket, Body: toRequestBody(context, body), ...content }))
   // The checks before and after the write emulate create-only writes on stores that ignore `If-None-Match`, such as Garage 2.2. Two
   // writers that pass the first check at the same moment can still both succeed.
   const isEmulated = ifAbsent && context.checksCreateOnly && !learned.enforcesCreateOnly

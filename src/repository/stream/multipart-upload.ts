@@ -65,7 +65,7 @@ function createPartUploader(store: Store, key: string, options: UploadOptions) {
   // Allocate outside Node's buffer pool and reuse the buffers, because the garbage collector frees them too slowly.
   const acquireBuffer = (part: number): Buffer => {
     const bytes = getBufferSize(part)
-    if (freeBuffers[0] && freeBuffers[0].length !== bytes) freeBuffers.length = 0
+    if (freeBuffers[0] && freeBuffers[0].length !== bytes) freeBuffers.splice(0).forEach(releaseMemory)
     return freeBuffers.pop() ?? takeSpareBuffer(bytes) ?? Buffer.allocUnsafeSlow(bytes)
   }
 
@@ -74,6 +74,7 @@ function createPartUploader(store: Store, key: string, options: UploadOptions) {
       await options.bandwidth?.take(bytes, signal)
       await upload?.part(part, whole.subarray(0, bytes), signal)
       if (whole.length === getBufferSize(number)) freeBuffers.push(whole)
+      else releaseMemory(whole)
       stored.bytes += bytes
       stored.parts += 1
       options.onStored?.({ ...stored })
@@ -122,6 +123,7 @@ function createPartUploader(store: Store, key: string, options: UploadOptions) {
       }
       await flush()
       await Promise.all(inFlight)
+      freeBuffers.splice(0).forEach(releaseMemory)
       if (failure) throw failure
       signal.throwIfAborted()
       await upload.complete(whole)
@@ -142,6 +144,11 @@ function takeSpareBuffer(bytes: number): Buffer | undefined {
   let spare: Buffer | undefined
   while (bytes === FIRST_PART_BYTES && !spare && spareBuffers.length > 0) spare = spareBuffers.pop()?.deref()
   return spare
+}
+
+/** Frees a buffer from `allocUnsafeSlow` now, because V8 starts a collection only after 64 MB of such garbage. No I/O may still use it. */
+function releaseMemory({ buffer }: Buffer): void {
+  ;(buffer as ArrayBuffer).transfer(0)
 }
 
 async function putSinglePart(store: Store, key: string, body: Buffer, options: UploadOptions): Promise<void> {
@@ -188,7 +195,7 @@ const FIRST_PART_BYTES = 8 * MIB
 /** An upload begins with a buffer of this size, because allocating a whole part for a small object causes a garbage collection. */
 const SMALL_STREAM_BYTES = 64 * 1024
 /** Memory limit for all parts that one upload sends at once. A part that exceeds the limit is sent alone. */
-const MAX_IN_FLIGHT_BYTES = 64 * MIB
+const MAX_IN_FLIGHT_BYTES = 32 * MIB
 const MAX_PARTS_IN_FLIGHT = 4
 
 /** Returns the size in bytes of a part, numbered from 1. Sizes grow every 500 parts, so that 10,000 parts hold about 0.8 TiB. */

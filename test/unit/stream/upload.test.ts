@@ -194,7 +194,7 @@ describe('upload parts', () => {
   })
 
   it('have lower concurrency as they grow', () => {
-    expect([8, 16, 32, 64, 160].map((size) => getPartConcurrency(size * 1024 * 1024))).toEqual([4, 4, 2, 1, 1])
+    expect([8, 16, 32, 64, 160].map((size) => getPartConcurrency(size * 1024 * 1024))).toEqual([4, 2, 1, 1, 1])
   })
 
   it('of a real upload follow the planned sizes, with at most four in flight', async () => {
@@ -212,6 +212,14 @@ describe('upload parts', () => {
     expect(sizes.reduce((sum, size) => sum + size, 0)).toBe(artifact.storedBytes)
     expect(most).toBeGreaterThan(1)
     expect(most).toBeLessThanOrEqual(4)
+  })
+
+  it('free their buffers without waiting for a garbage collection, also those of an earlier size', async () => {
+    const bodies: Buffer[] = []
+    const store = watched(createMemoryStore(), async (_, body) => void bodies.push(body))
+    await sinkOn(store, { firstPartBytes: 1024 }).store(part([noise(1)]))
+    expect(bodies.length).toBeGreaterThan(500)
+    expect(bodies.filter(({ length }) => length > 0)).toHaveLength(0)
   })
 
   it('are reported as progress', async () => {
