@@ -1,4 +1,4 @@
-#!/usr/bin/env -S node --max-semi-space-size=2
+#!/usr/bin/env -S node --max-semi-space-size=2 --heap-growing-percent=30
 /** The `holdfast` executable: runs a command and sets the exit code. */
 import { getExitCodeOffset } from '../src/cli/argv.ts'
 
