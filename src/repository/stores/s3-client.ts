@@ -10,7 +10,7 @@ export interface S3Context {
   client: S3Client
   bucket: string
   storageClass: string | undefined
-  /** If true, the request signature does not cover the data of an upload part, so the part can be sent as a stream. */
+  /** If true, the request signature does not cover the data of an upload part or a large object, so it can be sent as a stream. */
   hasUnsignedParts: boolean
   /**
    * If true, a write that must not overwrite an object also checks for the object with HEAD requests, because some stores ignore

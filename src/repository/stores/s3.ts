@@ -156,7 +156,12 @@ interface BucketFacts {
 
 async function putObject(context: S3Context, learned: BucketFacts, key: string, body: Buffer, { ifAbsent, isTemporary }: PutOptions) {
   validateObjectKey(key)
-  const content = { Key: context.fullKey(key), ContentLength: body.length, ChecksumCRC32: computeCrc32(body), ...(ifAbsent && { IfNoneMatch: '*' }) }
+  const content = {
+    Key: context.fullKey(key),
+    ContentLength: body.length,
+    ChecksumCRC32: computeCrc32(body),
+    ...(ifAbsent && { IfNoneMatch: '*' }),
+  }
   const send = () => context.client.send(new PutObjectCommand({ Bucket: context.bucket, Body: toRequestBody(context, body), ...content }))
   // The checks before and after the write emulate create-only writes on stores that ignore `If-None-Match`, such as Garage 2.2. Two
   // writers that pass the first check at the same moment can still both succeed.
