@@ -91,6 +91,8 @@ export function createRetentionActivities(services: Services) {
         const locked: string[] = []
         const held: string[] = []
         const needed: { id: string; dependents: string[] }[] = []
+        const isBaseOfLocked = async (id: string) =>
+          locked.length > 0 && (await catalog.listPoints(source)).some((point) => locked.includes(point.id) && point.parents.includes(id))
         for (const [index, { id, label }] of report.delete.entries()) {
           context.onProgress({ phase: `delete ${id}`, parts: index })
           // Checked before the manifest is deleted. If the engine later refused the deletion, its backup would be left without a recovery
@@ -101,8 +103,8 @@ export function createRetentionActivities(services: Services) {
             continue
           }
           const result = await catalog.deletePoint(source, id).catch(ignoreErrorCodes('POINT_PROTECTED'))
-          if (!result) held.push(id)
-          else if (result.locked.length > 0) locked.push(id)
+          if (result ? result.locked.length > 0 : await isBaseOfLocked(id)) locked.push(id)
+          else if (!result) held.push(id)
           // Uses the label from the plan, because the manifest no longer exists if this step is retried.
           else if (label !== undefined) await driver.externalRepository?.delete(context, label)
         }

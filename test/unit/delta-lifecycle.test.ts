@@ -8,7 +8,7 @@ import type { AttemptContext } from '../../activities/runtime/heartbeat-context.
 import { createProgram } from '../../src/cli/program.ts'
 import { selectDefaultPoint } from '../../src/core/select-point.ts'
 import { prepareDownload } from '../../src/download/send-point.ts'
-import { dataPrefix } from '../../src/repository/catalog/layout.ts'
+import { dataPrefix, manifestKey } from '../../src/repository/catalog/layout.ts'
 import { createFolderStore } from '../../src/repository/stores/folder.ts'
 import { readObject, type Store } from '../../src/repository/stores/store.ts'
 import { renderKind } from '../../src/server/pages/recovery-points.ts'
@@ -98,6 +98,15 @@ it('a hold on a delta keeps its base in both repositories, and retention prunes 
   await hold(false)
   await replicate()
   expect([await prune(), await prune('dr')]).toEqual([[next.id], [next.id]])
+})
+
+it('retention reports the base of a locked delta as locked, and not as on hold', async () => {
+  const hot = createMemoryStore()
+  const { backUp, activities } = createDeltaSource({ identity, hot, settings: { retention: { keepLast: 1 } } })
+  const [full, delta] = [await backUp(), await backUp(), await backUp('full')]
+  for (const { id } of [full, delta]) hot.locked.add(manifestKey(source, id))
+  const report = await inActivity(async () => activities.deletePoints(await activities.planRetention({ source })))
+  expect(report).toMatchObject({ locked: [delta.id, full.id], held: [] })
 })
 
 it('a delta and its base are readable with the new key alone after a rotation, also in a replica', async () => {
