@@ -36,8 +36,8 @@ const INTERVAL_TOLERANCE = 0.999
 /**
  * Selects the base of a delta: the newest full backup, unless a new one is due.
  *
- * @param keyId - The signing key of this worker. Only the key that signed a full backup can read its chunk index, so workers with different
- *   keys have separate bases.
+ * @param keyId - The signing key of this worker. Only the key of the worker that uploaded a full backup can read its chunk index. A full
+ *   backup with this signature is preferred, but any other may be readable too, because another worker may have published it.
  * @param now - Epoch milliseconds.
  */
 export function planDelta(all: readonly PointSummary[], settings: DeltaSettings, keyId: string, now: number): BasePlan {
@@ -46,16 +46,15 @@ export function planDelta(all: readonly PointSummary[], settings: DeltaSettings,
   const lost = points[0]?.parents.find((parent) => !all.some(({ id }) => id === parent))
   if (lost) return { warning: `${lost}, the base of ${points[0]?.id}, is missing or not trusted` }
   const fulls = points.filter(({ parents }) => parents.length === 0)
+  const isExpired = ({ createdAt }: PointSummary) =>
+    now - Date.parse(createdAt) >= parseDurationSeconds(settings.fullEvery) * 1000 * INTERVAL_TOLERANCE
   // A full backup without an index also ends the search. Otherwise a damaged base before it would cause a warning in every backup.
-  const base = fulls.find(({ indexKeyId = keyId }) => indexKeyId === keyId)
-  if (!base && fulls[0])
-    return { warning: `the chunk index of ${fulls[0].id} needs the signing key ${fulls[0].indexKeyId}, and this worker has ${keyId}` }
+  const base = fulls.find((full) => (full.indexKeyId ?? keyId) === keyId && !isExpired(full)) ?? fulls[0]
   if (!base?.indexKeyId) return {}
   const deltas = points.filter(({ parents }) => parents.includes(base.id))
   const failed = [base, ...deltas].find(({ verification }) => verification?.ok === false)
   if (failed) return { warning: `the verification of ${failed.id} failed, so the data of ${base.id} may be damaged` }
-  if (now - Date.parse(base.createdAt) >= parseDurationSeconds(settings.fullEvery) * 1000 * INTERVAL_TOLERANCE)
-    return { note: `${base.id} has reached the age of ${settings.fullEvery} (deltas.fullEvery)` }
+  if (isExpired(base)) return { note: `${base.id} has reached the age of ${settings.fullEvery} (deltas.fullEvery)` }
   if (deltas[0] && deltas[0].storedBytes * 100 > base.storedBytes * Number.parseInt(settings.maxSize, 10))
     return { note: `the delta ${deltas[0].id} exceeded ${settings.maxSize} of its base (deltas.maxSize)` }
   return { base }

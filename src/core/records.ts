@@ -308,7 +308,7 @@ export interface PointSummary
   omitted?: number
   /** Number of items that the backup left out because they could not be read, if any. */
   unavailable?: number
-  /** The ID of the signing key that can read the chunk index. Absent if the recovery point has no index. */
+  /** The ID of the key that signed the manifest. Absent if the recovery point has no chunk index. */
   indexKeyId?: string
   /** The pgBackRest label, if any. */
   label?: string

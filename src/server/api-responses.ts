@@ -86,7 +86,7 @@ const pointSummary = z.object({
   storedBytes: z.number().describe('the bytes that it added to the repository, without the data of its parents'),
   fileCount: z.number(),
   parents: names.describe('the IDs of the recovery points that a restore also reads; for a delta, its full backup'),
-  indexKeyId: text.optional().describe('the signing key with which workers can take deltas of it'),
+  indexKeyId: text.optional().describe('the key that signed it, if it has a chunk index for deltas'),
   omitted: z.number().optional().describe('the number of items that the backup left out'),
   held: z.boolean(),
   verified: z.boolean().describe('a test restore has passed, and no later verification has failed'),

@@ -49,6 +49,8 @@ export function createDeltaSource({ identity, hot = createMemoryStore(), dr = cr
     /** Incompressible, and just large enough for deltas. */
     data: noise.update(Buffer.alloc(1_100_000)),
     signingKey: 'first' as keyof typeof SIGNING_KEYS,
+    /** The signing key of the worker that uploads, if it differs from that of the worker that publishes. */
+    uploadKey: undefined as keyof typeof SIGNING_KEYS | 'none' | undefined,
     /** Runs between the upload and the publication of a backup. */
     beforePublish: async (): Promise<unknown> => undefined,
     preflights: 0,
@@ -66,10 +68,10 @@ export function createDeltaSource({ identity, hot = createMemoryStore(), dr = cr
     },
   }
   const storeOf = (repository: string) => (repository === 'hot' ? hot : dr)
-  const catalogOf = (repository: string) =>
+  const catalogOf = (repository: string, key = state.signingKey as typeof state.uploadKey) =>
     createCatalog({
       store: storeOf(repository),
-      signer: createSigner(SIGNING_KEYS[state.signingKey]),
+      signer: key && key !== 'none' ? createSigner(SIGNING_KEYS[key]) : undefined,
       verifier: createVerifier(publicKeys),
     })
   const services = {
@@ -87,6 +89,7 @@ export function createDeltaSource({ identity, hot = createMemoryStore(), dr = cr
     ...createRetentionActivities(services),
     ...createKeyActivities(services),
   }
+  const uploader = createBackupActivities({ ...services, catalog: async (repository) => catalogOf(repository, state.uploadKey) })
   const run = { workflowId: 'workflow', runId: 'run' }
   return {
     ...{ hot, dr, config, state, services, activities, catalogOf },
@@ -95,7 +98,7 @@ export function createDeltaSource({ identity, hot = createMemoryStore(), dr = cr
     async backUp(kind: PointKind = 'scheduled', changedBytes = 10) {
       state.data = Buffer.concat([noise.update(Buffer.alloc(changedBytes)), state.data.subarray(changedBytes)])
       const point = { source, kind, versions: {}, id: await catalogOf('hot').reserveId(source, kind, new Date()) }
-      const staged = await inActivity(() => activities.dump(point))
+      const staged = await inActivity(() => uploader.dump(point))
       await state.beforePublish()
       await inActivity(() => activities.publish({ ...point, ...staged, ...run, tags: [] }))
       const { manifest } = await catalogOf('hot').readManifest(source, point.id)

@@ -127,7 +127,26 @@ describe('a delta', () => {
       points.push(await backUp())
     }
     expect(points.map(({ parents }) => parents)).toEqual([[], [], [points[0]?.id], [points[1]?.id]])
-    expect(points.map(({ warnings }) => warnings)).toEqual([[], [expect.stringContaining('needs the signing key test-key')], [], []])
+    expect(points.map(({ warnings }) => warnings)).toEqual([[], [expect.stringContaining('another signing key')], [], []])
+  })
+
+  it('is taken by a worker whose signing key differs from that of the worker that publishes', async () => {
+    const { backUp, state } = open({ settings: { deltas: { fullEvery: '2h' } } })
+    state.uploadKey = 'first'
+    const points = [await backUp()]
+    state.signingKey = 'second'
+    points.push(await backUp(), await backUp(), await backUp())
+    expect(points.map(({ parents }) => parents)).toEqual([[], [points[0]?.id], [], [points[2]?.id]])
+    expect(points.flatMap(({ warnings }) => warnings)).toEqual([])
+  })
+
+  it('is replaced by a full backup on a worker without a private signing key', async () => {
+    const { backUp, state, isRestorable } = open()
+    await backUp()
+    state.uploadKey = 'none'
+    const next = await backUp()
+    expect(next).toMatchObject({ parents: [], warnings: [], note: expect.stringContaining('signing.privateKeyFile') })
+    expect(await isRestorable(next)).toBe(true)
   })
 
   it('is not published if the deletion of its base has begun', async () => {

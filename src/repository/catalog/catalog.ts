@@ -36,7 +36,8 @@ export function createCatalog(context: CachingContext) {
      */
     checkRepositoryId: async (maxAgeMs?: number) => context.store.checkId?.(maxAgeMs),
 
-    getSigningKeyId: () => requireSigner(context).keyId,
+    /** Returns undefined if this worker has no usable private signing key. */
+    getSigningKeyId: () => context.signer?.keyId,
     /** Returns the secret of the chunk indexes. */
     getIndexSecret: () => requireSigner(context).deriveSecret('holdfast/v1 chunk index'),
     reserveId: bind(reserveId),

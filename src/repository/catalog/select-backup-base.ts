@@ -42,15 +42,18 @@ export interface ChosenBase extends Omit<BasePlan, 'base'> {
  */
 export async function selectBasePoint(catalog: Catalog, store: Store, backup: NewBackup): Promise<ChosenBase> {
   const { source, id, kind, driver, settings } = backup
+  const keyId = catalog.getSigningKeyId()
   const plan = async (): Promise<BasePlan> => {
     const listPoints = () => catalog.listEarlierPoints(source, id)
     if (!driver.usesDeltas) return driver.sharesObjects && kind === 'incremental' ? { base: selectIncrementalBase(await listPoints()) } : {}
-    return canUseBase(kind, driver.isIncremental) ? planDelta(await listPoints(), settings, catalog.getSigningKeyId(), Date.now()) : {}
+    if (!settings.enabled || !canUseBase(kind, driver.isIncremental)) return {}
+    if (keyId === undefined) return { note: 'the worker that reads the source has no usable signing.privateKeyFile' }
+    return planDelta(await listPoints(), settings, keyId, Date.now())
   }
   const { base: planned, ...reasons } = await plan()
   const chosen: ChosenBase = planned ? await openBase(catalog, store, backup, planned.id) : reasons
   if (chosen.base) return chosen
-  const isIndexed = driver.usesDeltas && settings.enabled && canBeBase(kind)
+  const isIndexed = driver.usesDeltas && settings.enabled && canBeBase(kind) && keyId !== undefined
   const explain = (reason?: string) => reason && `this is a full backup, because ${reason}`
   return {
     deltas: isIndexed ? new IndexBuilder(catalog.getIndexSecret(), chooseChunkBytes(backup.estimateBytes)) : undefined,
