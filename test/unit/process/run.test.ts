@@ -16,7 +16,7 @@ describe('run', () => {
 
   it('enlarges the output buffer only for a program with bulk output', async () => {
     const printBufferSize = shell('printf %s "$_STDBUF_O"')
-    expect((await run({ ...printBufferSize, hasBulkOutput: true })).stdout).toBe('131072')
+    expect((await run({ ...printBufferSize, hasBulkOutput: true })).stdout).toBe('65536')
     expect((await run(printBufferSize)).stdout).toBe('')
   })
 
