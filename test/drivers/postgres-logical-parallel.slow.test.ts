@@ -97,6 +97,19 @@ describe('a parallel dump', () => {
     expect([failures(checks), warnings, rows]).toEqual([[], [], [{ count: 4001 }]])
   })
 
+  it("keeps the value of a sequence that a large table's pattern also matches", async () => {
+    await cluster.query(`create database latin encoding latin1 locale 'C' template template0`)
+    const fill = 'as select md5(i::text) from generate_series(1, 4000) i'
+    await cluster.query(
+      `create table a ${fill} limit 3000; create table U&"\\00e4" ${fill}; create table small ${fill} limit 1;
+       create sequence U&"\\00f6"; select setval(U&'\\00f6', 41)`,
+      'latin',
+    )
+    const manifest = await takePoint(parallelDriver({}, cluster.connection('latin')), repository, nextRequest())
+    expect(Object.values(manifest.content?.sequences ?? {})).toEqual([{ value: '42', increment: '1' }])
+    expect([countStreams(manifest), countRows(manifest)]).toEqual([2, [1, 3000, 4000]])
+  })
+
   it('stores little as a delta of a backup that one pg_dump took', async () => {
     const base = await takePoint(parallelDriver({ jobs: 1 }), repository, nextRequest())
     const delta = await takePoint(parallelDriver(), repository, { ...nextRequest(), base })
@@ -181,14 +194,9 @@ describe('a backup uses one pg_dump', () => {
     expect(commandLines.filter((line) => line.includes('--snapshot'))).toHaveLength(1)
   })
 
-  it("if a large table's pattern also matches another table", async () => {
-    await cluster.query(`create database latin encoding latin1 locale 'C' template template0`)
-    const fill = 'as select md5(i::text) from generate_series(1, 4000) i'
-    await cluster.query(
-      `create table a ${fill} limit 3000; create table U&"\\00e4" ${fill}; create table U&"\\00f6" ${fill} limit 1`,
-      'latin',
-    )
-    const manifest = await takePoint(parallelDriver({}, cluster.connection('latin')), repository, nextRequest())
-    expect([countStreams(manifest), countRows(manifest)]).toEqual([1, [1, 3000, 4000]])
+  it('if an additional process selects other tables than planned', async () => {
+    const binDir = await programsFor({ additional: 'set -- "$@" --table=notes' })
+    const manifest = await takePoint(parallelDriver({ binDir }), repository, nextRequest())
+    expect([countStreams(manifest), countRows(manifest)]).toEqual([1, [1, 1000, 1500]])
   })
 })

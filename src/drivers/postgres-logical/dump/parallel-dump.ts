@@ -14,7 +14,7 @@ import { runAllOrStop } from '../../../process/concurrency.ts'
 import { getSplitSizes, listParts } from '../config.ts'
 import type { DumpStats } from './measure-archive.ts'
 import { archiveCommand, type DumpJob, listTableOids, rowsCommand, type RunningDump, startArchiveDump } from './pg-dump.ts'
-import { isSelected, type SourceRelation } from './resolve-selection.ts'
+import { hasExactPattern, isSelected, type SourceRelation } from './resolve-selection.ts'
 import { storeArchive } from './store-archive.ts'
 
 /** The tables whose rows one additional pg_dump reads. */
@@ -53,8 +53,8 @@ export async function planTableGroups(monitor: Client, { config, info }: DumpJob
   let otherBytes = 0
   for (const { oid, bytes } of await listRelations(monitor, {}, [...byOid.keys()])) {
     const table = byOid.get(oid)
-    // An extension decides which rows of its tables are dumped.
-    if (table?.extension === null && bytes >= minParallelBytes) large.push({ table, bytes })
+    // An extension decides which rows of its tables are dumped. An inexact pattern could also exclude the value of a sequence.
+    if (table?.extension === null && hasExactPattern(table) && bytes >= minParallelBytes) large.push({ table, bytes })
     else otherBytes += bytes
   }
   const allowed = 1 + Math.max(0, Math.floor((await queryValue<number>(monitor, FREE_SLOTS_SQL)) / FREE_SLOTS_PER_PROCESS))
@@ -108,7 +108,7 @@ export function startParallelDump(job: DumpJob, groups: readonly TableGroup[]): 
 
 /**
  * Returns the OIDs of the tables whose rows a process dumps. Throws unless each table of a group is defined in the main archive, and has its
- * rows in the archive of that group only. A pattern can match several tables if the database's encoding is not UTF-8.
+ * rows in the archive of that group only.
  *
  * @param number - 0 for the main process, and otherwise the position of its group, from 1.
  */

@@ -129,6 +129,9 @@ const toPatternSql = (
 ): string => `'"' || case when getdatabaseencoding() in ('UTF8', 'SQL_ASCII') then replace(${column}, '"', '""')
   else regexp_replace(replace(${column}, '"', '""'), '[^ -~]', '"[^ -~]"', 'g') end || '"'`
 
+/** Returns false if the relation's pattern has a character class, and so may match other relations too. */
+export const hasExactPattern = ({ pattern }: SourceRelation): boolean => !pattern.includes('"[^ -~]"')
+
 /** Lists the relations, and matches each against the patterns. Leaves out identity sequences, which pg_dump treats as part of a table. */
 function listSourceRelations(client: Client, { schemas, tables, excludeTables = [] }: TableSelection): Promise<SourceRelation[]> {
   const values: string[] = []
