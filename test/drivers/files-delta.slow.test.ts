@@ -101,10 +101,15 @@ describe('a delta', () => {
   it('does not reuse a member that tar read from another file than the one that was listed', async () => {
     await put('a/file', 'first')
     await put('b/file', 'the second')
+    await put('a/same-size', '1')
+    await put('b/same-size', '2')
+    for (const path of ['a/same-size', 'b/same-size']) await utimes(join(root, path), 1000, 1000)
     const swap = 'mv a c && mv b a && mv c b'
     const { manifest: full } = await take(undefined, {}, swap)
     execFileSync('sh', ['-c', swap], { cwd: root })
-    await expectSameTree((await take(full)).manifest)
+    const restored = await restore((await take(full)).manifest)
+    expect(await readFile(join(restored, 'a/same-size'), 'utf8')).toBe('1')
+    expect(await describeTree(restored)).toBe(await describeTree(root))
   })
 })
 

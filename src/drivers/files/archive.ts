@@ -10,7 +10,7 @@ import { noteProgress } from '../../process/watchdog.ts'
 import { hashZeros } from '../kit/tar-reader.ts'
 import { type BytePath, formatPath } from './paths.ts'
 import { MAX_BUFFERED_SCAN_BYTES, SECRET_RULES_VERSION, secretContentReason, SecretScanner } from './secrets.ts'
-import { entryFromStat, type FileSelection, type WalkedPath, type WalkReport, walkTree } from './selection.ts'
+import { entryFromStat, type FileSelection, statFile, type WalkedPath, type WalkReport, walkTree } from './selection.ts'
 import { formatMember, type MemberPiece, readWithTar, type TarOptions } from './tar.ts'
 import { entryFromMember, type TreeEntry } from './tree-index.ts'
 
@@ -200,7 +200,16 @@ async function* readMember(
   if (file.inode !== undefined && isUnchanged) linkTargets.set(file.inode, member.path)
   if (member.type === 'file') entry.blake3 = hasher.digest('hex')
   entry.tarBytes = tarBytes
-  yield { header: section.header, body: section.body, entry, identity }
+  yield { header: section.header, body: section.body, entry, identity: identity && confirmIdentity(root, file) }
+}
+
+/**
+ * Returns the identity of a path that tar has read, if it is still that of the walk. After a parent directory was swapped, tar may have read
+ * another file with the same size and modification time. The original file is unchanged, and returns if the swap is undone.
+ */
+function confirmIdentity(root: string, { entry, identity, isScanned }: PlannedPath): string | undefined {
+  const current = statFile(root, entry.path)
+  return current && getIdentity(current, isScanned) === identity ? identity : undefined
 }
 
 const STAT_FIELDS = ['type', 'mode', 'uid', 'gid', 'size', 'mtime'] as const

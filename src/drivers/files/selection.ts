@@ -190,7 +190,7 @@ function getTypeLetter(entry: Dirent): string {
 }
 
 /** Returns undefined if the file is missing. */
-function statFile(root: string, path: BytePath): WalkedPath | undefined {
+export function statFile(root: string, path: BytePath): WalkedPath | undefined {
   try {
     const seenAt = Date.now()
     return { path, stat: lstatSync(toFsPath(root, path), { bigint: true }), seenAt }
