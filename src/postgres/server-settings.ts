@@ -111,7 +111,7 @@ export async function readServerSettings(client: Client, checks: unknown, { with
     if (isCustom(name) || (BEHAVIOUR.includes(name) && name !== 'lc_monetary')) recorded.session[name] = value
     else if (PRELOAD_LISTS.slice(1).includes(name)) recorded.libraries[name] = value
   }
-  for (const name of await listUsedSettings(client, checks)) {
+  for (const name of await listReferencedSettings(client, checks)) {
     if (!isCustom(name) || name in recorded.session) continue
     const { value } = await queryRow<{ value: string | null }>(client, 'select current_setting($1, true) as value', name).catch((error) => {
       if ((error as { code?: string }).code !== INSUFFICIENT_PRIVILEGE) throw error
@@ -127,7 +127,7 @@ export async function readServerSettings(client: Client, checks: unknown, { with
 
 const INSUFFICIENT_PRIVILEGE = '42501'
 
-async function listUsedSettings(client: Client, checks: unknown): Promise<Set<string>> {
+async function listReferencedSettings(client: Client, checks: unknown): Promise<Set<string>> {
   const rows = await queryRows<{ name: string | null; bytes: string | null }>(client, USED_NAMES_SQL, SETTING_CALL)
   const inDatabase = rows.map(({ name, bytes }) => name ?? String.fromCharCode(...(bytes ?? '').split(' ').slice(4, 200).map(Number)))
   const inChecks = Array.from(JSON.stringify(checks ?? []).matchAll(new RegExp(SETTING_CALL, 'gi')), ([, name = '']) => name)

@@ -39,7 +39,7 @@ export async function readSiteSettings(site: Site, isRunning: boolean): Promise<
     if (isRunning) return readRunningSettings(site)
     return (await pathExists(join(site.dataDir, 'standby.signal'))) ? readConfiguredSettings(site) : undefined
   }
-  const [actual, recorded] = await Promise.all([readActual(), readRecordedSettings(site)].map((read) => read.catch(() => undefined)))
+  const [actual, recorded] = await Promise.all([readActual(), readControlFileSettings(site)].map((read) => read.catch(() => undefined)))
   return { actual, recorded }
 }
 
@@ -67,7 +67,7 @@ export function checkStandbySettings(group: string, from: string, to: string, fa
 
 /** Returns the next step for a standby whose replay is paused. Must run on the standby's host. */
 export async function adviseOnPausedReplay(standby: Site): Promise<string> {
-  const low = findLowSettings(await readRunningSettings(standby), await readRecordedSettings(standby))
+  const low = findLowSettings(await readRunningSettings(standby), await readControlFileSettings(standby))
   if (low.length > 0) return `${describeLowSettings(standby.name, low)} to continue. ${describeFix(standby.name, low)}`
   return `run select pg_wal_replay_resume() on ${standby.address}:${standby.port}`
 }
@@ -82,7 +82,7 @@ export async function raiseStandbySettings(site: Site, primary: Site): Promise<v
   const [configured, ...minimums] = await Promise.all([
     readConfiguredSettings(site),
     readRunningSettings(primary),
-    readRecordedSettings(site),
+    readControlFileSettings(site),
   ])
   const low = findLowSettings(configured, ...minimums)
   if (low.length === 0) return
@@ -115,7 +115,7 @@ async function readConfiguredSettings(site: Site): Promise<SettingValues> {
   return Object.fromEntries(await Promise.all(SETTING_NAMES.map(async (name) => [name, Number(await readSiteSetting(site, name))])))
 }
 
-async function readRecordedSettings(site: Site): Promise<SettingValues> {
+async function readControlFileSettings(site: Site): Promise<SettingValues> {
   const recorded = getRequiredSettings((await readSiteControlData(site)).raw)
   return Object.fromEntries(SETTING_NAMES.map((name) => [name, Number(recorded[name] ?? 0)]))
 }
