@@ -2,7 +2,6 @@
 import { rm } from 'node:fs/promises'
 import { join } from 'node:path'
 import { afterAll, beforeAll, describe, expect, it, onTestFinished } from 'vitest'
-import type { AdjustableConfig } from '../../scripts/quickstart/config-text.ts'
 import { type Cleanup, createCleanup, type Stack, startStack } from '../../scripts/quickstart/stack.ts'
 import { findProgram, lookUpProgram } from '../../scripts/toolbox/find.ts'
 import { postgresCommand, createAccessibleTempDir } from '../../scripts/toolbox/postgres.ts'
@@ -11,6 +10,7 @@ import { withClient } from '../support/session.ts'
 import { run } from '../../src/process/run.ts'
 import { until } from '../../src/process/wait.ts'
 import { answer, holdfast, inTerminal, interrupt, refusal } from '../support/cli.ts'
+import { postponeSchedules } from '../support/postpone-schedules.ts'
 import { waitForWorkers } from '../support/workers-ready.ts'
 
 const LOGICAL = 'shop-logical'
@@ -36,13 +36,6 @@ interface Finding {
   next?: string
 }
 const doctor = async (code: number, ...args: string[]) => (await ask<{ checks: Finding[] }>(code, 'doctor', ...args)).checks
-
-/** Moves every time of day twelve hours ahead, so that no scheduled backup or verification starts during the tests. */
-function postponeSchedules(config: AdjustableConfig): void {
-  const later = `${String((new Date().getUTCHours() + 12) % 24).padStart(2, '0')}:00`
-  for (const { schedules } of Object.values(config.sources) as { schedules: Record<string, { calendar: string }> }[])
-    for (const schedule of Object.values(schedules)) schedule.calendar = schedule.calendar.replace(/\d\d:\d\d/, later)
-}
 
 beforeAll(async () => {
   cleanup = createCleanup()

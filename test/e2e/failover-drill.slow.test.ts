@@ -9,6 +9,7 @@ import { EXIT } from '../../src/core/errors.ts'
 import { until } from '../../src/process/wait.ts'
 import { isRunOpen } from '../../src/temporal/runs/control.ts'
 import { answer, holdfast } from '../support/cli.ts'
+import { postponeSchedules } from '../support/postpone-schedules.ts'
 import { waitForWorkers } from '../support/workers-ready.ts'
 
 const WAIT = { timeoutMs: 300_000, everyMs: 300 }
@@ -19,7 +20,7 @@ let stack: Stack
 beforeAll(async () => {
   // startStack changes TMPDIR. Stubbing it first lets afterAll restore it.
   vi.stubEnv('TMPDIR', process.env['TMPDIR'])
-  stack = await startStack(() => {}, cleanup, new AbortController().signal)
+  stack = await startStack(() => {}, cleanup, new AbortController().signal, { adjust: postponeSchedules })
   await waitForWorkers(stack)
   await answer(['--config', stack.configFile, 'apply'])
   // The checks of the failover group query this table.

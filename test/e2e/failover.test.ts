@@ -6,6 +6,7 @@ import { approveAs } from '../../scripts/quickstart/steps-failover.ts'
 import { awaitStreaming, type PairSite } from '../../scripts/toolbox/pair.ts'
 import type { FailbackReport, FailoverPlan, FailoverReport } from '../../src/contract/failover.ts'
 import { answer, holdfast } from '../support/cli.ts'
+import { postponeSchedules } from '../support/postpone-schedules.ts'
 import { waitForWorkers } from '../support/workers-ready.ts'
 
 const LOGICAL = 'shop-logical'
@@ -16,7 +17,7 @@ let stack: Stack
 beforeAll(async () => {
   // startStack changes TMPDIR. Stubbing it first lets afterAll restore it.
   vi.stubEnv('TMPDIR', process.env['TMPDIR'])
-  stack = await startStack(() => {}, cleanup, new AbortController().signal)
+  stack = await startStack(() => {}, cleanup, new AbortController().signal, { adjust: postponeSchedules })
   await waitForWorkers(stack)
   await answer(['--config', stack.configFile, 'apply'])
   // The checks of the failover group query this table.

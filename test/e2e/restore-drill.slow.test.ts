@@ -8,6 +8,7 @@ import { openRedis } from '../../scripts/sources/redis.ts'
 import type { DrillReport } from '../../src/contract/drills.ts'
 import { EXIT } from '../../src/core/errors.ts'
 import { answer, holdfast, refusal } from '../support/cli.ts'
+import { postponeSchedules } from '../support/postpone-schedules.ts'
 import { waitForWorkers } from '../support/workers-ready.ts'
 
 const cleanup = createCleanup()
@@ -24,6 +25,7 @@ beforeAll(async () => {
   stack = await startStack(() => {}, cleanup, new AbortController().signal, {
     samples: [['cache', async () => openRedis]],
     adjust(config) {
+      postponeSchedules(config)
       mkdirSync(join(process.env['TMPDIR'] ?? '', 'disk'))
       config.repositories['disk'] = { type: 'folder', path: join(process.env['TMPDIR'] ?? '', 'disk') }
       Object.assign(config.sources['shop-logical'] ?? {}, { repository: 'disk' })
