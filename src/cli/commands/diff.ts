@@ -111,8 +111,9 @@ const MAX_CHANGES_SHOWN = 100
 export function formatPointDifference(difference: PointDifference & { warnings?: string[] }): string[] {
   const { source, from, to, files, unknown, facts, warnings } = difference
   const { added, changed, removed, same } = files
+  const counts = `${added.length} files added, ${changed.length} changed, ${removed.length} removed, ${same} the same`
   return [
-    `${source} from ${from} to ${to}: ${added.length} files added, ${changed.length} changed, ${removed.length} removed, ${same} the same`,
+    `${source} from ${from} to ${to}: ${unknown.length > 0 ? 'the data cannot be compared file by file' : counts}`,
     ...formatTruncated(added, ({ name, after = 0 }) => `+ ${name}  ${formatBytes(after)}`),
     ...formatTruncated(changed, ({ name, before = 0, after = 0 }) => `~ ${name}  ${formatBytes(before)}, then ${formatBytes(after)}`),
     ...formatTruncated(removed, ({ name, before = 0 }) => `- ${name}  ${formatBytes(before)}`),

@@ -70,6 +70,11 @@ describe('comparing two recovery points', () => {
     ])
   })
 
+  it('prints no counts of files if a stream cannot be compared, because zero changes would be misleading', () => {
+    const found = diffManifests(point('a', [file('tree', undefined, 10, 'first')]), point('b', [file('tree', undefined, 10, 'second')]))
+    expect(formatPointDifference(found)[0]).toBe('store from a to b: the data cannot be compared file by file')
+  })
+
   it('formats one line per change and counts the omitted changes', () => {
     const many = Array.from({ length: 103 }, (_, n) => file(`f${n}`, 'x'))
     const lines = formatPointDifference(diffManifests(point('a', [file('old', 'x', 1500)]), point('b', many)))
