@@ -13,6 +13,7 @@ import { loadConfig } from '../../src/config/load.ts'
 import type { HoldfastError } from '../../src/core/errors.ts'
 import { listRuns } from '../../src/status/read-temporal.ts'
 import { reconcileSchedules } from '../../src/temporal/schedules.ts'
+import { getPostponedCalendar } from '../support/postpone-schedules.ts'
 import { createGate, POINT, nonRetryableFailure, sourceFakes } from '../support/workflows/source.ts'
 import { openStage, type Stage } from '../support/workflows/stage.ts'
 import { catchStreams } from '../unit/cli/support.ts'
@@ -25,8 +26,7 @@ const POLL = { timeout: 60_000, interval: 200 }
 beforeAll(async () => {
   ;[stage, dir] = await Promise.all([openStage(), mkdtemp(join(tmpdir(), 'holdfast-health-'))])
   file = join(dir, 'holdfast.yaml')
-  // Twelve hours from now, so that the schedule does not fire during the test.
-  const calendar = `daily ${new Date(Date.now() + 12 * 3_600_000).toISOString().slice(11, 16)}`
+  const calendar = getPostponedCalendar()
   const config = {
     temporal: stage.temporal,
     repositories: { hot: { type: 'folder', path: dir } },
