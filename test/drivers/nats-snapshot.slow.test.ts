@@ -7,8 +7,10 @@ import { pipeline } from 'node:stream/promises'
 import { setTimeout as delay } from 'node:timers/promises'
 import { AckPolicy, RetentionPolicy } from 'nats'
 import { afterAll, beforeAll, describe, expect, it } from 'vitest'
+import type { Manifest } from '../../src/core/records.ts'
 import { findStream, type JetStream, listConsumers, type StreamConfig, streamInfo } from '../../src/drivers/nats/client.ts'
 import { loadStream, recreateMissingConsumers, RESTORE_MARKER_KEY } from '../../src/drivers/nats/load-stream.ts'
+import { readJournal, writeJournal } from '../../src/drivers/nats/restore-journal.ts'
 import { openSnapshot, type StreamSnapshot, type StreamSnapshotOptions } from '../../src/drivers/nats/snapshot.ts'
 import { run } from '../../src/process/run.ts'
 import { makeIdentity } from '../support/age.ts'
@@ -131,6 +133,47 @@ describe('a snapshot', () => {
       for await (const _ of stream) cancel.abort()
     })
     await expect(read).rejects.toMatchObject({ code: 'CANCELLED' })
+  })
+})
+
+describe('a subject without a subscriber', () => {
+  /** Returns a connection on which the server answers "no responders" to the data requests that `isRejected` selects by their number. */
+  function withRejections(js: JetStream, isRejected: (number: number) => boolean): JetStream {
+    let number = 0
+    const request: typeof js.nc.request = (subject, ...rest) => js.nc.request(isRejected(++number) ? 'no.subscriber' : subject, ...rest)
+    return { ...js, nc: { info: js.nc.info, request, isClosed: () => false } as typeof js.nc }
+  }
+  let point: StreamSnapshot & { file: string }
+  beforeAll(async () => {
+    await fill('ROUTED', 40, 64 * 1024)
+    point = await toFile('ROUTED')
+  })
+  const loadAs = (name: string, isRejected: (number: number) => boolean) => {
+    const options = { ...point, config: renameConfig(point.config, name), signal: new AbortController().signal, onBytes: () => {} }
+    return nats.ask((js) => loadStream(withRejections(js, isRejected), options))
+  }
+
+  // In a cluster, the server's response can arrive before its subscription has reached the other servers.
+  it('delays a restore until the first chunk is accepted', async () => {
+    expect((await loadAs('LATE', (number) => number <= 2)).state.messages).toBe(40)
+  })
+
+  it('delays the restore journal until its new stream accepts the message', async () => {
+    const job = { manifest: { source: 'late', id: 'point' } as Manifest }
+    const journal = { id: 'point', confirm: 'fingerprint', replaced: {} }
+    await nats.ask((js) => {
+      const late = withRejections(js, (number) => number <= 2)
+      return writeJournal(late, job, journal, 0)
+    })
+    expect(await nats.ask((js) => readJournal(js, job))).toEqual(journal)
+  })
+
+  it('fails a restore with a retryable error once a chunk has been accepted', async () => {
+    await expect(loadAs('ABANDONED', (number) => number > 1)).rejects.toMatchObject({
+      code: 'SOURCE_UNREACHABLE',
+      retryable: true,
+      message: 'Cannot restore ABANDONED: the server is not receiving the snapshot',
+    })
   })
 })
 

@@ -4,7 +4,17 @@
  * It sends raw API requests, because the `nats` package has no snapshot support and adds its own fields to configurations.
  */
 import { readFile } from 'node:fs/promises'
-import { connect, type ConnectionOptions, credsAuthenticator, ErrorCode, type NatsConnection, NatsError, nkeyAuthenticator } from 'nats'
+import { setTimeout as delay } from 'node:timers/promises'
+import {
+  connect,
+  type ConnectionOptions,
+  credsAuthenticator,
+  ErrorCode,
+  type Msg,
+  type NatsConnection,
+  NatsError,
+  nkeyAuthenticator,
+} from 'nats'
 import { errors, HoldfastError, messageOf } from '../../core/errors.ts'
 import { explainNetworkError } from '../../process/network-errors.ts'
 import { run } from '../../process/run.ts'
@@ -63,6 +73,27 @@ export async function withJetStream<T>(
   } finally {
     signal?.removeEventListener('abort', close)
     await nc.close()
+  }
+}
+
+/** Returns true if the server rejected a request because its subject has no subscriber. Such a request was not delivered. */
+export const hasNoResponders = (error: unknown): boolean => error instanceof NatsError && error.code === ErrorCode.NoResponders
+
+const SUBSCRIPTION_ATTEMPTS = 100
+const SUBSCRIPTION_INTERVAL_MS = 50
+
+/**
+ * Sends the first request to a subject that an API request has just created, and retries for about five seconds while the subject has no
+ * subscriber. In a cluster, API responses and subscriptions travel on different connections, so the response can arrive first.
+ */
+export async function requestNewSubject(js: JetStream, subject: string, data: string | Uint8Array, timeoutMs: number): Promise<Msg> {
+  for (let attempt = 1; ; attempt += 1) {
+    try {
+      return await js.nc.request(subject, data, { timeout: timeoutMs })
+    } catch (error) {
+      if (!hasNoResponders(error) || attempt === SUBSCRIPTION_ATTEMPTS) throw error
+    }
+    await delay(SUBSCRIPTION_INTERVAL_MS)
   }
 }
 

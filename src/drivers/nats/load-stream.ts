@@ -6,12 +6,14 @@ import {
   API_ERRORS,
   type ConsumerInfo,
   findStream,
+  hasNoResponders,
   isApiError,
   isPermanentConsumer,
   type JetStream,
   listConsumers,
   omitFields,
   parseApiResponse,
+  requestNewSubject,
   type StreamConfig,
   type StreamInfo,
   type StreamState,
@@ -96,7 +98,9 @@ async function sendFile(js: JetStream, subject: string, { config, file, signal, 
   const sent: Promise<void>[] = []
   let acknowledged = 0
   const send = async (chunk: Buffer) => {
-    const reply = await js.nc.request(subject, chunk, { timeout: CHUNK_TIMEOUT_MS })
+    const reply = await (acknowledged === 0
+      ? requestNewSubject(js, subject, chunk, CHUNK_TIMEOUT_MS)
+      : js.nc.request(subject, chunk, { timeout: CHUNK_TIMEOUT_MS }))
     // An empty reply is the acknowledgement. Any other reply carries an error.
     if (reply.data.length > 0) parseApiResponse(reply.string(), `STREAM.RESTORE.${config.name}`)
     acknowledged += chunk.length
@@ -109,7 +113,8 @@ async function sendFile(js: JetStream, subject: string, { config, file, signal, 
       // Avoid an unhandled rejection: the promise is awaited below, possibly after it has failed.
       sending.catch(() => {})
       sent.push(sending)
-      if (sent.length >= IN_FLIGHT) await sent.shift()
+      // The first chunk may be retried, so it is sent alone: the server cannot detect that a later chunk has overtaken it.
+      if (acknowledged === 0 || sent.length >= IN_FLIGHT) await sent.shift()
     }
     await Promise.all(sent)
   } catch (error) {
@@ -132,6 +137,12 @@ const DAMAGED =
   /corrupt input|crc mismatch|invalid archive|truncated|unexpected EOF|: EOF|unexpected content|invalid tar header|out of order/i
 
 function restoreError(stream: string, error: unknown): unknown {
+  if (hasNoResponders(error))
+    return errors.sourceUnreachable(`Cannot restore ${stream}: the server is not receiving the snapshot`, {
+      object: stream,
+      cause: error,
+      next: `check the server's log for ${stream}`,
+    })
   if (!(error instanceof HoldfastError) || error.details['errCode'] === undefined) return error
   if (/exceeds maximum payload size/.test(error.message))
     return errors.sourceUnfit(`Cannot restore ${stream}: a message exceeds max_payload of the live server: ${error.message}`, {

@@ -8,7 +8,7 @@ import { join } from 'node:path'
 import { hasErrorCode } from '../../core/errors.ts'
 import type { Manifest } from '../../core/records.ts'
 import { openJournal } from '../../repository/stores/durable-files.ts'
-import { API_ERRORS, findMessage, findStream, ifApiError, type JetStream } from './client.ts'
+import { API_ERRORS, findMessage, findStream, ifApiError, type JetStream, requestNewSubject } from './client.ts'
 import { hasRoomForStreams } from './server-limits.ts'
 import { JOURNAL_STREAM_PREFIX } from './stream-selection.ts'
 
@@ -49,7 +49,7 @@ export async function writeJournal(js: JetStream, job: JournalJob, journal: Rest
   const storeOnServer = async () => {
     // Fall back to one replica if the cluster has fewer than three servers.
     await create(js.cluster === undefined ? 1 : 3).catch(() => create(1))
-    const ack = await js.nc.request(subject, JSON.stringify(journal), { timeout: 10_000 })
+    const ack = await requestNewSubject(js, subject, JSON.stringify(journal), 10_000)
     return ack.json<{ error?: object }>().error === undefined
   }
   const ifRejected = (error: unknown) => {
