@@ -56,6 +56,12 @@ const renameConfig = (config: StreamConfig, name: string, mark = 'test'): Stream
   metadata: { [RESTORE_MARKER_KEY]: mark },
 })
 
+/** Returns a copy of `js` that sends data, such as chunks, through `request`. API requests are unaffected. */
+const withDataRequest = (js: JetStream, request: JetStream['nc']['request']): JetStream => ({
+  ...js,
+  nc: { info: js.nc.info, request, isClosed: () => false } as JetStream['nc'],
+})
+
 describe('a snapshot', () => {
   it.each([
     ['none', 0, 0],
@@ -140,8 +146,7 @@ describe('a subject without a subscriber', () => {
   /** Returns a connection on which the server answers "no responders" to the data requests that `isRejected` selects by their number. */
   function withRejections(js: JetStream, isRejected: (number: number) => boolean): JetStream {
     let number = 0
-    const request: typeof js.nc.request = (subject, ...rest) => js.nc.request(isRejected(++number) ? 'no.subscriber' : subject, ...rest)
-    return { ...js, nc: { info: js.nc.info, request, isClosed: () => false } as typeof js.nc }
+    return withDataRequest(js, (subject, ...rest) => js.nc.request(isRejected(++number) ? 'no.subscriber' : subject, ...rest))
   }
   let point: StreamSnapshot & { file: string }
   beforeAll(async () => {
@@ -222,11 +227,8 @@ describe('a failed snapshot restore', () => {
         await theirs
         return js.nc.request(...args)
       }
-      const nc = { info: js.nc.info, request, isClosed: () => false } as typeof js.nc
-      return loadStream(
-        { ...js, nc },
-        { config, state: point.state, file: point.file, signal: new AbortController().signal, onBytes: () => {} },
-      )
+      const options = { config, state: point.state, file: point.file, signal: new AbortController().signal, onBytes: () => {} }
+      return loadStream(withDataRequest(js, request), options)
     })
     await expect(racing).rejects.toThrow()
     expect(await nats.ask((js) => findStream(js, 'RACE'))).toBeDefined()

@@ -149,7 +149,7 @@ function connectionError(cause: unknown, object: string, subject = 'JetStream re
     const next = 'let the user publish to $JS.API.> and $JS.SNAPSHOT.>, and subscribe to _INBOX.>'
     return errors.sourceUnfit(`${object} denies access: ${messageOf(cause)}`, { object, cause, next })
   }
-  if (code === ErrorCode.NoResponders) {
+  if (hasNoResponders(cause)) {
     const next = 'check that JetStream is enabled for the account, that jsDomain is right, and that the cluster has a leader'
     return errors.sourceUnreachable(`${object} does not respond to ${subject}`, { object, cause, next })
   }

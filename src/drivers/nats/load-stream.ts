@@ -113,7 +113,7 @@ async function sendFile(js: JetStream, subject: string, { config, file, signal, 
       // Avoid an unhandled rejection: the promise is awaited below, possibly after it has failed.
       sending.catch(() => {})
       sent.push(sending)
-      // The first chunk may be retried, so it is sent alone: the server cannot detect that a later chunk has overtaken it.
+      // The first chunk may be retried, so it is sent alone. Otherwise a later chunk could overtake it and corrupt the snapshot.
       if (acknowledged === 0 || sent.length >= IN_FLIGHT) await sent.shift()
     }
     await Promise.all(sent)
